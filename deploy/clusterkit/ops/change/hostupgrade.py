@@ -9,19 +9,17 @@ the command goes on when it is run again.
 
 from __future__ import annotations
 
-import contextlib
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.change import brokers, brokerswitch, drain, extravars, prepare, up
-from clusterkit.ops.common.errors import PreflightError, ReleaseError
+from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.live import playbook, session
 from clusterkit.ops.plan import addresses
 from clusterkit.ops.record import brokerupgrade, drain_marks
 from clusterkit.ops.record.lock import alone
-from clusterkit.ops.record.releases import Record
 from clusterkit.ops.supply import release as releases
 from clusterkit.runtime.errors import InterruptedByUserError
 
@@ -112,9 +110,8 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
         if not due:
             return Plan(release, (), None)
         progress.start(prepare.BUILD)
-        _have_app(
-            cluster, {releases.Target(found[host]["python"], facts[host].machine) for host in due}, progress
-        )
+        targets = {releases.Target(found[host]["python"], facts[host].machine) for host in due}
+        prepare.running_release(cluster, targets, progress)
         at_once = None
         if not begun and {*cluster.group("brokers")} & {*due}:
             at_once = brokers.at_once(cluster, release, progress)
@@ -267,28 +264,6 @@ def _check_health(cluster: Cluster) -> None:
     if status.problems:
         raise PreflightError(
             "nothing was changed; the cluster is not well:", status.problems, next_step=status.next_step
-        )
-
-
-def _have_app(cluster: Cluster, targets: set[releases.Target], progress: Progress) -> None:
-    """Have the release that runs for other Pythons, too.
-
-    Raises:
-        ReleaseError: it cannot be built for them, or what it was built from has changed since.
-    """
-    current = Record.load(cluster).current
-    if current is None:
-        raise ReleaseError("no release of the app runs on all hosts", next_step=cluster.make("cluster-up"))
-    with contextlib.suppress(ReleaseError):
-        releases.kept(cluster, current.id, targets)
-        return
-    source = cluster.model_copy(update={"app_source": current.source})
-    if releases.build(source, targets, progress.doing).id != current.id:
-        pythons = ", ".join(sorted({target.python for target in targets}))
-        raise ReleaseError(
-            f"release {current.id} runs, and cannot be built for Python {pythons}:"
-            f" {current.source} has changed",
-            next_step=f"{cluster.make('cluster-release')}, then this again",
         )
 
 

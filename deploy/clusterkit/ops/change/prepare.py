@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.change import brokerversions, extravars
 from clusterkit.ops.change.brokerversions import Offer
 from clusterkit.ops.change.keys import Keys
-from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.live import playbook, session
 from clusterkit.ops.live.hooks import ReleaseHooks
 from clusterkit.ops.plan import addresses, needs
 from clusterkit.ops.plan.needs import HostFacts
 from clusterkit.ops.record import appenvironment, brokerupgrade, variablechanges
+from clusterkit.ops.record.releases import Record
 from clusterkit.ops.supply import ownpackages, release
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.record.appenvironment import AppEnvironment
-    from clusterkit.ops.record.releases import How, Record
+    from clusterkit.ops.record.releases import How
     from clusterkit.ops.record.variablechanges import VariableChanges
 
 
@@ -58,7 +60,10 @@ def prepare(
     progress.start(BUILD)
     keys = Keys.load(cluster)
     targets = {extravars.target(host) for host in hosts.values()}
-    if release_id:
+    current = Record.load(cluster).current
+    if current and current.id == release_id:
+        built = running_release(cluster, targets, progress)
+    elif release_id:
         built = release.kept(cluster, release_id, targets)
     else:
         built = release.build(cluster, targets, progress.doing)
@@ -68,6 +73,28 @@ def prepare(
     progress.tell(*changes.remarks())
     variables = extravars.for_release(cluster, keys, environment, built, hosts)
     return Prepared(hosts, keys, built, variables, environment, changes)
+
+
+def running_release(cluster: Cluster, targets: set[release.Target], progress: Progress) -> release.Release:
+    """Return the release that all hosts got last; it is built for a Python that is new among them.
+
+    Raises:
+        ReleaseError: it cannot be built for that, or what it was built from has changed since.
+    """
+    current = Record.load(cluster).current
+    if current is None:
+        raise ReleaseError("no release of the app runs on all hosts", next_step=cluster.make("cluster-up"))
+    with contextlib.suppress(ReleaseError):
+        return release.kept(cluster, current.id, targets)
+    built = release.build(cluster.model_copy(update={"app_source": current.source}), targets, progress.doing)
+    if built.id != current.id:
+        pythons = ", ".join(sorted({target.python for target in targets}))
+        raise ReleaseError(
+            f"release {current.id} runs, and cannot be built for Python {pythons}:"
+            f" {current.source} has changed",
+            next_step=f"{cluster.make('cluster-release')}, then this again",
+        )
+    return built
 
 
 def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress: Progress) -> ReleaseHooks:

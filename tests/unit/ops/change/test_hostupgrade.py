@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from clusterkit.ops.change import brokers, drain, hostupgrade
+from clusterkit.ops.change import brokers, drain, hostupgrade, prepare
 from clusterkit.ops.change import up as up_module
 from clusterkit.ops.change.hostupgrade import Plan, Turn
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
@@ -110,7 +110,7 @@ def found(five: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch) -> dic
 
     monkeypatch.setattr(playbook, "run", asked)
     monkeypatch.setattr(hostupgrade, "_check_health", lambda _: None)
-    monkeypatch.setattr(hostupgrade, "_have_app", lambda *_: None)
+    monkeypatch.setattr(prepare, "running_release", lambda *_: None)
     monkeypatch.setattr(brokers, "at_once", lambda *_: None)
     monkeypatch.setattr(session, "store_master", lambda _: "h2")
     five.state_dir.mkdir(parents=True)
@@ -230,13 +230,13 @@ def test_the_release_that_runs_has_to_be_there_for_the_new_python(
     targets = {release.Target("3.14", "x86_64")}
     built = {"shop": "r1"}
     monkeypatch.setattr(release, "build", lambda cluster, *_: release.Release(built[cluster.app_source], {}))
-    hostupgrade._have_app(five, targets, Progress("", [], QUIET))
+    prepare.running_release(five, targets, Progress("", [], QUIET))
     built["shop"] = "r2"
     with pytest.raises(
         ReleaseError, match=r"r1 runs, and cannot be built for Python 3\.14: shop has changed"
     ):
-        hostupgrade._have_app(five, targets, Progress("", [], QUIET))
+        prepare.running_release(five, targets, Progress("", [], QUIET))
     kept = five.state_dir / "builds" / "r1-cp314-x86_64.tar"
     kept.parent.mkdir()
     kept.touch()
-    hostupgrade._have_app(five, targets, Progress("", [], QUIET))
+    prepare.running_release(five, targets, Progress("", [], QUIET))
