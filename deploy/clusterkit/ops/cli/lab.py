@@ -38,7 +38,7 @@ def lab_up(
         typer.Option(min=1, max=MOST_HOSTS, help=f"How many. Default: as there are, else {DEFAULT_HOSTS}."),
     ] = None,
     debian: Annotated[
-        Release | None, typer.Option(help=f"Their release. Default: as it is, else {RELEASES[0]}.")
+        Release | None, typer.Option(help=f"Release of new hosts. Default: as it is, else {RELEASES[0]}.")
     ] = None,
     as_json: Json = False,
 ) -> None:

@@ -85,8 +85,9 @@ class Up:
 def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> Up:
     """Make the lab's missing hosts, start those that stand still, and wait until all answer by SSH.
 
-    ``hosts`` and ``release`` default to what the lab has, else to seven hosts of the newest release. A host
-    that was removed is made anew, blank, as long as the inventory has it.
+    ``hosts`` and ``release`` default to what the lab has, else to seven hosts of Debian 13. A host that was
+    removed is made anew, blank, as long as the inventory has it. ``release`` is for the hosts that are made
+    now: so a lab gets another one host by host.
 
     Raises:
         PreflightError: no Docker engine, or the name is taken by something else.
@@ -105,11 +106,11 @@ def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> 
     images.ensure_engine(lab.root / ".cluster" / "docker.log", tell)
     there = machines.containers(lab)
     _check_key_is_there(lab, there)
-    release = _release(lab, there, release)
     before = _size(lab, there)
     wanted = hosts or before or plan.DEFAULT_HOSTS
     names = plan.host_names(max(wanted, _highest(there)))
     added = [host for host in names if host not in there]
+    release = _release(lab, there, release, adds=bool(added))
     stood = [host for host in there if not there[host].well]
 
     progress.start("image")
@@ -242,15 +243,16 @@ def _check_key_is_there(lab: Lab, there: dict[str, Container]) -> None:
         )
 
 
-def _release(lab: Lab, there: dict[str, Container], asked: str | None) -> str:
-    """Return the release of the lab's hosts, which is one for all."""
+def _release(lab: Lab, there: dict[str, Container], asked: str | None, *, adds: bool) -> str:
+    """Return the release for the hosts that are to be made: if none is asked for, that of the last one."""
     has = {each.release for each in there.values()}
-    if asked and has and has != {asked}:
+    if asked and not adds and has != {asked}:
         raise PreflightError(
             f"the hosts of lab {lab.name!r} have {', '.join(sorted(has))}, not {asked}",
-            next_step=f"make lab-down LAB={lab.name} first, or a second lab: LAB=... DEBIAN={asked}",
+            next_step=f"make lab-down LAB={lab.name} first (HOST=... for one host), or a second lab:"
+            f" LAB=... DEBIAN={asked}",
         )
-    return asked or next(iter(has), images.RELEASES[0])
+    return asked or (there[max(there, key=plan.number)].release if there else images.RELEASES[0])
 
 
 def _size(lab: Lab, there: dict[str, Container]) -> int:

@@ -222,14 +222,15 @@ def test_a_host_off_the_network_is_called_disconnected(docker_says: Any, tmp_pat
     assert lab._state(machines.containers(Lab("lab", tmp_path))["h1"]) == "disconnected"
 
 
-def test_a_lab_has_one_release(docker_says: Any, tmp_path: Path) -> None:
+def test_only_new_hosts_get_another_release(docker_says: Any, tmp_path: Path) -> None:
     docker_says(described("h1", tmp_path))
     made = Lab("lab", tmp_path)
     there = machines.containers(made)
-    assert lab._release(made, there, None) == "trixie"
-    assert lab._release(made, {}, "bookworm") == "bookworm"
+    assert lab._release(made, there, None, adds=True) == "trixie"
+    assert lab._release(made, {}, "bookworm", adds=True) == "bookworm"
+    assert lab._release(made, there, "forky", adds=True) == "forky"
     with pytest.raises(PreflightError, match="have trixie, not bookworm"):
-        lab._release(made, there, "bookworm")
+        lab._release(made, there, "bookworm", adds=False)
 
 
 def test_hosts_whose_key_is_gone_are_not_waited_for(docker_says: Any, tmp_path: Path) -> None:
