@@ -11,7 +11,7 @@ import httpx
 import pytest
 import redis
 from brokerrights import ACTS, WORKS
-from harness import PATIENCE
+from harness import PATIENCE, ROOT
 from labcluster import LabCluster
 
 from clusterkit.ops.inventory.model import Group
@@ -52,6 +52,14 @@ def test_certificates_are_the_private_authoritys_and_for_this_server(lab: LabClu
             context.wrap_socket(plain, server_hostname=address) as encrypted,
         ):
             assert encrypted.version() in {"TLSv1.2", "TLSv1.3"}
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
+def test_a_broken_connection_takes_no_other_with_it(lab: LabCluster, pool: str) -> None:
+    program = (ROOT / "tests/support/two_connections.py").read_text()
+    python = f"{lab.model.home}/releases/current/venv/bin/python"
+    said = lab.on(lab.model.group("workers")[0], f"{python} - {pool} <<'END'\n{program}END")
+    assert said.endswith("timed out\n"), said
 
 
 def _addresses(lab: LabCluster, server: str) -> list[tuple[str, int]]:

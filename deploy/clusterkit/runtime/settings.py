@@ -9,7 +9,7 @@ import ssl
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime import results
-from clusterkit.runtime.base import apps, crontabs, dead_peers, delays, ignored, jsonlog, schedule
+from clusterkit.runtime.base import apps, crontabs, dead_peers, delays, ignored, jsonlog, schedule, sslerrors
 from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.base.no_loss import NO_LOSS
 from clusterkit.runtime.base.queues import queues
@@ -51,6 +51,7 @@ def configure(app: Celery) -> Celery:
         # a @shared_task would go to a broker on localhost.
         app.set_default()
     dead_peers.notice()
+    sslerrors.keep_apart()
     ignored.tell()
     crontabs.count_in_utc()
     delays.bound()

@@ -1,0 +1,55 @@
+"""Breaks one of two TLS connections, and prints what a read of the other one raises. Nothing is sent on it.
+
+    python two_connections.py POOL
+
+For the Python of a host: that of the tests may have an OpenSSL with which nothing goes wrong.
+"""
+
+import sys
+
+if sys.argv[1] != "prefork":
+    import celery
+
+    celery.maybe_patch_concurrency(["--pool", sys.argv[1]])
+
+import socket
+import ssl
+import threading
+import time
+
+from celery import Celery
+
+from clusterkit.runtime import configure
+
+
+def connected() -> tuple[ssl.SSLSocket, ssl.SSLSocket]:
+    """Return both ends of a new connection."""
+    serving, asking = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    asking.check_hostname, asking.verify_mode = False, ssl.CERT_NONE
+    for context in (serving, asking):  # so that it takes no certificate
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        context.set_ciphers("AECDH:@SECLEVEL=0")
+    far = []
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        thread = threading.Thread(
+            target=lambda: far.append(serving.wrap_socket(server.accept()[0], server_side=True))
+        )
+        thread.start()
+        near = asking.wrap_socket(socket.create_connection(server.getsockname()))
+        thread.join()
+    return near, far[0]
+
+
+configure(Celery())
+(healthy, _its_peer), (broken, its_peer) = connected(), connected()
+its_peer.close()
+try:
+    while True:
+        broken.sendall(b"anybody there?")
+        time.sleep(0.05)
+except OSError:
+    healthy.settimeout(0.1)
+try:
+    healthy.recv(1)
+except OSError as error:
+    print(error)  # noqa: T201
