@@ -5,7 +5,7 @@ The loop of the main process says every few seconds that it turns. It says so in
 where nobody listens, to a small process of its own, which this file is when it is run. Nothing is watched
 before the first tasks can arrive: an app may take its time to start.
 
-Waits that may last (for a broker or a result store that is away, for a free greenlet, for running tasks of
+Waits that may last (for a broker or a result store that is away, for running tasks of
 a worker that stops) go on saying so. Only standard modules: the watching process shall be small.
 """
 

@@ -43,6 +43,7 @@ from clusterkit.runtime.worker.guard import Guard, held
 from clusterkit.runtime.worker.rates import Limiter, Rate
 from clusterkit.runtime.worker.reporter import Reporter
 from clusterkit.runtime.worker.request import Request
+from clusterkit.runtime.worker.slots import Slots
 from clusterkit.runtime.worker.validation import MalformedTaskError
 
 if TYPE_CHECKING:
@@ -111,6 +112,11 @@ class Consumer(celery.worker.consumer.Consumer):
         self._notes = rejections.notes(self.app, self.hostname)
         self._notifier = Notifier(self.hostname)
         self.guard = Guard(self, self._notes)
+        #: Only with greenlets.
+        self.slots: Slots | None = None
+        if self.pool.is_green:
+            self.slots = Slots(self.pool, self.guard.process, self.guard.connection_trouble)
+            self.on_task_request = self.slots.take
         self.reporter = Reporter(self)
         self._arrivals = tasklog.Arrivals()
         self._run_in_batches(profiles.current())
@@ -180,7 +186,7 @@ class Consumer(celery.worker.consumer.Consumer):
         if state.should_stop is not None and state.should_stop is not False:  # 0 is an exit code
             # Its loop may not see that for as long as it waits.
             watchdog.stopping()
-        if self.hub or self._drain or self._connects or self.guard.being_given:
+        if self.hub or self._drain or self._connects:
             watchdog.beat()
 
     def ensure_connected(self, conn: Connection) -> Connection:
@@ -265,6 +271,12 @@ class Consumer(celery.worker.consumer.Consumer):
         self._gathers_events = False
         self._flush_events()
 
+    def on_connection_error_after_connected(self, exc: Exception) -> None:
+        """End what the lost connection had delivered; what waits would begin in its place."""
+        if self.slots:
+            self.slots.withdraw()
+        super().on_connection_error_after_connected(exc)
+
     def on_close(self) -> None:
         """Forget what a lost connection had delivered; a worker that stops forgets nothing.
 
@@ -278,6 +290,8 @@ class Consumer(celery.worker.consumer.Consumer):
             if self.batches:
                 self.batches.withdraw()
                 self.batches.forget()
+            if self.slots:
+                self.slots.withdraw()
             super().on_close()
 
     def _acknowledge(self, message: Message) -> bool:

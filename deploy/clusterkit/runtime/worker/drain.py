@@ -106,8 +106,10 @@ def end_task(request: Any, pool: Any) -> None:
 def _not_begun(consumer: Any) -> Iterator[Any]:
     """Yield the requests that no process has, and see to it that none gets them any more.
 
-    Only prefork keeps some: with the other pools each message has its thread or greenlet.
+    A pool of threads has taken all.
     """
+    if consumer.slots:
+        yield from consumer.slots.withdraw()
     semaphore = consumer.controller.semaphore
     if not consumer.pool.uses_semaphore or semaphore is None:
         return

@@ -48,8 +48,6 @@ class Guard:
         #: Errors of the connection: with it goes what it delivered, which comes again.
         self.connection_trouble = (*consumer.connection_errors, *consumer.channel_errors)
         self._runs: weakref.WeakKeyDictionary[Any, Run] = weakref.WeakKeyDictionary()
-        #: Requests that are being given to the pool, by identity: without a free greenlet that takes long.
-        self.being_given: set[int] = set()
         pool, controller = consumer.pool, consumer.controller
         self._apply_async = pool.apply_async
         self._process_task = controller._process_task  # noqa: SLF001 - there is no other way between them
@@ -100,15 +98,11 @@ class Guard:
             options["accept_callback"] = self.logged(options["accept_callback"])
             options["callback"] = self._ended(request, run, options)
             target, args = contained, (target, *(args or ()))
-        self.being_given.add(id(request))
-        try:
-            return run.follow(self._apply_async(target, args, kwargs, **options))
-        finally:
-            self.being_given.discard(id(request))
+        return run.follow(self._apply_async(target, args, kwargs, **options))
 
     def runs(self, request: Any) -> bool:
         """Whether the pool has ``request``: it runs it, or will."""
-        return id(request) in self.being_given or (request in self._runs and not self._runs[request].over)
+        return request in self._runs and not self._runs[request].over
 
     def kept(self, request: Any, callback: Callable[..., Any]) -> Callable[..., Any]:
         """Return ``callback``, after whose error ``request`` is settled all the same."""

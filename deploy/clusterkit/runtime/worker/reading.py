@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 PIECE: Final = 8_192
 #: Frames in one turn of the loop, three a message: results of the pool and heartbeats want their turn too.
 FRAMES: Final = 192
-#: Seconds that a turn of a loop of greenlets takes in messages; one may have to wait for a free greenlet.
+#: Seconds that a turn of a loop of greenlets takes in messages: their tasks begin after it.
 TURN: Final = 0.01
 #: Bytes of a frame around its payload: type, channel, size, and the end.
 _AROUND: Final = 8

@@ -110,7 +110,9 @@ class Finder:
 
 
 def _waiting(consumer: Any) -> Iterator[Any]:
-    """Yield what waits in a prefork worker's main process for a slot; other pools take all at once."""
+    """Yield what waits in a worker's main process for a slot; a pool of threads takes all at once."""
+    if consumer.slots:
+        yield from consumer.slots.waiting
     if consumer.batches:
         yield from consumer.batches.requests()
     semaphore = consumer.controller.semaphore

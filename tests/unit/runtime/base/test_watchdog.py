@@ -238,15 +238,15 @@ def test_without_the_variable_nothing_is_watched(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize(
-    ("hub", "drain", "being_given", "beats"),
-    [(True, None, set(), 1), (None, None, set(), 0), (None, None, {1}, 1), (None, object(), set(), 1)],
-    ids=["a loop fires timers", "a greenlet does", "it waits for a free greenlet", "it stops"],
+    ("hub", "drain", "beats"),
+    [(True, None, 1), (None, None, 0), (None, object(), 1)],
+    ids=["a loop fires timers", "a greenlet does", "it stops"],
 )
 def test_a_timer_speaks_for_the_loop_only_where_it_can_know(
-    monkeypatch: pytest.MonkeyPatch, hub: Any, drain: Any, being_given: set[int], beats: int
+    monkeypatch: pytest.MonkeyPatch, hub: Any, drain: Any, beats: int
 ) -> None:
     consumer: Any = Consumer.__new__(Consumer)
-    consumer.hub, consumer._drain, consumer.guard = hub, drain, SimpleNamespace(being_given=being_given)
+    consumer.hub, consumer._drain = hub, drain
     consumer._connects = False
     spoken: list[int] = []
     monkeypatch.setattr(module.watchdog, "beat", lambda: spoken.append(1))
@@ -257,10 +257,10 @@ def test_a_timer_speaks_for_the_loop_only_where_it_can_know(
 def test_a_node_whose_loop_waits_asks_for_time_as_soon_as_it_is_to_stop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its loop waits for a free greenlet, and will not see the signal before a task has ended."""
+    """Its loop waits for a broker, and may not see the signal for long."""
     consumer: Any = Consumer.__new__(Consumer)
     consumer.hub = consumer._drain = None
-    consumer._connects, consumer.guard = False, SimpleNamespace(being_given={1})
+    consumer._connects = True
     asked: list[int] = []
     monkeypatch.setattr(module.watchdog, "stopping", lambda: asked.append(1))
     consumer._beat()

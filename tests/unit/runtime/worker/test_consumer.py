@@ -90,7 +90,7 @@ def gathering(hub: Hub, flushed: list[str]) -> Consumer:
     """A prefork worker's consumer in the loop of ``hub``, whose events leave into ``flushed``."""
     consumer: Consumer = Consumer.__new__(Consumer)
     consumer._drain, consumer._gathers_events = None, False
-    consumer.hub, consumer.timer, consumer.batches = hub, hub.timer, None
+    consumer.hub, consumer.timer, consumer.batches, consumer.slots = hub, hub.timer, None, None
     consumer.controller = consumer.pool = None
     consumer.task_buckets = {}
     consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))

@@ -201,6 +201,7 @@ def finder(runs: set[int], slots: Any = None, jobs: int = 0) -> Finder:
             blueprint=SimpleNamespace(state=bootsteps.RUN),
             guard=SimpleNamespace(runs=lambda request: id(request) in runs),
             batches=None,
+            slots=None,
             controller=SimpleNamespace(semaphore=slots),
             pool=SimpleNamespace(uses_semaphore=slots is not None, _pool=SimpleNamespace(_cache=range(jobs))),
         )
