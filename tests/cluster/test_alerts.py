@@ -5,20 +5,16 @@ What the hosts log reaches a collector.
 
 from __future__ import annotations
 
-import ipaddress
 import json
 import ssl
-import threading
-import time
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
 
 import httpx
 import pytest
 from harness import PATIENCE, ROOT, eventually
-from labcluster import FIGURES, LAB, LabCluster, needs_docker
+from labcluster import LAB, LabCluster, needs_docker
 from otlp import Collector, collecting
+from webhook import Hook
 
 from clusterkit.ops.plan import urls
 from clusterkit.ops.record import secrets
@@ -50,39 +46,6 @@ WATERMARK = "/opt/clusterkit/bin/rabbitmqctl set_vm_memory_high_watermark"
 STOPPED = {"h1": "clusterkit-scheduler", "h2": "clusterkit-scheduler clusterkit-worker-io"}
 
 
-class Hook:
-    """A web hook at ``address`` that keeps what it gets, each message with the time at which it came."""
-
-    def __init__(self, address: str) -> None:
-        self.messages: list[tuple[float, dict[str, Any]]] = []
-        messages = self.messages
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                messages.append((time.time(), message))
-                self.send_response(204)
-                self.end_headers()
-
-            def log_message(self, *_: object) -> None:
-                """Say nothing."""
-
-        self.server = ThreadingHTTPServer((address, 0), Handler)
-        self.url = f"http://{address}:{self.server.server_port}"
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-
-    def told(self, status: str, since: float) -> dict[str, float]:
-        """Return the expected alerts that were told of as ``status``, with the seconds it took."""
-        found: dict[str, float] = {}
-        for when, message in self.messages:
-            for alert in message["alerts"]:
-                name = alert["labels"]["alertname"]
-                expected = name in EXPECTED and EXPECTED[name].items() <= alert["labels"].items()
-                if when > since and alert["status"] == status and expected:
-                    found.setdefault(name, when - since)
-        return found
-
-
 @pytest.fixture(scope="module")
 def lab() -> Iterator[LabCluster]:
     """Two blank hosts, which both are to watch the cluster: one has the broker, one the worker nodes."""
@@ -97,23 +60,17 @@ def lab() -> Iterator[LabCluster]:
 
 
 @pytest.fixture(scope="module")
-def here(lab: LabCluster) -> str:
-    """This machine, which is at the first address of the lab's network."""
-    return str(ipaddress.ip_network(f"{lab.model.hosts['h1'].address}/24", strict=False)[1])
-
-
-@pytest.fixture(scope="module")
-def hook(here: str) -> Iterator[Hook]:
+def hook(lab: LabCluster) -> Iterator[Hook]:
     """A web hook."""
-    hook = Hook(here)
+    hook = Hook(lab, EXPECTED)
     yield hook
     hook.server.shutdown()
 
 
 @pytest.fixture(scope="module")
-def collector(here: str) -> Iterator[tuple[Collector, str]]:
+def collector(lab: LabCluster) -> Iterator[tuple[Collector, str]]:
     """A collector of logs, and its URL."""
-    with collecting(address=here) as found:
+    with collecting(address=lab.gateway) as found:
         yield found
 
 
@@ -202,38 +159,23 @@ def test_each_fault_is_told_and_when_it_is_over(
         return all(browser.get(url, params=query).json()["data"]["result"] for url in asked)
 
     eventually(counted, what="each Prometheus has the node's counters", cluster=watched, every=2)
-    began = time.time()
-    for host, services in STOPPED.items():
-        watched.on(host, f"systemctl stop {services}")
-    for _ in range(10):
-        app.send_task(TASK, (-1,), queue="cpu")
-    for _ in range(9):
-        app.send_task(TASK, (1,), queue="io")
-    app.send_task("tasks.nobody.knows", queue="cpu")
-    watched.on("h1", f"{WATERMARK} 0.00001")
-    eventually(
-        lambda: hook.told("firing", began).keys() == EXPECTED.keys(),
-        what=f"a message about each of {', '.join(EXPECTED)}",
-        within=LONGEST,
-        cluster=watched,
-        every=2,
-    )
-    fired, mended = hook.told("firing", began), time.time()
-    watched.on("h1", f"{WATERMARK} 0.4")
-    for host, services in STOPPED.items():
-        watched.on(host, f"systemctl start {services}")
-    for _ in range(60):
-        app.send_task(TASK, (1,), queue="cpu")
-    watched.make("dlq-drop", "ALL=yes", "YES=yes")
-    eventually(
-        lambda: hook.told("resolved", mended).keys() == EXPECTED.keys(),
-        what="a message that each is over",
-        within=LONGEST,
-        cluster=watched,
-        every=2,
-    )
-    over = hook.told("resolved", mended)
-    FIGURES.extend(
-        f"{name}: told of {fired[name]:.0f} s after the fault, over {over[name]:.0f} s after the mend"
-        for name in sorted(fired, key=fired.__getitem__)
-    )
+
+    def cause() -> None:
+        for host, services in STOPPED.items():
+            watched.on(host, f"systemctl stop {services}")
+        for _ in range(10):
+            app.send_task(TASK, (-1,), queue="cpu")
+        for _ in range(9):
+            app.send_task(TASK, (1,), queue="io")
+        app.send_task("tasks.nobody.knows", queue="cpu")
+        watched.on("h1", f"{WATERMARK} 0.00001")
+
+    def mend() -> None:
+        watched.on("h1", f"{WATERMARK} 0.4")
+        for host, services in STOPPED.items():
+            watched.on(host, f"systemctl start {services}")
+        for _ in range(60):
+            app.send_task(TASK, (1,), queue="cpu")
+        watched.make("dlq-drop", "ALL=yes", "YES=yes")
+
+    hook.tells_of(cause, mend, within=LONGEST)

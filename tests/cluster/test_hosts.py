@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import shutil
 import ssl
 import subprocess
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -17,8 +16,7 @@ from labcluster import FIGURES, LabCluster, up_result
 
 from clusterkit.ops.change import baseline
 from clusterkit.ops.change.baseline import Baseline
-from clusterkit.ops.plan import addresses
-from clusterkit.ops.record import appenvironment, pki
+from clusterkit.ops.record import appenvironment
 from clusterkit.runtime import client
 
 BROKERS = ("h1", "h2", "h3")
@@ -196,7 +194,7 @@ def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
 ) -> None:
     cluster.make("cluster-rotate", "DUE=1")  # what earlier tests left
     before, other = _processes(cluster), _serial(cluster, "h2", cluster.model.ports.amqp)
-    _show_short_lived(cluster, "h1", tmp_path, timedelta(days=30, hours=1))
+    cluster.show_short_lived("h1", tmp_path, timedelta(days=30, hours=1))
     status = cluster.make("cluster-status", code=7)
     assert "the certificate of h1 (amqp, management) ends on" in status.stdout
     assert "in 30 days: make cluster-rotate CLUSTER=" in status.stdout
@@ -213,17 +211,6 @@ def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
     again = cluster.make("cluster-rotate", "DUE=1")
     assert again.stdout.startswith("nothing is due; first to end: the certificate of ")
     assert (len(again.stdout.splitlines()), again.stderr) == (1, "")
-
-
-def _show_short_lived(cluster: LabCluster, host: str, directory: Path, left: timedelta) -> None:
-    """Have a host's broker show a certificate that the control machine knows nothing of."""
-    shutil.copytree(cluster.model.state_dir / "pki", directory / "pki")
-    made = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME + left
-    issued = pki.rotate(directory / "pki", addresses.identities(cluster.model), now=made).hosts[host]
-    tls = f"{cluster.model.home}/rabbitmq/tls"
-    for name, text in {"cert": issued.certificate, "key": issued.key}.items():
-        cluster.on(host, f"cat >{tls}/{name}.pem <<'END'\n{text}END")
-    cluster.on(host, f"{cluster.model.home}/bin/rabbitmqctl --quiet eval 'ssl:clear_pem_cache().'")
 
 
 def _processes(cluster: LabCluster) -> dict[tuple[str, str], int]:

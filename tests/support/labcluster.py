@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import json
 import os
+import shutil
 import subprocess
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
 from harness import BIN, ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT, LocalCluster
+
+from clusterkit.ops.plan import addresses
+from clusterkit.ops.record import pki
 
 #: The lab of these tests, and how the names of their other labs begin. Of this checkout alone, for all share
 #: one Docker engine; the same each time, so that what an interrupted run left is found again.
@@ -71,6 +78,21 @@ class LabCluster(LocalCluster):
         assert not ledger["results_missing"]
         assert ledger["sent"] >= 200
         return ledger
+
+    @property
+    def gateway(self) -> str:
+        """This machine, which is at the first address of the lab's network."""
+        return str(ipaddress.ip_network(f"{self.model.hosts['h1'].address}/24", strict=False)[1])
+
+    def show_short_lived(self, host: str, directory: Path, left: timedelta) -> None:
+        """Have a host's broker show a certificate that the control machine knows nothing of."""
+        shutil.copytree(self.model.state_dir / "pki", directory / "pki")
+        made = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME + left
+        issued = pki.rotate(directory / "pki", addresses.identities(self.model), now=made).hosts[host]
+        tls = f"{self.model.home}/rabbitmq/tls"
+        for name, text in {"cert": issued.certificate, "key": issued.key}.items():
+            self.on(host, f"cat >{tls}/{name}.pem <<'END'\n{text}END")
+        self.on(host, f"{self.model.home}/bin/rabbitmqctl --quiet eval 'ssl:clear_pem_cache().'")
 
     def container(self, host: str) -> str:
         """The container of a host."""

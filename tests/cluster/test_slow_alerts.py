@@ -1,0 +1,83 @@
+"""Alerts about brokers, stores, certificates, disks and long waits: real faults, as long as it takes.
+
+The disk needs most: an hour for a trend, and twenty minutes in which it lasts.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import yaml
+from labcluster import LAB, LabCluster, new_lab
+from webhook import Hook
+
+from clusterkit.ops.live import session
+
+#: Seconds.
+LONGEST = 6_000
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * LONGEST)]
+SLEEP = "tasks.probes.sleep"
+EXPECTED: dict[str, dict[str, str]] = {
+    "ClusterkitStoreNearlyFull": {},
+    "ClusterkitStoreReplicaMissing": {},
+    "ClusterkitBrokerMissing": {},
+    "ClusterkitCertificateEnds": {"host": "h1", "severity": "ticket"},
+    "ClusterkitTasksWaitLong": {"task": SLEEP},
+    "ClusterkitDiskFills": {"host": "h1"},
+}
+NODES = [
+    {"name": "slow", "pool": "threads", "queues": ["cpu"], "concurrency": 1, "hosts": ["h1"]},
+    {"name": "rest", "pool": "threads", "queues": ["default", "io"], "hosts": ["h2", "h3"]},
+]
+STORE = "/opt/clusterkit/bin/valkey-cli"
+SERVERS = "clusterkit-rabbitmq clusterkit-valkey"
+#: As the worker node of h1 sees the host.
+AS_THE_NODE = "nsenter --mount --target $(systemctl show --value --property MainPID clusterkit-worker-slow)"
+#: 50 MB are left, and gone in three hours.
+FILL = "while sleep 10; do head --bytes 45K /dev/zero >>/var/log/chatty; done"
+
+
+def test_each_fault_is_told_and_when_it_is_over(tmp_path: Path) -> None:
+    with new_lab(f"{LAB}-slow", "HOSTS=3") as lab:
+        hook = Hook(lab, EXPECTED)
+        watching = {"prometheus": True, "alerts": {"webhook": {"command": f"echo {hook.url}"}}}
+        settings = yaml.safe_load(lab.variables.read_text()) | watching | {"worker_nodes": NODES}
+        lab.variables.write_text(yaml.safe_dump(settings))
+        lab.make("cluster-up")
+        master = session.store_master(lab.model)
+        replica = "h3" if master == "h2" else "h2"
+
+        def cause() -> None:
+            app = lab.producer()
+            for _ in range(300):
+                app.send_task(SLEEP, [20], queue="cpu")
+            fill_the_store(lab, master)
+            fill_a_disk(lab)
+            lab.show_short_lived("h1", tmp_path, timedelta(days=20))
+            lab.on(replica, f"systemctl stop {SERVERS}")
+
+        def mend() -> None:
+            lab.on(replica, f"systemctl start {SERVERS}")
+            lab.on(master, f"{STORE} config set maxmemory 1gb")
+            lab.on("h1", f"systemctl stop chatty && {AS_THE_NODE} umount /var/log")
+            lab.make("queue-dump", "QUEUE=cpu", f"FILE={tmp_path / 'waiting'}")
+            lab.make("cluster-rotate")
+
+        hook.tells_of(cause, mend, within=LONGEST)
+        hook.server.shutdown()
+
+
+def fill_the_store(lab: LabCluster, master: str) -> None:
+    """Leave it a tenth of its memory, which is enough for the results that are to come."""
+    lab.on(master, f"{STORE} setrange filler 60000000 x")
+    (used,) = re.findall(r"^used_memory:(\d+)", lab.on(master, f"{STORE} info memory"), re.MULTILINE)
+    assert lab.on(master, f"{STORE} config set maxmemory {int(used) * 10 // 9}") == "OK\n"
+
+
+def fill_a_disk(lab: LabCluster) -> None:
+    """Give h1 a small disk for logs, and a program that writes to it."""
+    small = "mount -t tmpfs -o size=500M none /var/log && fallocate --length 450M /var/log/chatty"
+    lab.on("h1", f"{AS_THE_NODE} sh -c '{small}' && systemd-run --unit chatty {AS_THE_NODE} sh -c '{FILL}'")
