@@ -1,6 +1,7 @@
 ---
 # Of the queues themselves: the HTTP API's figures are seconds old. Looks again for a minute while there are too few: a
 # queue may have no leader yet, and a message with a delay may just be on its way from one queue to the next.
+# Not of queues that expire, which are those of control commands: their messages are gone after five minutes anyway.
 - name: Count the messages of each queue
   ansible.builtin.command:
     argv:
@@ -9,8 +10,10 @@
       - eval
       - >-
         Count = fun(Queue) -> case catch rabbit_amqqueue:stat(Queue) of {ok, Messages, _} -> Messages; _ -> 0 end end,
+        Stays = fun(Queue) -> amqqueue:is_durable(Queue)
+        andalso not lists:keymember(<<"x-expires">>, 1, amqqueue:get_arguments(Queue)) end,
         Look = fun Again(Left) ->
-        Found = [{Count(Queue), amqqueue:get_name(Queue)} || Queue <- rabbit_amqqueue:list(), amqqueue:is_durable(Queue)],
+        Found = [{Count(Queue), amqqueue:get_name(Queue)} || Queue <- rabbit_amqqueue:list(), Stays(Queue)],
         case lists:sum([Messages || {Messages, _} <- Found]) >= {{ rabbitmq_expected_messages }} orelse Left =:= 0 of
         true -> Found; false -> timer:sleep(5000), Again(Left - 1) end end,
         [io:format("~b ~ts~n", [Messages, Name]) || {Messages, {resource, _, queue, Name}} <- Look(12)], ok.

@@ -103,8 +103,10 @@ def missing(before: Holdings, after: Holdings) -> list[str]:
     return [*found, *gone[:_SHOWN], *more]
 
 
-def switch(cluster: Cluster, wanted: BrokerUpgrade, console: Console, *, gate_timeout: int) -> SwitchResult:
-    """Do what of the upgrade is left.
+def switch(
+    cluster: Cluster, wanted: BrokerUpgrade, console: Console, *, gate_timeout: int, force: bool = False
+) -> SwitchResult:
+    """Do what of the upgrade is left; with ``force`` clients are let in also when something is missing.
 
     Raises:
         DeployError, InterruptedByUserError: clients are let in again if no broker was stopped; else they stay
@@ -123,7 +125,7 @@ def switch(cluster: Cluster, wanted: BrokerUpgrade, console: Console, *, gate_ti
             run.close()
         try:
             if run.wanted.stage == "exchange":
-                run.exchange()
+                run.exchange(force=force)
             run.open()
         except InterruptedByUserError as error:
             raise InterruptedByUserError(
@@ -165,17 +167,20 @@ class _Run:
             raise
         self.wanted = self.wanted.at(self._cluster, "exchange", held)
 
-    def exchange(self) -> None:
+    def exchange(self, *, force: bool) -> None:
         """Stop all brokers, replace their packages, start them, and compare."""
         outcome = self._play(_EXCHANGE, broker_messages=self.wanted.held.total)
-        lost = missing(self.wanted.held, self._holdings(outcome))
-        if lost:
+        held = self._holdings(outcome)
+        lost = missing(self.wanted.held, held)
+        if force:
+            self._progress.tell(*(f"given up: {line}" for line in lost))
+        elif lost:
             raise ClusterUnhealthyError(
                 f"clients are still shut out: the brokers run {self.wanted.after}, and lack what they had. It"
                 f" is in the copy of their data that each host has:\n  " + "\n  ".join(lost),
-                next_step=f"{_HOW} says how to bring it back",
+                next_step=f"{_HOW} says how to bring it back, or to go on without it",
             )
-        self.wanted = self.wanted.at(self._cluster, "open")
+        self.wanted = self.wanted.at(self._cluster, "open", held if lost else self.wanted.held)
 
     def open(self) -> None:
         """Let clients in."""

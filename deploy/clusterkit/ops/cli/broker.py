@@ -65,6 +65,9 @@ def upgrade(
         typer.Option(help=f"Debian's release that has it, as {RELEASES[-1]}. Default: the hosts' own."),
     ] = None,
     timeout: Timeout = 120,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on without what the last run named as missing.")
+    ] = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
@@ -92,7 +95,9 @@ def upgrade(
         if not unfinished:
             steps = brokerswitch.steps(loaded, done)
             confirm_steps(steps, "all brokers stop for this upgrade", yes=yes)
-        switched = brokerswitch.switch(loaded, done, stderr, gate_timeout=timeout)
+        switched = brokerswitch.switch(
+            loaded, done, stderr, gate_timeout=timeout, force=force and bool(unfinished)
+        )
         if as_json:
             print_json(switched.to_json())
         else:

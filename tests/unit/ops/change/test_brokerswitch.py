@@ -147,3 +147,12 @@ def test_clients_stay_shut_out_while_something_is_missing_and_nothing_else_may_s
     holdings[:] = [HELD]
     brokerswitch.switch(cluster, left, QUIET, gate_timeout=9)
     assert handed.names[-2:] == ["broker_exchange", "broker_open"]
+
+
+def test_who_knows_what_is_missing_can_go_on_without_it(
+    cluster: Cluster, handed: Handed, holdings: list[Holdings]
+) -> None:
+    holdings[1] = Holdings(HELD.declared, {"cpu": 1})
+    done = brokerswitch.switch(cluster, WANTED, QUIET, gate_timeout=9, force=True)
+    assert (done.messages, handed.names[-1]) == (1, "broker_open")
+    assert BrokerUpgrade.load(cluster) is None
