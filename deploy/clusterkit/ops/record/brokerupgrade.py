@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
+#: In the cluster's state directory.
+FILE = "broker-upgrade.json"
 #: What is to be done next. Each can be begun again.
 Stage = Literal["close", "exchange", "open"]
 
@@ -94,4 +96,4 @@ def refuse(cluster: Cluster) -> None:
 
 
 def _path(cluster: Cluster) -> Path:
-    return cluster.state_dir / "broker-upgrade.json"
+    return cluster.state_dir / FILE

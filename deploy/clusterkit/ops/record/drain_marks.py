@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
+#: In the cluster's state directory.
+FILE = "drained.json"
+
 
 @dataclass(frozen=True)
 class DrainMark:
@@ -31,7 +34,7 @@ class DrainMark:
 
 
 def _path(cluster: Cluster) -> Path:
-    return cluster.state_dir / "drained.json"
+    return cluster.state_dir / FILE
 
 
 def marks(cluster: Cluster) -> tuple[DrainMark, ...]:

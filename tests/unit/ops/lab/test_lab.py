@@ -142,6 +142,20 @@ def test_a_changed_setting_outlives_the_next_lab_up(written: Lab) -> None:
     assert "h8" in load("lab", written.root).group("workers")
 
 
+def test_lab_down_forgets_what_its_hosts_were_in_the_middle_of(
+    written: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lab, "_need_engine", lambda: None)
+    monkeypatch.setattr(machines, "containers", lambda _: {})
+    monkeypatch.setattr(machines, "subnet", lambda _: None)
+    state = written.directory.parent
+    state.mkdir(parents=True)
+    for name in ("broker-upgrade.json", "drained.json", "secrets.yml"):
+        (state / name).touch()
+    lab.down(written)
+    assert [file.name for file in state.iterdir()] == ["secrets.yml"]
+
+
 def test_lab_down_leaves_a_file_of_the_users_in_the_inventory(written: Lab) -> None:
     notes = written.inventory / "notes.md"
     notes.touch()
