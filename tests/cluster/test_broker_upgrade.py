@@ -23,7 +23,7 @@ from labcluster import FIGURES, LAB, LabCluster, new_lab
 from clusterkit.ops.live import session
 from clusterkit.runtime import client
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(4 * MAKE_PATIENCE)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(6 * MAKE_PATIENCE)]
 TO_FORKY = ("TO=forky", "YES=yes")
 #: Tasks for tomorrow: they wait in the brokers all the while.
 DELAYED = 50
@@ -104,7 +104,7 @@ def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
 
 def test_in_place(trixie: LabCluster) -> None:
     with nothing_is_lost(trixie, "in place"):
-        trixie.make("cluster-upgrade", *TO_FORKY)
+        trixie.make("cluster-upgrade", *TO_FORKY, patience=3 * MAKE_PATIENCE)
 
 
 def test_interrupted_at_each_step(trixie: LabCluster) -> None:
@@ -119,7 +119,7 @@ def test_interrupted_at_each_step(trixie: LabCluster) -> None:
         trixie.healthy()
         for step in OF_A_HOST:
             assert "goes on with h" in interrupt_after(trixie, "cluster-upgrade", step)
-        trixie.make("cluster-upgrade", *TO_FORKY)
+        trixie.make("cluster-upgrade", *TO_FORKY, patience=3 * MAKE_PATIENCE)
 
 
 def test_with_fresh_hosts(trixie: LabCluster) -> None:

@@ -72,7 +72,9 @@ class LocalCluster:
     def home(self) -> Path:
         return ROOT / ".cluster" / self.name
 
-    def make(self, target: str, *variables: str, code: int = 0) -> subprocess.CompletedProcess[str]:
+    def make(
+        self, target: str, *variables: str, code: int = 0, patience: int = MAKE_PATIENCE
+    ) -> subprocess.CompletedProcess[str]:
         """Run a make target on this cluster; fail with all it printed unless it ends with ``code``.
 
         make itself ends with 2 whatever failed, and names the command's code in its last line.
@@ -84,7 +86,7 @@ class LocalCluster:
             env=ENVIRONMENT,
             capture_output=True,
             text=True,
-            timeout=MAKE_PATIENCE,
+            timeout=patience,
             check=False,
         )
         said = f"Error {code}" if code else ""
