@@ -268,9 +268,7 @@ def test_delayed_tasks_whose_queue_was_away_when_they_were_due_come_soon_after(
         rabbitmqctl(cluster, "eval", f"ok = ra:{step}(quorum_queues, {queue}).")
 
     supervisorctl(cluster, "restart", "rabbitmq")  # the queue of delays then asks for the other anew
-    rabbitmqctl(cluster, "await_startup")
-    with cluster.broker() as broker:
-        eventually(lambda: broker.queues()["io"].consumers, what="the worker is back", cluster=cluster)
+    eventually(cluster.serves, what="the broker and its worker nodes are back", cluster=cluster, every=1)
     queue_io("stop_server")
     try:
         load.send(5, 0.01, "io", countdown=1)
