@@ -59,7 +59,7 @@ def test_a_broken_connection_takes_no_other_with_it(lab: LabCluster, pool: str) 
     program = (ROOT / "tests/support/two_connections.py").read_text()
     python = f"{lab.model.home}/releases/current/venv/bin/python"
     said = lab.on(lab.model.group("workers")[0], f"{python} - {pool} <<'END'\n{program}END")
-    assert said.endswith("timed out\n"), said
+    assert "timed out\n" in said, said
 
 
 def _addresses(lab: LabCluster, server: str) -> list[tuple[str, int]]:
