@@ -33,7 +33,6 @@ from tests.benchmarks.workloads import (
     publish,
     stored,
     waiting,
-    watching,
 )
 
 if TYPE_CHECKING:
@@ -43,7 +42,7 @@ WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
     for module in (
         *(publish, drain, stored, waiting, cpu, latency, mixed, profiles),
-        *(calls, cpumap, watching, nodes, backlog, idle),
+        *(calls, cpumap, nodes, backlog, idle),
     )
 }
 PAGE = ROOT / "docs" / "performance.md"
