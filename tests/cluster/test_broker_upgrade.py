@@ -115,7 +115,7 @@ def test_interrupted_at_each_step(trixie: LabCluster) -> None:
         for step in WHILE_CLIENTS_WAIT:
             assert "clients are shut out until" in interrupt_after(trixie, "broker-upgrade", step)
             assert "are being upgraded" in trixie.make("cluster-up", code=4).stderr
-        trixie.make("broker-upgrade")
+        assert json.loads(trixie.make("broker-upgrade", "JSON=yes").stdout)["messages"] >= DELAYED
         trixie.healthy()
         for step in OF_A_HOST:
             assert "goes on with h" in interrupt_after(trixie, "cluster-upgrade", step)
