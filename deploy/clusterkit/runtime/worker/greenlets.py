@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import itertools
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from celery.concurrency.base import apply_target
 
+from clusterkit.runtime.worker.slots import LOOK
+
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-#: Seconds between two looks of a stopping worker whether its tasks have ended.
-_LOOK: Final = 0.05
 
 
 class Greenlets:
@@ -38,7 +37,7 @@ class Greenlets:
     def wait(self) -> None:
         """Wait until all jobs have ended."""
         while self._slots.counter < self._pool.limit:
-            time.sleep(_LOOK)
+            time.sleep(LOOK)
 
     def _run(self, number: int, *job: Any) -> None:
         running = self._pool._pool_map  # noqa: SLF001 - by which Celery ends them

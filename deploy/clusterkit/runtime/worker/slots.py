@@ -8,11 +8,17 @@ is to stop. With long tasks the broker seems silent, so the node connects anew, 
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import signals
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+#: Seconds between two looks of a stopping worker whether its tasks have ended.
+LOOK: Final = 0.05
 
 
 class Slots:
@@ -25,6 +31,7 @@ class Slots:
         self._pool, self._give, self._lost = pool, give, lost
         self._feeds = False
         self.waiting: deque[Any] = deque()
+        signals.eventlet_pool_preshutdown.connect(self._wait_for_eventlet, sender=pool)
 
     def take(self, request: Any) -> None:
         """Have ``request`` run, and return at once."""
@@ -38,6 +45,11 @@ class Slots:
         waiting = list(self.waiting)
         self.waiting.clear()
         return waiting
+
+    def _wait_for_eventlet(self, **_: Any) -> None:
+        """Wait until its tasks have ended, which eventlet does not see while `_feed` waits for a slot."""
+        while self._pool._pool.running():  # noqa: SLF001 - eventlet's, below Celery's
+            time.sleep(LOOK)
 
     def _feed(self) -> None:
         greenlets = self._pool._pool  # noqa: SLF001 - eventlet's or gevent's, below Celery's
