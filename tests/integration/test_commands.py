@@ -83,11 +83,11 @@ def test_a_node_takes_tasks_from_one_more_queue_and_leaves_it_again(operator: Ce
         consumes(operator, name, {name})
 
 
-@pytest.mark.parametrize("node", ["gevent", "eventlet"])
-def test_a_node_with_more_tasks_than_greenlets_hears_its_broker_and_gives_them_back_when_it_stops(
+@pytest.mark.parametrize("node", ["gevent", "eventlet", "threads"])
+def test_a_node_with_more_tasks_than_slots_hears_its_broker_and_gives_them_back_when_it_stops(
     cluster: LocalCluster, operator: Celery, store: Any, node: str
 ) -> None:
-    """Two greenlets, and two tasks from each of two queues."""
+    """Two slots, and two tasks from each of two queues."""
     gate, service = f"{node}-is-full", cluster.running_slot(f"worker-{node}")
 
     def holds(what: str) -> int:
@@ -96,16 +96,16 @@ def test_a_node_with_more_tasks_than_greenlets_hears_its_broker_and_gives_them_b
     def send(queue: str) -> list[AsyncResult]:
         return [operator.send_task("promises.app.hold", [gate], queue=queue) for _ in range(2)]
 
-    with cluster.without(cluster.running_slot("worker-threads")):
-        told(operator, "add_consumer", node, queue="threads")
-        consumes(operator, node, {node, "threads"})
+    with cluster.without(cluster.running_slot("worker-default")):
+        told(operator, "add_consumer", node, queue="default")
+        consumes(operator, node, {node, "default"})
         running = send(node)
         try:
-            eventually(lambda: holds("active") == 2, what="both greenlets are at work")
-            waiting = send("threads")
+            eventually(lambda: holds("active") == 2, what="both slots are at work")
+            waiting = send("default")
             eventually(lambda: holds("reserved") == 2, what="it has read both that came after them")
             os.kill(cluster.pid_of(service), signal.SIGTERM)
-            eventually(lambda: cluster.waiting("threads") == 2, what="they are back while the others run")
+            eventually(lambda: cluster.waiting("default") == 2, what="they are back while the others run")
         finally:
             store.set(f"clusterkit:executions:{gate}", 1)
     assert [(one.get(timeout=PATIENCE), runs(store, one)) for one in running + waiting] == [("ended", 1)] * 4

@@ -271,10 +271,13 @@ class Consumer(celery.worker.consumer.Consumer):
         self._gathers_events = False
         self._flush_events()
 
+    def withdraw(self) -> list[Any]:
+        """Return the requests that wait for a free greenlet or thread; none of them will run."""
+        return self.slots.withdraw() if self.slots else self.guard.withdraw()
+
     def on_connection_error_after_connected(self, exc: Exception) -> None:
         """End what the lost connection had delivered; what waits would begin in its place."""
-        if self.slots:
-            self.slots.withdraw()
+        self.withdraw()
         super().on_connection_error_after_connected(exc)
 
     def on_close(self) -> None:
@@ -290,8 +293,7 @@ class Consumer(celery.worker.consumer.Consumer):
             if self.batches:
                 self.batches.withdraw()
                 self.batches.forget()
-            if self.slots:
-                self.slots.withdraw()
+            self.withdraw()
             super().on_close()
 
     def _acknowledge(self, message: Message) -> bool:

@@ -104,12 +104,8 @@ def end_task(request: Any, pool: Any) -> None:
 
 
 def _not_begun(consumer: Any) -> Iterator[Any]:
-    """Yield the requests that no process has, and see to it that none gets them any more.
-
-    A pool of threads has taken all.
-    """
-    if consumer.slots:
-        yield from consumer.slots.withdraw()
+    """Yield the requests that have not begun, and see to it that none gets them any more."""
+    yield from consumer.withdraw()
     semaphore = consumer.controller.semaphore
     if not consumer.pool.uses_semaphore or semaphore is None:
         return

@@ -9,6 +9,7 @@ unacknowledged for ever. In a thread or a greenlet nobody hears of it: the same,
 from __future__ import annotations
 
 import weakref
+from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
 
 from billiard.einfo import ExceptionInfo
@@ -103,6 +104,10 @@ class Guard:
     def runs(self, request: Any) -> bool:
         """Whether the pool has ``request``: it runs it, or will."""
         return request in self._runs and not self._runs[request].over
+
+    def withdraw(self) -> list[Any]:
+        """Return the requests that wait for a free thread; none of them will run."""
+        return [request for request, run in list(self._runs.items()) if run.cancel()]
 
     def kept(self, request: Any, callback: Callable[..., Any]) -> Callable[..., Any]:
         """Return ``callback``, after whose error ``request`` is settled all the same."""
@@ -241,6 +246,11 @@ class Run:
         if run is not None:
             self._handle = weakref.ref(run)  # it holds the request, which this belongs to
         return handle
+
+    def cancel(self) -> bool:
+        """Keep it from beginning if it waits for a thread, and say whether it did."""
+        handle = self._handle() if self._handle else None
+        return isinstance(handle, Future) and not handle.done() and handle.cancel()
 
     @property
     def over(self) -> bool:

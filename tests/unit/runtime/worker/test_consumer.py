@@ -92,6 +92,7 @@ def gathering(hub: Hub, flushed: list[str]) -> Consumer:
     consumer._drain, consumer._gathers_events = None, False
     consumer.hub, consumer.timer, consumer.batches, consumer.slots = hub, hub.timer, None, None
     consumer.controller = consumer.pool = None
+    consumer.guard = SimpleNamespace(withdraw=list)  # type: ignore[assignment]
     consumer.task_buckets = {}
     consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))
     return consumer
