@@ -33,6 +33,7 @@ from tests.benchmarks.workloads import (
     publish,
     stored,
     waiting,
+    watching,
 )
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
     for module in (
         *(publish, drain, stored, waiting, cpu, latency, mixed, profiles),
-        *(calls, cpumap, nodes, backlog, idle),
+        *(calls, cpumap, watching, nodes, backlog, idle),
     )
 }
 PAGE = ROOT / "docs" / "performance.md"

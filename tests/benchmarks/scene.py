@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import secrets
@@ -27,6 +28,7 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.live import session
 from clusterkit.ops.plan import topology
 from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.base.profiles import PROFILE_VARIABLE
 from tests.benchmarks.processes import Measured, MeasureError, in_turn, running, until_told
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -132,6 +134,22 @@ class Scene:
                 {**environment, "CLUSTERKIT_SERVICE": f"idle-{number}", "CLUSTERKIT_NODE_FILE": str(size)}
             )
         with running(commands, environments, self.log) as started:
+            yield started
+
+    @contextlib.contextmanager
+    def variant(self, name: str, profile: str, **settings: str) -> Iterator[list[psutil.Process]]:
+        """Run the worker node ``name`` meanwhile, with other ``settings`` in its cluster file.
+
+        It takes in advance as it was deployed, whatever the ``profile``. Its packages are the checkout's.
+        """
+        command, environment = self._deployed(name)
+        file = self.directory / "variant.json"
+        file.touch(0o600)
+        said = json.loads(Path(environment[CONFIG_VARIABLE]).read_text(encoding="utf-8"))
+        file.write_text(json.dumps(said | settings), encoding="utf-8")
+        environment |= {CONFIG_VARIABLE: str(file), PROFILE_VARIABLE: profile, "PYTHONPATH": str(_APP)}
+        arguments = command[command.index("--app") :]
+        with running([_command("celery", *arguments)], [environment], self.log) as started:
             yield started
 
     @contextlib.contextmanager

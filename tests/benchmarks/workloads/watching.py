@@ -1,0 +1,51 @@
+"""What it costs to be watched: no-ops with events, log lines and traces, and without."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from http import HTTPStatus
+
+import psutil
+
+from tests.benchmarks.scene import Scene
+from tests.benchmarks.systems import KIT_DEFAULT, Kind
+from tests.benchmarks.workload import Workload
+from tests.benchmarks.workloads import drain
+from tests.support.otlp import collecting
+
+
+@contextmanager
+def _node(
+    profile: str, scene: Scene, kind: Kind, *, everything: bool = False
+) -> Iterator[list[psutil.Process]]:
+    del kind
+    with collecting() as (collector, url):
+        collector.answer = HTTPStatus.ACCEPTED  # and reads none: it would be on another host
+        more = {"traces": url, "log_format": "json"} if everything else {}
+        with scene.variant(KIT_DEFAULT.queue, profile, **more) as started:
+            yield started
+
+
+WORKLOAD = Workload(
+    name="watching",
+    title="No-op tasks, by what is told of them",
+    unit="tasks/s",
+    contenders=tuple(
+        drain.contender(replace(KIT_DEFAULT, name=name, workers=workers), "noop", 10_000)
+        for name, workers in (
+            ("kit, all on", functools.partial(_node, "latency", everything=True)),
+            ("kit, default", functools.partial(_node, "latency")),
+            ("kit, all off", functools.partial(_node, "throughput")),
+        )
+    ),
+    notes=(
+        (
+            "By default a task has three events and two lines of log. All on: these lines are JSON, and each"
+            " task has a trace. All off: none of these. The counts for metrics cannot be switched off."
+        ),
+        *drain.COUNTED,
+    ),
+)
