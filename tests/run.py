@@ -26,8 +26,9 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: With cgroup v1 all containers together get as much of the cores as one session, and each server on this
 #: machine is a session. So the lab's seven hosts get seven shares, or its tests wait for all others.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
-#: A whole run has three processes (tests/conftest.py) and says what took longest.
-FOR_A_WHOLE_RUN = ["--numprocesses", "3", "--durations", "40"]
+#: A whole run has three processes (tests/conftest.py) and says what took longest. It ends at the fifth
+#: failure: on a cluster that one test broke each later one waits out its deadline, and buries the first.
+FOR_A_WHOLE_RUN = ["--numprocesses", "3", "--durations", "40", "--maxfail", "5"]
 
 
 def main() -> None:
