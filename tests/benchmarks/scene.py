@@ -28,7 +28,6 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.live import session
 from clusterkit.ops.plan import topology
 from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime.base.profiles import PROFILE_VARIABLE
 from tests.benchmarks.processes import Measured, MeasureError, in_turn, running, until_told
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -137,17 +136,19 @@ class Scene:
             yield started
 
     @contextlib.contextmanager
-    def variant(self, name: str, profile: str, **settings: str) -> Iterator[list[psutil.Process]]:
-        """Run the worker node ``name`` meanwhile, with other ``settings`` in its cluster file.
+    def variant(
+        self, name: str, variables: Mapping[str, str], **settings: str
+    ) -> Iterator[list[psutil.Process]]:
+        """Run the worker node ``name`` meanwhile, with more ``variables``, and ``settings`` in its cluster file.
 
-        It takes in advance as it was deployed, whatever the ``profile``. Its packages are the checkout's.
+        It takes in advance as it was deployed, whatever the profile. Its packages are the checkout's.
         """
         command, environment = self._deployed(name)
         file = self.directory / "variant.json"
         file.touch(0o600)
         said = json.loads(Path(environment[CONFIG_VARIABLE]).read_text(encoding="utf-8"))
         file.write_text(json.dumps(said | settings), encoding="utf-8")
-        environment |= {CONFIG_VARIABLE: str(file), PROFILE_VARIABLE: profile, "PYTHONPATH": str(_APP)}
+        environment |= {**variables, CONFIG_VARIABLE: str(file), "PYTHONPATH": str(_APP)}
         arguments = command[command.index("--app") :]
         with running([_command("celery", *arguments)], [environment], self.log) as started:
             yield started

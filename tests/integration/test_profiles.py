@@ -31,7 +31,7 @@ IN_BATCHES = PROCESSES * PROFILES["throughput"].batch
 SETTINGS: dict[str, Any] = {
     "queues": {"default": {}, "cpu": {"profile": "throughput"}, "io": {"profile": "long-tasks"}},
     "worker_nodes": [
-        {"name": "cpu", "queues": ["cpu"], "concurrency": PROCESSES},
+        {"name": "cpu", "queues": ["cpu"], "concurrency": PROCESSES, "task_events": False},
         {"name": "io", "queues": ["io"], "concurrency": 1, "time_limit": 3_600},
         {"name": "default", "queues": ["default"], "concurrency": PROCESSES},
     ],

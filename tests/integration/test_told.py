@@ -108,14 +108,11 @@ def test_of_a_long_error_begin_and_end_are_kept_and_what_is_left_out_is_said(
     sent = {
         queue: app.send_task("promises.app.many", [length], {"raised": True}, queue=queue) for queue in POOLS
     }
-    for queue, result in sent.items():
+    for result in sent.values():
         error = fate(result)
         assert isinstance(error, ValueError)
-        texts = [str(error), result.traceback]
-        if queue != "batches":  # whose profile sends no events
-            flower = shown_as_failed(cluster, result)
-            texts += [flower["exception"], flower["traceback"]]
-        for text in texts:
+        flower = shown_as_failed(cluster, result)
+        for text in (str(error), result.traceback, flower["exception"], flower["traceback"]):
             assert "characters left out ...]" in text
             assert len(text) < length / 100
 

@@ -82,8 +82,8 @@ WORKLOAD = Workload(
     notes=(
         (
             "Worker processes: one per core of every system. `kit` is without any setting, with events and"
-            " log lines; `kit, throughput` is a queue with that profile, which has neither. Prefetch of raw"
-            " py-amqp is 64, of taskiq 100, of Celery and dramatiq the default. dramatiq has 8 threads a"
+            " log lines; `kit, throughput` has neither: that profile, and `task_events: false`. Prefetch of"
+            " raw py-amqp is 64, of taskiq 100, of Celery and dramatiq the default. dramatiq has 8 threads a"
             " process."
         ),
         *COUNTED,

@@ -30,8 +30,8 @@ WORKLOAD = Workload(
             " gevent), threads (dramatiq), coroutines (taskiq)."
         ),
         (
-            "The kit's queue has the profile `throughput` (no events, no log lines), and its nodes take two"
-            " messages for each greenlet, as dramatiq does for each thread."
+            "The kit's queue has the profile `throughput` (no log lines). Its nodes send no task events,"
+            " and take two messages for each greenlet, as dramatiq does for each thread."
         ),
         (
             "Celery 5.7 with gevent waits up to 0.1 s for its events' connection after each message; so it"

@@ -10,22 +10,25 @@ from http import HTTPStatus
 
 import psutil
 
+from clusterkit.runtime.base.profiles import NO_EVENTS_VARIABLE, PROFILE_VARIABLE
 from tests.benchmarks.scene import Scene
 from tests.benchmarks.systems import KIT_DEFAULT, Kind
 from tests.benchmarks.workload import Workload
 from tests.benchmarks.workloads import drain
 from tests.support.otlp import collecting
 
+_NO_EVENTS = {NO_EVENTS_VARIABLE: "1"}
+
 
 @contextmanager
 def _node(
-    profile: str, scene: Scene, kind: Kind, *, everything: bool = False
+    variables: dict[str, str], scene: Scene, kind: Kind, *, everything: bool = False
 ) -> Iterator[list[psutil.Process]]:
     del kind
     with collecting() as (collector, url):
         collector.answer = HTTPStatus.ACCEPTED  # and reads none: it would be on another host
         more = {"traces": url, "log_format": "json"} if everything else {}
-        with scene.variant(KIT_DEFAULT.queue, profile, **more) as started:
+        with scene.variant(KIT_DEFAULT.queue, variables, **more) as started:
             yield started
 
 
@@ -36,9 +39,10 @@ WORKLOAD = Workload(
     contenders=tuple(
         drain.contender(replace(KIT_DEFAULT, name=name, workers=workers), "noop", 10_000)
         for name, workers in (
-            ("kit, all on", functools.partial(_node, "latency", everything=True)),
-            ("kit, default", functools.partial(_node, "latency")),
-            ("kit, all off", functools.partial(_node, "throughput")),
+            ("kit, all on", functools.partial(_node, {}, everything=True)),
+            ("kit, default", functools.partial(_node, {})),
+            ("kit, no task events", functools.partial(_node, _NO_EVENTS)),
+            ("kit, all off", functools.partial(_node, {**_NO_EVENTS, PROFILE_VARIABLE: "throughput"})),
         )
     ),
     notes=(

@@ -9,6 +9,7 @@ import pytest
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.plan.rolevalues import RoleValues
+from clusterkit.runtime.base import profiles
 
 ROOT = Path(__file__).parents[3]
 
@@ -45,6 +46,11 @@ def test_a_limit_of_a_node_is_one_of_its_service(option: dict[str, Any]) -> None
 def test_a_node_may_write_to_the_directories_that_the_inventory_gives_it() -> None:
     assert "writable" not in service_of()
     assert service_of(writable=("/srv/reports",))["writable"] == ["/srv/reports"]
+
+
+def test_a_node_is_told_when_it_is_to_send_no_task_events() -> None:
+    assert profiles.NO_EVENTS_VARIABLE not in service_of()["environment"]
+    assert profiles.NO_EVENTS_VARIABLE in service_of(task_events=False)["environment"]
 
 
 def test_celery_is_told_in_its_unit_how_much_memory_a_pool_process_may_have() -> None:

@@ -359,16 +359,15 @@ def show(cluster: Cluster, tuning: Tuning, console: Console) -> None:
         console.print(f"[bold]{one.node}[/]: {one.why}", highlight=False, soft_wrap=True)
     for node in cluster.worker_nodes:
         if node.name in tuning.unknown:
-            why = _too_little(cluster, node, tuning)
+            why = _too_little(node, tuning)
             console.print(f"[yellow]{node.name}[/]: {why}", highlight=False, soft_wrap=True)
     for effect in tuning.effects:
         console.print(f"[yellow]note[/]      {effect}", highlight=False, soft_wrap=True)
 
 
-def _too_little(cluster: Cluster, node: WorkerNode, tuning: Tuning) -> str:
-    profile = cluster.profile_of(node)
-    if not PROFILES[profile].events:
-        return f"its profile `{profile}` sends no task events: nothing can be measured"
+def _too_little(node: WorkerNode, tuning: Tuning) -> str:
+    if not node.task_events:
+        return "it has `task_events: false`: nothing can be measured"
     return (
         f"{tuning.unknown[node.name]} tasks in {tuning.seconds:g} s say too little; look while there is work"
         " (SECONDS=), or send some (TASK= ARGS= N=)"

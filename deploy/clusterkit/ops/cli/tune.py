@@ -48,7 +48,7 @@ def tune(
 ) -> None:
     """Measure what the worker nodes' tasks do, and propose concurrency and prefetch, with the figures.
 
-    It listens to the tasks' events, so nothing is seen of worker nodes that send none (profile throughput).
+    It listens to the tasks' events, so nothing is seen of worker nodes with `task_events: false`.
     With --task up to --number of it are still under way at the end, and run on.
 
     \b

@@ -277,8 +277,8 @@ class QueueSettings(Model):
     profile: ProfileName = DEFAULT_PROFILE
     """How worker nodes run the queue's tasks. `latency`: several in one go while they are short, and none
     waits behind a long one. `throughput`, for many tasks of milliseconds alone: always 60 messages taken per
-    slot, no task events, no log lines of tasks that succeed. `long-tasks`: nothing taken in advance, and a
-    day's `time_limit`. The queues of one worker node have the same."""
+    slot, no log lines of tasks that succeed. `long-tasks`: nothing taken in advance, and a day's
+    `time_limit`. The queues of one worker node have the same."""
 
     delivery_limit: int = Field(default=20, ge=1)
     """How often a message is delivered again (its worker died, or its time limit ended it) before it
@@ -349,6 +349,10 @@ class WorkerNode(Model):
     soft_time_limit: int | None = Field(default=None, ge=1)
     """Seconds after which SoftTimeLimitExceeded is raised inside a task, so that it can clean up; below
     `time_limit`. Only prefork enforces it."""
+
+    task_events: bool = True
+    """Whether the node sends events of each task, which Flower and `make cluster-tune` need. Without them
+    short tasks cost less; Flower still sees the node, and metrics still count every task."""
 
     max_tasks_per_child: int | None = Field(default=None, ge=1)
     """Tasks after which a pool process is replaced by a fresh one. Only for prefork, where the default

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 PROFILE_VARIABLE: Final = "CLUSTERKIT_PROFILE"
 #: Set for a worker node that always takes what `prefetch_multiplier` says.
 FIXED_VARIABLE: Final = "CLUSTERKIT_PREFETCH_FIXED"
+#: Set for a worker node with `task_events: false`.
+NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
 #: Queues with a lower `delivery_limit` are taken from so: what a node took too much of goes back up to three
 #: times, which counts, and as many deliveries have to be left for stops and dead processes.
 LEAST_DELIVERY_LIMIT: Final = 6
@@ -33,8 +35,6 @@ class Profile:
     """Seconds after which a task is ended by force, unless the inventory says otherwise."""
     batch: int = 1
     """Tasks that go to a pool process together at most; 1: Celery's own way. Only prefork."""
-    events: bool = True
-    """Whether Flower and others hear of each task; of each worker node they do in any case."""
     log_tasks: bool = True
     """Whether the log has a line for each task received and succeeded."""
 
@@ -49,7 +49,7 @@ PROFILES: Final[dict[Name, Profile]] = {
     "latency": Profile(prefetch_multiplier=1, time_limit=3_600, batch=32),
     # docs/howto/speed.md has the figures. A minute, for the broker waits for all that a slot has taken: that
     # is an hour for 60 of them, as with `latency`, and a profile can change without a broker's restart.
-    "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=32, events=False, log_tasks=False),
+    "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=32, log_tasks=False),
     "long-tasks": Profile(prefetch_multiplier=1, time_limit=86_400),
 }
 
@@ -70,11 +70,11 @@ def current() -> Profile:
 
 
 def apply(profile: Profile, app: Celery) -> None:
-    """Have the tasks of ``app`` run quietly where ``profile`` says so; before the pool has its processes.
+    """Have the tasks of ``app`` run quietly where the node or its ``profile`` says so; before the pool forks.
 
     Whoever watches may ask a node for events at any time (Flower does): each task itself sends none.
     """
-    if not profile.events:
+    if NO_EVENTS_VARIABLE in os.environ:
         for task in app.tasks.values():
             task.send_events = False
     if not profile.log_tasks:

@@ -16,10 +16,10 @@ queues:
   long: {profile: long-tasks}
 
 worker_nodes:
-  - {name: drain, queues: [drain]}
-  - {name: waits-1, pool: gevent, queues: [waits], concurrency: 100, prefetch_multiplier: 2}
-  - {name: waits-2, pool: gevent, queues: [waits], concurrency: 100, prefetch_multiplier: 2}
-  - {name: cpu, queues: [cpu]}
+  - {name: drain, queues: [drain], task_events: false}
+  - {name: waits-1, pool: gevent, queues: [waits], concurrency: 100, prefetch_multiplier: 2, task_events: false}
+  - {name: waits-2, pool: gevent, queues: [waits], concurrency: 100, prefetch_multiplier: 2, task_events: false}
+  - {name: cpu, queues: [cpu], task_events: false}
   - {name: steady, queues: [steady]}
   - {name: mixed-1, queues: [mixed], concurrency: 1}
   - {name: mixed-2, queues: [mixed], concurrency: 1}

@@ -176,10 +176,10 @@ def test_what_a_proposal_replaces_and_restarts_is_said(inventory: Inventory) -> 
 
 
 def test_of_a_node_without_task_events_it_is_said_that_nothing_can_be_measured(inventory: Inventory) -> None:
-    inventory.profiled("name: cpu, queues: [cpu]", "name: long, queues: [io]", "name: io, queues: [default]")
+    inventory.nodes("name: cpu, queues: [cpu], task_events: false", "name: long, queues: [io, default]")
     said = io.StringIO()
     tuning = tune.Tuning((), {"cpu": 0, "long": 3}, 30.0)
     tune.show(inventory.load(), tuning, Console(file=said, width=200))
     cpu, other = said.getvalue().splitlines()
-    assert cpu == "cpu: its profile `throughput` sends no task events: nothing can be measured"
+    assert cpu == "cpu: it has `task_events: false`: nothing can be measured"
     assert "3 tasks in 30 s say too little" in other
