@@ -139,7 +139,7 @@ class Scene:
     def variant(
         self, name: str, variables: Mapping[str, str], **settings: str
     ) -> Iterator[list[psutil.Process]]:
-        """Run the worker node ``name`` meanwhile, with more ``variables``, and ``settings`` in its cluster file.
+        """Run the node ``name`` meanwhile, with more ``variables``, and ``settings`` in its cluster file.
 
         It takes in advance as it was deployed, whatever the profile. Its packages are the checkout's.
         """

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+from dataclasses import replace
 
 from benchwork import work
 
 from tests.benchmarks.samples import Sample, percentile
 from tests.benchmarks.scene import Scene
-from tests.benchmarks.systems import System
+from tests.benchmarks.systems import KIT, System
 from tests.benchmarks.workload import MICRO, Contender, Workload
 from tests.benchmarks.workloads import drain, latency
 
@@ -16,6 +17,7 @@ from tests.benchmarks.workloads import drain, latency
 _RATE, _COUNT, _QUICK = 100, 700, 20
 #: Milliseconds from which a task counts as held up: the kit's bound of 100, and 200 to get elsewhere.
 _HELD_UP = 300
+_FAIRER = replace(KIT, name="kit, most_wait 0.02", workers=lambda scene, _: scene.nodes("fair-1", "fair-2"))
 
 
 def _measure(system: System, scene: Scene, quick: bool) -> Sample:
@@ -45,7 +47,7 @@ WORKLOAD = Workload(
     unit="ms (longest wait)",
     contenders=tuple(
         Contender(system.name, system.runs, functools.partial(_measure, system))
-        for system in drain.CONTENDERS
+        for system in (drain.CONTENDERS[0], _FAIRER, *drain.CONTENDERS[1:])
     ),
     notes=(
         (
@@ -53,6 +55,6 @@ WORKLOAD = Workload(
             f" second. They take 1 ms, but two take {' and '.join(map(str, work.LONG.values()))} s, one after"
             " the other: a node is always free."
         ),
-        f"Held up: waited for more than {_HELD_UP} ms. The kit is without any setting. Less is better.",
+        f"Held up: waited for more than {_HELD_UP} ms. `kit` is without any setting. Less is better.",
     ),
 )

@@ -37,6 +37,8 @@ _SECTIONS: dict[str, type[BaseModel]] = {
 }
 _KINDS: dict[str, str] = {
     "int": "a whole number",
+    "float": "a number",
+    "bool": "true or false",
     "string": "text",
     "list": "a list",
     "tuple": "a list",

@@ -341,6 +341,11 @@ class WorkerNode(Model):
     profile: 1, or 60 for `throughput`. With 1 a prefork node takes more while its tasks are short, unless
     its profile is `long-tasks`."""
 
+    most_wait: float | None = Field(default=None, ge=0.02, le=1)
+    """Seconds, from 0.02 to 1, that a task waits behind a long one before it goes to another process or
+    node; and the seconds of work that each process takes in advance. Only for prefork, where the default is
+    0.1. Less is fairer; more saves short tasks trips to the broker."""
+
     time_limit: int = Field(default=3_600, ge=1)
     """Seconds after which a task is ended by force. The broker's patience (`consumer_timeout`) follows
     from it. Only prefork and gevent enforce it. The default is that of its queues' profile: 3600, 60

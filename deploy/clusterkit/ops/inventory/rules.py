@@ -46,7 +46,7 @@ _EVENTLET: Final = (
     "eventlet works, but its authors have deprecated it and Celery no longer installs it. Change to"
     " `pool: gevent`, which runs the same tasks; one that imports eventlet itself has to import gevent"
 )
-_PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child")
+_PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "most_wait")
 
 
 @dataclass(frozen=True)
@@ -232,6 +232,8 @@ def _profiles_agree(written: RawSettings) -> Iterator[Finding]:
                 (*path, "prefetch_multiplier"),
                 f"{multiplier} lets tasks wait behind long ones; the profile long-tasks takes just 1",
             )
+        if profiles == ["long-tasks"] and node.get("most_wait") is not None:
+            yield (*path, "most_wait"), "has no effect: the profile long-tasks takes nothing in advance"
 
 
 def _options_suit_the_pool(written: RawSettings) -> Iterator[Finding]:

@@ -18,6 +18,10 @@ PROFILE_VARIABLE: Final = "CLUSTERKIT_PROFILE"
 FIXED_VARIABLE: Final = "CLUSTERKIT_PREFETCH_FIXED"
 #: Set for a worker node with `task_events: false`.
 NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
+#: Has a worker node's `most_wait`, where the inventory says one.
+WAIT_VARIABLE: Final = "CLUSTERKIT_MOST_WAIT"
+#: Seconds of work that each process has in advance, and that a task waits behind a long one at most.
+MOST_WAIT: Final = 0.1
 #: Queues with a lower `delivery_limit` are taken from so: what a node took too much of goes back up to three
 #: times, which counts, and as many deliveries have to be left for stops and dead processes.
 LEAST_DELIVERY_LIMIT: Final = 6
@@ -67,6 +71,11 @@ def current() -> Profile:
         raise BadInputError(
             f"${PROFILE_VARIABLE} is {name!r}, which is no profile", next_step=f"one of {', '.join(PROFILES)}"
         ) from None
+
+
+def most_wait() -> float:
+    """Return the `most_wait` of this process's worker node, in seconds."""
+    return float(os.environ.get(WAIT_VARIABLE, MOST_WAIT))
 
 
 def apply(profile: Profile, app: Celery) -> None:

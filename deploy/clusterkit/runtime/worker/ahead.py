@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 
+from clusterkit.runtime.base import profiles
 from clusterkit.runtime.worker import resize
 
 if TYPE_CHECKING:
@@ -21,11 +22,9 @@ if TYPE_CHECKING:
 
 logger: logging.Logger = get_logger(__name__)
 
-#: Seconds of work that each process has in advance, and that a task waits behind a long one at most.
-WAIT: Final = 0.1
 #: Messages for each process; few steps, for each change costs the broker a consumer.
 _STEPS: Final = (60, 16, 4, 1)
-#: Less is taken when what there is takes longer than this many times `WAIT`: not at each small change.
+#: Less is taken when what there is takes longer than this many times `most_wait`: not at each small change.
 _SLACK: Final = 1.5
 #: Tasks for each process in a second, below which there is nothing to gain, and nothing to go by.
 _ENOUGH: Final = 10
@@ -38,6 +37,7 @@ class Ahead:
 
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
+        self._most_wait = profiles.most_wait()
         self._tasks, self._seconds = 0, 0.0
         #: Whether the node had nothing to do, so that nothing is known of the tasks that come now.
         self._rested = True
@@ -73,8 +73,8 @@ class Ahead:
         """Take what suits tasks that take ``mean`` seconds."""
         self._rested = False
         now = self._consumer.prefetch_multiplier
-        best = next((step for step in _STEPS if step * mean <= WAIT), 1)
-        if best > now or now * mean > _SLACK * WAIT:
+        best = next((step for step in _STEPS if step * mean <= self._most_wait), 1)
+        if best > now or now * mean > _SLACK * self._most_wait:
             self._take(best)
 
     def _take(self, multiplier: int) -> None:

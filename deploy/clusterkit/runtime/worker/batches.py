@@ -31,8 +31,8 @@ from celery.utils.log import get_logger
 from celery.worker.state import active_requests, task_ready
 
 from clusterkit.runtime import results
+from clusterkit.runtime.base import profiles
 from clusterkit.runtime.worker import resize
-from clusterkit.runtime.worker.ahead import WAIT
 from clusterkit.runtime.worker.request import exception_of
 
 if TYPE_CHECKING:
@@ -121,6 +121,7 @@ class Batches:
             _tokens.extend(get_context("fork").Semaphore(0) for _ in range(_SLOTS))
         self._consumer = consumer
         self._most = most
+        self._most_wait = profiles.most_wait()
         self._ahead = ahead
         self._waiting: deque[Any] = ahead.waiting if ahead else deque()
         #: How many slots of the pool were asked for and not yet given.
@@ -298,12 +299,12 @@ class Batches:
     def _watch_soon(self) -> None:
         if not self._watches:
             self._watches = True
-            self._consumer.timer.call_after(WAIT, self._watch)
+            self._consumer.timer.call_after(self._most_wait, self._watch)
 
     def _watch(self) -> None:
         """Have nothing wait for longer than a moment behind tasks that turned out long."""
         self._watches = False
-        latest = time.monotonic() - WAIT
+        latest = time.monotonic() - self._most_wait
         # As they are now: while the worker stops, this is called by a thread beside the one that ends them.
         for batch in [each for each in tuple(self._running.values()) if each.since < latest]:
             if others := batch.take_back():
@@ -316,7 +317,7 @@ class Batches:
             self._watch_soon()
 
     def _give_back(self) -> None:
-        if self._waiting and self._sent < time.monotonic() - WAIT and self._ahead:
+        if self._waiting and self._sent < time.monotonic() - self._most_wait and self._ahead:
             self._ahead.give_back()
 
     def _ended(self, batch: list[Any], seconds: float, outcomes: list[Outcome]) -> None:

@@ -23,5 +23,7 @@ worker_nodes:
   - {name: steady, queues: [steady]}
   - {name: mixed-1, queues: [mixed], concurrency: 1}
   - {name: mixed-2, queues: [mixed], concurrency: 1}
+  - {name: fair-1, queues: [mixed], concurrency: 1, most_wait: 0.02}
+  - {name: fair-2, queues: [mixed], concurrency: 1, most_wait: 0.02}
   - {name: long, queues: [long]}
   - {name: default, queues: [default], prefetch_multiplier: 2}

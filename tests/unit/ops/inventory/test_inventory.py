@@ -752,6 +752,10 @@ NODE_MISTAKES = {
         f"name: n, {NODE}, time_limit: 1h",
         "time_limit: must be a whole number, not the text '1h'",
     ),
+    "a part of a second with a unit": (
+        f"name: n, {NODE}, most_wait: 100ms",
+        "most_wait: must be a number, not the text '100ms'",
+    ),
     "an option of prefork for threads": (
         f"name: n, {NODE}, pool: threads, max_tasks_per_child: 10",
         "max_tasks_per_child: only works with the pool prefork, and this node's is threads",
@@ -847,6 +851,11 @@ def test_what_the_inventory_says_of_a_node_is_more_than_its_profile(inventory: I
             "prefetch_multiplier: 2 lets tasks wait behind long ones; the profile long-tasks takes just 1",
         ),
         (
+            "queues: [cpu]",
+            "queues: [io], most_wait: 0.5",
+            "most_wait: has no effect: the profile long-tasks takes nothing in advance",
+        ),
+        (
             "queues: [cpu], soft_time_limit: 60",
             "queues: [io]",
             "soft_time_limit: 60 s must be below time_limit (60 s, the default)",
@@ -865,7 +874,7 @@ def test_what_contradicts_a_profile_is_refused(inventory: Inventory, cpu: str, i
         ("name: web, queues: [cqu]", "producers[0].queues[0]: unknown queue 'cqu'. Did you mean 'cpu'?"),
         ("name: web, queues: [cpu, cpu]", "producers[0].queues[1]: 'cpu' is there twice"),
         ("name: web, revok: true", "producers[0].revok: unknown key. Did you mean 'revoke'?"),
-        ("name: web, results: maybe", "producers[0].results: must be bool, not the text 'maybe'"),
+        ("name: web, results: maybe", "producers[0].results: must be true or false, not the text 'maybe'"),
         (
             "name: Web App",
             (

@@ -56,6 +56,14 @@ def test_the_shorter_tasks_are_the_more_are_taken(milliseconds: float, taken: in
     assert Node().second(50, milliseconds / 1_000) == taken
 
 
+@pytest.mark.parametrize(("most_wait", "taken"), [("0.02", 1), ("0.2", 16), ("1", 60)])
+def test_the_longer_tasks_may_wait_the_more_are_taken(
+    most_wait: str, taken: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(profiles.WAIT_VARIABLE, most_wait)
+    assert Node().second(50, 0.01) == taken
+
+
 def test_a_few_tasks_change_nothing() -> None:
     assert Node().second(5, 0.0001) == 1
     assert Node(60).second(2, 0.5) == 60

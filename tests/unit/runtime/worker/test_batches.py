@@ -11,8 +11,8 @@ from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import bootsteps
 from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
+from clusterkit.runtime.base.profiles import MOST_WAIT, WAIT_VARIABLE
 from clusterkit.runtime.worker import batches
-from clusterkit.runtime.worker.ahead import WAIT
 from clusterkit.runtime.worker.batches import Batches
 from clusterkit.runtime.worker.guard import Guard
 from clusterkit.runtime.worker.request import exception_of
@@ -111,7 +111,7 @@ class Worker:
     def a_moment_later(self) -> None:
         """Have the batches look whether anything waits for long."""
         for batch in self.batches._running.values():
-            batch.since -= 2 * WAIT
+            batch.since -= 2 * MOST_WAIT
         timers, self.timers = self.timers, []
         for function in timers:
             function()
@@ -260,7 +260,7 @@ def test_what_waits_at_the_node_goes_back_by_the_loop_which_hears_of_a_closed_ch
     worker, given = Worker(), list[str]()
     worker.batches._ahead = SimpleNamespace(give_back=lambda: given.append("all"))  # type: ignore[assignment]
     worker.take(Request("long", name="long"), Request("a"))
-    worker.batches._sent -= 2 * WAIT
+    worker.batches._sent -= 2 * MOST_WAIT
     worker.a_moment_later()
     assert not given
     for function in worker.soon:
@@ -268,11 +268,21 @@ def test_what_waits_at_the_node_goes_back_by_the_loop_which_hears_of_a_closed_ch
     assert given == ["all"]
 
 
+def test_nothing_goes_back_before_the_time_that_the_node_was_given(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(WAIT_VARIABLE, "3600")
+    worker = Worker()
+    worker.batches._ahead = SimpleNamespace()  # type: ignore[assignment]
+    worker.take(Request("long", name="long"), Request("a"))
+    worker.batches._sent -= 2 * MOST_WAIT
+    worker.a_moment_later()
+    assert not worker.soon
+
+
 def test_nothing_goes_back_when_a_process_had_ended_its_task_and_the_node_was_late_to_hear() -> None:
     worker, given = Worker(), list[str]()
     worker.batches._ahead = SimpleNamespace(give_back=lambda: given.append("all"), ran=lambda *_: None)  # type: ignore[assignment]
     worker.take(Request("first"), Request("long", name="long"), Request("a"))
-    worker.batches._sent -= 2 * WAIT
+    worker.batches._sent -= 2 * MOST_WAIT
     worker.a_moment_later()
     worker.next_slot()
     for function in worker.soon:
