@@ -8,7 +8,7 @@ far it is (`clusterkit.ops.record.brokerupgrade`), so that the command goes on w
 from __future__ import annotations
 
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.change import definitions
@@ -106,7 +106,7 @@ def missing(before: Holdings, after: Holdings) -> list[str]:
 def switch(
     cluster: Cluster, wanted: BrokerUpgrade, console: Console, *, gate_timeout: int, force: bool = False
 ) -> SwitchResult:
-    """Do what of the upgrade is left; with ``force`` clients are let in also when something is missing.
+    """Do what of the upgrade is left; ``force`` gives up what the last run named as missing, and no more.
 
     Raises:
         DeployError, InterruptedByUserError: clients are let in again if no broker was stopped; else they stay
@@ -172,9 +172,10 @@ class _Run:
         outcome = self._play(_EXCHANGE, broker_messages=self.wanted.held.total)
         held = self._holdings(outcome)
         lost = missing(self.wanted.held, held)
-        if force:
+        if force and self.wanted.left and not missing(self.wanted.left, held):
             self._progress.tell(*(f"given up: {line}" for line in lost))
         elif lost:
+            replace(self.wanted, left=held).at(self._cluster, "exchange")
             raise ClusterUnhealthyError(
                 f"clients are still shut out: the brokers run {self.wanted.after}, and lack what they had. It"
                 f" is in the copy of their data that each host has:\n  " + "\n  ".join(lost),

@@ -95,9 +95,7 @@ def upgrade(
         if not unfinished:
             steps = brokerswitch.steps(loaded, done)
             confirm_steps(steps, "all brokers stop for this upgrade", yes=yes)
-        switched = brokerswitch.switch(
-            loaded, done, stderr, gate_timeout=timeout, force=force and bool(unfinished)
-        )
+        switched = brokerswitch.switch(loaded, done, stderr, gate_timeout=timeout, force=force)
         if as_json:
             print_json(switched.to_json())
         else:

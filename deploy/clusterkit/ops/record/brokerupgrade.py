@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.record.vault import write_private
@@ -50,6 +50,8 @@ class BrokerUpgrade:
     """What the brokers held when the last client had gone."""
     since: float = 0.0
     """When clients were shut out, in seconds since the epoch."""
+    left: Holdings | None = None
+    """What they held when a run last said that something is missing."""
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
@@ -60,8 +62,8 @@ class BrokerUpgrade:
         """
         try:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
-            held = content.pop("held")
-            return cls(**content, held=Holdings(tuple(held["declared"]), held["messages"]))
+            held, left = content.pop("held"), content.pop("left", None)
+            return cls(**content, held=_holdings(held), left=left and _holdings(left))
         except FileNotFoundError:
             return None
         except (ValueError, TypeError, KeyError) as error:
@@ -93,6 +95,10 @@ def refuse(cluster: Cluster) -> None:
             f"the brokers of cluster {cluster.name!r} are being upgraded, and clients are shut out",
             next_step=f"{cluster.make('broker-upgrade')} goes on with it",
         )
+
+
+def _holdings(written: dict[str, Any]) -> Holdings:
+    return Holdings(tuple(written["declared"]), written["messages"])
 
 
 def _path(cluster: Cluster) -> Path:

@@ -149,10 +149,18 @@ def test_clients_stay_shut_out_while_something_is_missing_and_nothing_else_may_s
     assert handed.names[-2:] == ["broker_exchange", "broker_open"]
 
 
-def test_who_knows_what_is_missing_can_go_on_without_it(
+def test_who_was_told_what_is_missing_can_go_on_without_that_and_no_more(
     cluster: Cluster, handed: Handed, holdings: list[Holdings]
 ) -> None:
-    holdings[1] = Holdings(HELD.declared, {"cpu": 1})
-    done = brokerswitch.switch(cluster, WANTED, QUIET, gate_timeout=9, force=True)
+    def forced() -> brokerswitch.SwitchResult:
+        wanted = BrokerUpgrade.load(cluster) or WANTED
+        return brokerswitch.switch(cluster, wanted, QUIET, gate_timeout=9, force=True)
+
+    holdings[1:] = [Holdings(HELD.declared, {"cpu": left}) for left in (2, 1, 1)]
+    for lost in (HELD.total - 2, HELD.total - 1):
+        with pytest.raises(ClusterUnhealthyError, match=f"{lost} of {HELD.total} messages"):
+            forced()
+    assert "broker_open" not in handed.names
+    done = forced()
     assert (done.messages, handed.names[-1]) == (1, "broker_open")
     assert BrokerUpgrade.load(cluster) is None
