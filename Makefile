@@ -52,7 +52,7 @@ newest: .venv/.ready-dev ## Run tests with the newest release of each dependency
 	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py
 
 bench: .venv/.ready-dev ## Measure the kit beside its peers, pair by pair [BENCH= REPEATS=5 QUICK=no WRITE=no JSON=no].
-	$(call only,BENCH REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app .venv/bin/python -m tests.benchmarks \
+	$(call only,BENCH REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app:tests/support .venv/bin/python -m tests.benchmarks \
 	  $(call quoted,BENCH) $(addprefix --repeats ,$(call quoted,REPEATS)) \
 	  $(call yes,JSON,--json) $(call yes,QUICK,--quick) $(call yes,WRITE,--write)
 

@@ -44,7 +44,7 @@ def quick(cluster: LocalCluster) -> list[dict[str, Any]]:
             cluster.directory,
         ],
         cwd=ROOT,
-        env={**ENVIRONMENT, "PYTHONPATH": "tests/benchmarks/app"},
+        env={**ENVIRONMENT, "PYTHONPATH": "tests/benchmarks/app:tests/support"},
         capture_output=True,
         text=True,
         check=False,

@@ -9,13 +9,14 @@ from dataclasses import replace
 from http import HTTPStatus
 
 import psutil
+from otlp import collecting
 
 from clusterkit.runtime.base.profiles import NO_EVENTS_VARIABLE, PROFILE_VARIABLE
+from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.scene import Scene
 from tests.benchmarks.systems import KIT_DEFAULT, Kind
 from tests.benchmarks.workload import Workload
 from tests.benchmarks.workloads import drain
-from tests.support.otlp import collecting
 
 _NO_EVENTS = {NO_EVENTS_VARIABLE: "1"}
 
@@ -30,6 +31,8 @@ def _node(
         more = {"traces": url, "log_format": "json"} if everything else {}
         with scene.variant(KIT_DEFAULT.queue, variables, **more) as started:
             yield started
+        if everything and not collector.headers:
+            raise MeasureError("no trace came to the collector")
 
 
 WORKLOAD = Workload(
