@@ -68,6 +68,14 @@ def consumes(operator: Celery, node: str, queues: set[str]) -> None:
     eventually(lambda: found() == queues, what=f"{node} consumes {', '.join(sorted(queues))}")
 
 
+def test_a_program_that_asked_before_gets_answers_after_their_queue_has_expired(operator: Celery) -> None:
+    with operator.connection_for_write() as connection:
+        mailbox = operator.control.mailbox(connection)
+        for _ in range(5):
+            assert len(mailbox.multi_call("ping", limit=len(POOLS), timeout=PATIENCE)) == len(POOLS)
+            connection.default_channel.queue_delete(mailbox.reply_queue.name)  # as the broker does after 10 s
+
+
 def test_a_misspelt_queue_is_refused_with_the_one_that_was_meant(operator: Celery) -> None:
     for command in ("add_consumer", "cancel_consumer"):
         for name, answer in told(operator, command, queue="evenlet").items():

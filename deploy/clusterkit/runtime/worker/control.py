@@ -81,6 +81,17 @@ class Mailbox(kombu.pidbox.Mailbox):
         queue.bindings = {binding(self.exchange), binding(Exchange(EXCHANGE, "topic"), routing_key=REVOKES)}
         return queue
 
+    def get_reply_queue(self) -> Queue:
+        """Return the queue of answers, which is declared before each command: it may have expired.
+
+        kombu 5.7 declares a durable queue once a connection unless it finds `x-expires` among its arguments,
+        where ``expires`` is not. A node's answer then came before the queue was there again, and was lost.
+        """
+        queue = super().get_reply_queue()
+        if queue.expires:
+            queue.queue_arguments = {"x-expires": int(queue.expires * 1_000)}
+        return queue
+
 
 class Control(celery.app.control.Control):
     """Celery's control with the kit's mailbox, and connections that died in the pool made anew."""

@@ -22,6 +22,11 @@ def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:
     assert (queue.name, queue.durable, queue.exclusive) == ("cpu@h1.celery.pidbox", True, False)
 
 
+def test_the_queue_of_answers_is_declared_before_each_command() -> None:
+    queue = configure(Celery("test")).control.mailbox.get_reply_queue()
+    assert (queue.can_cache_declaration, queue.queue_arguments) == (False, {"x-expires": 10_000})
+
+
 def test_who_may_only_revoke_gives_no_other_command_and_gets_no_answer() -> None:
     done: list[str] = []
     handlers = {name: lambda _, name=name: done.append(name) for name in ("revoke", "cancel_consumer")}
