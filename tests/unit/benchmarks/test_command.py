@@ -16,7 +16,7 @@ from tests.benchmarks.processes import MeasureError
     ("arguments", "said"),
     [
         (["publsh"], "no benchmark 'publsh'. Did you mean 'publish'"),
-        (["drain", "nothing"], "no benchmark 'nothing'. There are"),
+        (["drain", "zebra"], "no benchmark 'zebra'. There are"),
         (["--repeats", "0"], "REPEATS has to be at least 1, not 0"),
     ],
 )
