@@ -85,5 +85,5 @@ def test_a_status_names_who_is_down(lab: LabCluster, down: str) -> None:
     with contextlib.ExitStack() as stack:
         for host in hosts:
             stack.enter_context(lab.stopped(host))
-        problems = status(f"{down} down", 7)
+        problems = status(f"{down} down", 6 if down == "all" else 7)  # out of reach, or unhealthy
     assert [host for host in hosts if not any(host in problem for problem in problems)] == []
