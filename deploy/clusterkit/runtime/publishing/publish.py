@@ -98,8 +98,9 @@ class Producer(kombu.Producer):
                 self._drop_connection()
                 raise
             if not retry or time.monotonic() + RETRY_INTERVAL >= give_up_at:
+                why = _why(problem, seconds, of_task="task" in (options.get("headers") or ()))
                 raise PublishTimeoutError(
-                    _why(problem, seconds), next_step="make cluster-status shows alarms and full queues"
+                    why, next_step="make cluster-status shows alarms and full queues"
                 ) from problem
             time.sleep(RETRY_INTERVAL)
 
@@ -131,13 +132,13 @@ class Producer(kombu.Producer):
         self.revive(self.connection)
 
 
-def _why(problem: Exception, seconds: float | None) -> str:
+def _why(problem: Exception, seconds: float | None, *, of_task: bool) -> str:
     if isinstance(problem, MessageNacked):
         return "the broker refused the message: the queue is full"
     if isinstance(problem, TimeoutError) and seconds is not None:
         return (
             f"the broker did not confirm the message within {seconds:g} s: it holds publishers back"
-            " (an alarm), or cannot be reached; the task may still run"
+            f" (an alarm), or cannot be reached{'; the task may still run' if of_task else ''}"
         )
     return f"the broker cannot be reached: {problem}"
 

@@ -58,6 +58,17 @@ def test_a_busy_broker_has_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None
     assert tries.given == [15]
 
 
+@pytest.mark.parametrize(
+    ("headers", "end"), [({"task": "add"}, "the task may still run"), ({"clock": 1}, "cannot be reached")]
+)
+def test_only_of_a_task_it_is_said_that_it_may_still_run(
+    monkeypatch: pytest.MonkeyPatch, headers: dict[str, object], end: str
+) -> None:
+    Publishes(monkeypatch, (60, SILENT))
+    with pytest.raises(PublishTimeoutError, match=f"did not confirm.*{end}\nnext"):
+        producer(1).publish("", headers=headers)
+
+
 def test_who_has_lost_a_node_tries_the_others_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     tries = Publishes(monkeypatch, (5, LOST), (60, SILENT), (0, None))
     assert producer(3).publish("", retry=True) == "confirmed"
