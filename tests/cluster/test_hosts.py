@@ -32,6 +32,12 @@ def test_every_node_is_clustered_and_every_worker_node_answers(cluster: LabClust
         assert all(node.running for node in broker.nodes())
 
 
+def test_the_status_names_the_result_stores_master(cluster: LabCluster) -> None:
+    master = cluster.healthy()["store_master"]
+    assert master in cluster.model.group("results")
+    assert f"results   the master is on {master}\n" in cluster.make("cluster-status").stdout
+
+
 def test_the_metrics_know_every_worker_node_and_certificate(cluster: LabCluster) -> None:
     def good(name: str, label: str) -> set[str]:
         said = json.loads(cluster.make("cluster-metrics", "JSON=yes").stdout)

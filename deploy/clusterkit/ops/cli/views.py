@@ -65,6 +65,8 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
     yield from status.urls.items()
     for line in sizing_lines(status.nodes):
         yield "size", line
+    if status.store_master:
+        yield "results", f"the master is on {status.store_master}"
     if status.certificates:
         yield "certs", status.certificates.line()
     if status.backup:

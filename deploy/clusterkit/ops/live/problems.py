@@ -11,9 +11,9 @@ from clusterkit.ops.plan import topology
 from clusterkit.ops.record import lock, releases
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Mapping
 
-    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.inventory.model import Cluster, Group
     from clusterkit.ops.live.management import Node
     from clusterkit.ops.live.probing import Probes
     from clusterkit.ops.live.status import NodeStatus, ServiceStatus
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 RETIRING: Final = "retiring"
 #: The problem of a worker node that answers no control command.
 SILENT: Final = "does not answer"
+#: How the names of a group's servers begin.
+_SERVERS: Final = {"brokers": "rabbitmq", "results": "valkey"}
 #: Who is silent may be busy.
 _IF_IT_STAYS: Final = "if it stays so for more than a minute"
 #: Seconds after which a task should have left the outbox: a relay that died is followed after 15.
@@ -177,13 +179,23 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
 
 
 def of_silence(
-    cluster: Cluster, services: tuple[ServiceStatus, ...], errors: Iterable[ClusterUnreachableError]
+    cluster: Cluster, services: tuple[ServiceStatus, ...], errors: Mapping[Group, ClusterUnreachableError]
 ) -> list[Problem]:
-    """Return what is wrong when broker or result store do not answer."""
-    # `up` starts what is down and leaves alone what runs; a broker that hangs is restarted by nothing else.
-    down = of_services(cluster, services)
-    helps = "what the services' problems say" if down else f"{_IF_IT_STAYS}: {_anew(cluster)}"
-    return [Problem(str(error), helps) for error in errors]
+    """Return what is wrong when `brokers` or `results` do not answer; ``errors`` say how they did not."""
+    return [Problem(str(error), _wake(cluster, services, group)) for group, error in errors.items()]
+
+
+def _wake(cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group) -> str:
+    own = tuple(
+        one
+        for one in services
+        if one.host in cluster.group(group)
+        # With Compose a server is a host of its own, and has that name.
+        and (one.name.startswith(_SERVERS[group]) or one.name == one.host or one.state == "unreachable")
+    )
+    # `up` starts what is down and leaves alone what runs; a server that hangs is restarted by nothing else.
+    down = of_services(cluster, own)
+    return down[0].next_step if down else f"{_IF_IT_STAYS}: {_anew(cluster)}"
 
 
 def of_release(cluster: Cluster) -> list[Problem]:

@@ -107,11 +107,11 @@ def store_master(cluster: Cluster) -> str:
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or none knows a master.
     """
-    hosts = cluster.group("results")
     if not cluster.sentinel:
-        return hosts[0]
-    address, _ = results.master(ClusterFile.load(cluster.state_dir / "operator.json"))
-    return next(host for host in hosts if cluster.listen_address(host) == address)
+        return cluster.group("results")[0]
+    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    with contextlib.closing(results.client(file, patience=results.PATIENCE)) as store:
+        return status.master_of(cluster, store)
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from redis import Redis
 
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+    from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
     from clusterkit.ops.live.certificates import Certificates
     from clusterkit.ops.live.management import Broker, Holdings, Node, Queue
     from clusterkit.ops.live.services import Hosts
@@ -124,6 +124,8 @@ class Status:
     """How many seconds each host's clock is ahead of the control machine's; behind when negative."""
     backup: str = ""
     """When the last backup was made from here, in ISO 8601; empty for never."""
+    store_master: str = ""
+    """Host or address of the result store's master; empty without replicas, and when none answers."""
 
     @property
     def dead_letters(self) -> int:
@@ -154,15 +156,16 @@ class Status:
 
 @dataclass(frozen=True)
 class _Store:
-    """What a result store says that answers: what waits in the outbox, and why it takes no results."""
+    """What a result store says that answers: what waits in the outbox, its master, why it takes nothing."""
 
     outbox: Backlog | None
+    master: str
     refusal: str = ""
 
 
 @dataclass(frozen=True)
 class _Answers:
-    """What everybody said; None is for who did not answer, and ``errors`` say of `broker` or `store` why."""
+    """What everybody said; None is for who did not answer, and ``errors`` say why, by group of hosts."""
 
     hosts: Hosts
     brokers: tuple[Node, ...] | None
@@ -170,7 +173,7 @@ class _Answers:
     nodes: tuple[NodeStatus, ...] | None
     store: _Store | None
     certificates: Certificates | None
-    errors: dict[str, ClusterUnreachableError]
+    errors: dict[Group, ClusterUnreachableError]
 
 
 def collect(
@@ -184,7 +187,7 @@ def collect(
     queues = held.queues if held else {}
     seen = queueproblems.look(cluster, broker, held, consumed) if held else queueproblems.Found([], [])
     wrong = [
-        *problems.of_silence(cluster, services, said.errors.values()),
+        *problems.of_silence(cluster, services, said.errors),
         *(problems.of_brokers(cluster, said.brokers, services) if said.brokers is not None else ()),
         *(problems.of_node(cluster, node) for node in found if node.problem),
         *problems.of_services(cluster, services),
@@ -218,6 +221,7 @@ def collect(
         unknown=tuple(name for name, answer in parts.items() if answer is None),
         clocks=said.hosts.clocks,
         backup=backup.since if backup else "",
+        store_master=said.store.master if said.store else "",
     ).with_certificates(said.certificates)
 
 
@@ -236,12 +240,12 @@ def _ask(
     members = _said(brokers)
     # In an alarm a control command is held back like any publish, so nobody could answer.
     alarmed = any(node.memory_alarm or node.disk_alarm for node in members or ())
-    errors = {}
+    errors: dict[Group, ClusterUnreachableError] = {}
     for asked in (holdings, brokers, *(() if alarmed else (workers,))):
         if error := _silence(asked):
-            errors["broker"] = error  # once is enough; the last says most
+            errors["brokers"] = error  # once is enough; the last says most
     if error := _silence(kept):
-        errors["store"] = error
+        errors["results"] = error
     return _Answers(
         hosts,
         members,
@@ -277,14 +281,28 @@ def _ask_store(cluster: Cluster, store: Redis) -> _Store:
     try:
         store.ping()
         waiting = backlog.read(store) if cluster.outbox else None
+        master = master_of(cluster, store) if cluster.sentinel else ""
     except RedisError as error:
         why = str(error).partition(" : <")[0]  # redis-py adds its connections
         raise ClusterUnreachableError(f"the result store did not answer: {why}") from error
     try:
         store.set(_TRIAL, "", px=1)
     except RedisError as error:
-        return _Store(waiting, str(error))
-    return _Store(waiting)
+        return _Store(waiting, master, str(error))
+    return _Store(waiting, master)
+
+
+def master_of(cluster: Cluster, store: Redis) -> str:
+    """Return the host of a replicated ``store``'s master, or its address if no host is known by that.
+
+    Raises:
+        redis.exceptions.RedisError: no Sentinel answers, or none knows a master.
+    """
+    pool: Any = store.connection_pool
+    address, _ = pool.get_master_address()
+    return next(
+        (host for host in cluster.group("results") if cluster.listen_address(host) == address), address
+    )
 
 
 def nodes(

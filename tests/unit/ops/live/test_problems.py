@@ -92,17 +92,31 @@ def test_a_partition_is_no_reason_to_restart_anything(cluster: Cluster, names: l
     assert "look at the network" in found.next_step
 
 
-def test_a_silent_broker_is_restarted_only_when_no_service_is_down(cluster: Cluster) -> None:
-    (hangs,) = problems.of_silence(cluster, (service("rabbitmq", "running"),), [SILENCE])
+@pytest.mark.parametrize(
+    "beside",
+    [
+        service("rabbitmq", "running"),
+        service("flower", "fatal"),
+        ServiceStatus("w9", "host", "unreachable", 0, 0),
+    ],
+)
+def test_a_silent_broker_that_runs_is_restarted_whatever_else_is_down(
+    cluster: Cluster, beside: ServiceStatus
+) -> None:
+    (hangs,) = problems.of_silence(cluster, (beside,), {"brokers": SILENCE})
     down = "make cluster-down CLUSTER=test, then make cluster-up CLUSTER=test"
     assert hangs.next_step == f"if it stays so for more than a minute: {down}; messages and results stay"
-    services = (service("rabbitmq", "fatal"),)
-    (silence,) = problems.of_silence(cluster, services, [SILENCE])
-    (stopped,) = problems.of_services(cluster, services)
-    assert silence.next_step == "what the services' problems say"
-    assert stopped.next_step == (
-        "make cluster-logs CLUSTER=test SERVICE=rabbitmq says why, make cluster-up CLUSTER=test starts it"
-    )
+
+
+def test_silent_servers_that_are_down_are_started(cluster: Cluster) -> None:
+    services = (service("rabbitmq", "fatal"), service("valkey-sentinel", "stopped"))
+    found = problems.of_silence(cluster, services, {"brokers": SILENCE, "results": SILENCE})
+    assert [one.next_step for one in found] == [
+        f"make cluster-logs CLUSTER=test SERVICE={name} says why, make cluster-up CLUSTER=test starts it"
+        for name in ("rabbitmq", "valkey-sentinel")
+    ]
+    (away,) = problems.of_silence(cluster, (service("host", "unreachable"),), {"results": SILENCE})
+    assert away.next_step == "make cluster-preflight CLUSTER=test says why"
 
 
 def test_a_service_that_ends_its_last_tasks_is_no_problem_and_a_host_that_is_away_is_looked_at(
@@ -124,7 +138,7 @@ def test_containers_are_mended_with_the_commands_that_they_have(containers: Clus
     lazy = NodeStatus("cpu@h1", "prefork", 1, (), 1, 0, 0, 0, "consumes nothing, the inventory says cpu")
     found = [
         *problems.of_services(containers, (service("flower", "exited"),)),
-        *problems.of_silence(containers, (), [SILENCE]),
+        *problems.of_silence(containers, (), {"brokers": SILENCE}),
         problems.of_node(containers, lazy),
         *problems.of_outbox(containers, Backlog(7, 130.0)),
         *problems.of_outbox(containers, None),
