@@ -310,12 +310,12 @@ def effects(cluster: Cluster, proposals: list[Proposal]) -> Iterator[str]:
     before = topology.consumer_timeout_ms(cluster) // 1000
     after = topology.consumer_timeout_ms(cluster.model_copy(update={"worker_nodes": nodes})) // 1000
     if before != after:
-        longest = max(nodes, key=lambda node: node.prefetch_multiplier * node.time_limit)
+        longest = max(nodes, key=lambda node: node.longest_hold)
         yield (
             f"a message may then be with a stuck worker node for {after} s (consumer_timeout), not"
             f" {before} s. Node {longest.name} decides it, with"
-            f" {longest.prefetch_multiplier} x {longest.time_limit} s: lower its time_limit first if its"
-            " tasks are short"
+            f" {longest.prefetch_multiplier} x {longest.time_limit} s for each of its queues: lower its"
+            " time_limit first if its tasks are short"
         )
 
 

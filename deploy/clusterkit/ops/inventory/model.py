@@ -401,6 +401,14 @@ class WorkerNode(Model):
         return AUTO_CONCURRENCY[self.pool]
 
     @property
+    def longest_hold(self) -> int:
+        """Seconds for which it may have a message: that waits for the others of its slot, and runs itself.
+
+        A slot has `prefetch_multiplier` messages of each queue.
+        """
+        return len(self.queues) * self.prefetch_multiplier * self.time_limit
+
+    @property
     def most_cores(self) -> int | None:
         """Processor cores the node may use at most; None: all of its host's."""
         limits = []

@@ -248,16 +248,16 @@ def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
 
     The broker takes a message back from a consumer that keeps it longer unacknowledged, and with late
     acknowledgement a worker keeps it until the task has ended. From RabbitMQ 4.3 each queue has its own, by
-    policy; before, all have that of the cluster. A worker holds ``prefetch_multiplier``
-    messages per slot, so the last of them waits for the others of its slot before it runs itself:
+    policy; before, all have that of the cluster. A worker holds ``prefetch_multiplier`` messages per slot of
+    each of its queues, so the last of them waits for the others of its slot before it runs itself:
 
-        longest ``prefetch_multiplier * time_limit`` of all worker nodes (of the queue) + 300 s,
+        longest ``queues * prefetch_multiplier * time_limit`` of all worker nodes (of the queue) + 300 s,
 
     and never less than RabbitMQ's default of 30 minutes. A task with a longer time limit of its own needs
     the node's ``time_limit`` raised to it.
     """
     nodes = [node for node in cluster.worker_nodes if not queue or queue in node.queues]
-    longest = max((node.prefetch_multiplier * node.time_limit for node in nodes), default=0)
+    longest = max((node.longest_hold for node in nodes), default=0)
     return max((longest + CONSUMER_TIMEOUT_MARGIN) * 1_000, DEFAULT_CONSUMER_TIMEOUT)
 
 

@@ -262,17 +262,16 @@ def test_only_administrators_and_watchers_may_use_the_http_api(cluster: Cluster)
 @pytest.mark.parametrize(
     ("node", "milliseconds"),
     [
-        ("time_limit: 60", 1_800_000),  # RabbitMQ's default
-        ("time_limit: 3600", 3_900_000),
-        ("time_limit: 3600, prefetch_multiplier: 4", 14_700_000),
+        ("queues: [cpu], time_limit: 60", 1_800_000),  # RabbitMQ's default
+        ("queues: [cpu], time_limit: 3600", 3_900_000),
+        ("queues: [cpu], time_limit: 3600, prefetch_multiplier: 4", 14_700_000),
+        ("queues: [cpu, io, default], time_limit: 3600", 11_100_000),
     ],
 )
 def test_the_broker_waits_for_the_longest_task_behind_its_prefetched_ones(
     inventory: Inventory, node: str, milliseconds: int
 ) -> None:
-    inventory.nodes(
-        f"name: long, queues: [cpu, io, default], {node}", "name: short, queues: [io], time_limit: 1"
-    )
+    inventory.nodes(f"name: long, {node}", "name: short, queues: [io, default], time_limit: 1")
     cluster = inventory.load()
     assert consumer_timeout_ms(cluster) == milliseconds
     policies = {one["name"]: one["definition"] for one in definitions(cluster, SECRETS)["policies"]}
