@@ -120,6 +120,45 @@ def test_a_node_with_more_tasks_than_slots_hears_its_broker_and_gives_them_back_
     cluster.healthy()
 
 
+@pytest.mark.parametrize("node", ["default", "gevent", "eventlet", "threads"])
+def test_a_node_that_is_full_leaves_tasks_of_its_other_queue_to_another_node(
+    cluster: LocalCluster, operator: Celery, store: Any, node: str
+) -> None:
+    """The node has two slots; `solo` has one, and is the other node of its queue."""
+    log = cluster.home / "log" / f"{cluster.running_slot(f'worker-{node}')}.log"
+
+    def hold(queue: str, gate: str) -> AsyncResult:
+        result = operator.send_task("promises.app.hold", [f"{node}-{gate}"], queue=queue)
+        eventually(lambda: runs(store, result), what=f"a task of {queue} runs")
+        return result
+
+    def end(gate: str) -> None:
+        store.set(f"clusterkit:executions:{node}-{gate}", 1)
+
+    def echoes() -> list[AsyncResult]:
+        return [operator.send_task("promises.app.echo", [number], queue="solo") for number in range(2)]
+
+    try:
+        long = [hold(node, "own"), hold(node, "own"), hold("solo", "other")]
+        told(operator, "add_consumer", node, queue="solo")
+        consumes(operator, node, {node, "solo"})
+        short = echoes()
+        eventually(
+            lambda: "went back to queue solo" in log.read_text(), what="it took them, and gave them back"
+        )
+        end("other")
+        assert [one.get(timeout=PATIENCE) for one in short] == [0, 1]
+        long.append(hold("solo", "again"))
+        end("own")  # and now it is the only one with a free slot
+        assert [one.get(timeout=PATIENCE) for one in echoes()] == [0, 1]
+    finally:
+        for gate in ("own", "other", "again"):
+            end(gate)
+        told(operator, "cancel_consumer", node, queue="solo")
+    assert [(one.get(timeout=PATIENCE), runs(store, one)) for one in long] == [("ended", 1)] * 4
+    consumes(operator, node, {node})
+
+
 @pytest.mark.parametrize("command", REFUSED)
 def test_what_a_command_cannot_do_is_refused_with_what_does_it(operator: Celery, command: str) -> None:
     for answer in told(operator, command).values():

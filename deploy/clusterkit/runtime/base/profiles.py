@@ -44,8 +44,12 @@ class Profile:
 
     def takes_as_needed(self, pool: str, prefetch_multiplier: int) -> bool:
         """Whether a worker node of ``pool`` decides itself how many messages it takes (`worker.ahead`)."""
-        fits = pool == "prefork" and self.batch > 1 and prefetch_multiplier == 1
-        return fits and FIXED_VARIABLE not in os.environ
+        return pool == "prefork" and self.batch > 1 and may_give_back(prefetch_multiplier)
+
+
+def may_give_back(prefetch_multiplier: int) -> bool:
+    """Whether this process's worker node gives back what waits at it: not if it was told to take more."""
+    return prefetch_multiplier == 1 and FIXED_VARIABLE not in os.environ
 
 
 PROFILES: Final[dict[Name, Profile]] = {

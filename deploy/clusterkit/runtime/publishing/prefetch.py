@@ -37,6 +37,8 @@ class TaskConsumer(kombu.Consumer):
         self._fitted = False
         #: Whether the broker sends as many in advance as it should.
         self.fits = True
+        #: Queues of which `fit` takes nothing.
+        self.paused: set[str] = set()
         #: Called with the tag of a consumer that the broker has stopped.
         self.on_stopped: Callable[[str], None] = lambda _: None
         #: queue -> tag -> prefetch, of consumers the broker has now; empty until a size changed.
@@ -87,9 +89,14 @@ class TaskConsumer(kombu.Consumer):
         ``held`` is how many messages are unacknowledged by consumer tag. It does not fit yet while consumers
         that were taken away hold some: call it again. Only the loop that owns the connection may.
         """
-        queues = [self._fit(queue, prefetch, held) for queue in tuple(self._active_tags)]
+        wanted = {queue: 0 if queue in self.paused else prefetch for queue in self._active_tags}
+        queues = [self._fit(queue, most, held) for queue, most in wanted.items()]
         self.fits = all(queues)
         self.first_prefetch, self._fitted = prefetch, True
+
+    def consumers_of(self, queue: str) -> int:
+        """Return how many of the broker's consumers of ``queue`` are this one's."""
+        return len(self._live[queue]) if queue in self._live else int(queue in self._active_tags)
 
     def _fit(self, queue: str, prefetch: int, held: Mapping[str, int]) -> bool:
         live = self._live.setdefault(queue, {self._active_tags[queue]: self.first_prefetch})
@@ -125,6 +132,7 @@ class TaskConsumer(kombu.Consumer):
 
     def _cancel_more(self, queue: str) -> None:
         """Take away the consumers that kombu does not know of."""
+        self.paused.discard(queue)
         for tag in {*self._live.pop(queue, {}), *self._gone.pop(queue, ())}:
             if tag != self._active_tags.get(queue):
                 self.channel.basic_cancel(tag)

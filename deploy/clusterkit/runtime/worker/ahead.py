@@ -16,6 +16,7 @@ from celery.worker.state import task_ready
 
 from clusterkit.runtime.base import profiles
 from clusterkit.runtime.worker import resize
+from clusterkit.runtime.worker.giveback import may_leave
 
 if TYPE_CHECKING:
     import logging
@@ -28,8 +29,6 @@ _STEPS: Final = (60, 16, 4, 1)
 _SLACK: Final = 1.5
 #: Tasks for each process in a second, below which there is nothing to gain, and nothing to go by.
 _ENOUGH: Final = 10
-#: Earlier deliveries with which a message stays here: at its queue's limit it would become a dead letter.
-_MOST_DELIVERIES: Final = 3
 
 
 class Ahead:
@@ -84,7 +83,7 @@ class Ahead:
 
     def give_back(self) -> None:
         """Have other nodes run what waits here behind long tasks; what came back often stays."""
-        leaving = [each for each in self.waiting if _may_leave(each)]
+        leaving = [each for each in self.waiting if may_leave(each)]
         if not leaving or (self._consumer.prefetch_multiplier == 1 and len(leaving) <= self._fewest()):
             return
         self._tasks, self._seconds = 0, 0.0  # the short ones before these say nothing any more
@@ -92,7 +91,7 @@ class Ahead:
         # First, or the broker sends them here again.
         resize.set_prefetch(self._consumer, leaving=leaving)
         # With those that arrived before the broker had answered: nothing would take them away later.
-        go = [each for each in self.waiting if _may_leave(each)]
+        go = [each for each in self.waiting if may_leave(each)]
         for request in go:
             self.waiting.remove(request)
             request.reject(requeue=True)
@@ -102,7 +101,3 @@ class Ahead:
     def _fewest(self) -> int:
         """Return how many may wait here with nothing taken in advance: each may be the next to run."""
         return int(self._consumer.controller.concurrency * len(self._consumer.task_consumer.queues))
-
-
-def _may_leave(request: Any) -> bool:
-    return (request.message.headers.get("x-delivery-count") or 0) < _MOST_DELIVERIES

@@ -123,7 +123,8 @@ class Batches:
         self._most = most
         self._most_wait = profiles.most_wait()
         self._ahead = ahead
-        self._waiting: deque[Any] = ahead.waiting if ahead else deque()
+        #: The requests that wait for a process, in their order.
+        self.waiting: deque[Any] = ahead.waiting if ahead else deque()
         #: How many slots of the pool were asked for and not yet given.
         self._asked = 0
         #: Slots of tokens that no batch has. The one that was given back first is taken first: a process that
@@ -139,20 +140,14 @@ class Batches:
 
     def take(self, request: Any) -> None:
         """Have ``request`` run as soon as a process is idle."""
-        self._waiting.append(request)
+        self.waiting.append(request)
         self._ask()
-        if self._waiting:
+        if self.waiting:
             self._watch_soon()
-
-    def give_up(self) -> list[Any]:
-        """Return the tasks that wait for a process, and forget them."""
-        waiting = list(self._waiting)
-        self._waiting.clear()
-        return waiting
 
     def forget(self) -> None:
         """Forget what waits: the connection that brought it is lost, and slots are counted anew."""
-        self._waiting.clear()
+        self.waiting.clear()
         self._asked = 0
 
     def withdraw(self) -> None:
@@ -162,7 +157,7 @@ class Batches:
 
     def requests(self) -> Iterator[Any]:
         """Yield the tasks that wait for a process, and those that have one."""
-        yield from self._waiting
+        yield from self.waiting
         for batch in self._running.values():
             yield from batch.requests
 
@@ -172,7 +167,7 @@ class Batches:
 
     def _ask(self) -> None:
         slots = self._consumer.controller.semaphore
-        while self._asked < min(len(self._waiting), slots.initial_value):
+        while self._asked < min(len(self.waiting), slots.initial_value):
             self._asked += 1
             slots.acquire(self._begin)
 
@@ -201,14 +196,14 @@ class Batches:
         """Take from those that wait what goes into the pool together."""
         batch: list[Any] = []
         idle = self._consumer.controller.semaphore.value + 1
-        most = min(self._most, math.ceil(len(self._waiting) / idle))
+        most = min(self._most, math.ceil(len(self.waiting) / idle))
         seconds, limit = 0.0, None
-        while self._waiting and len(batch) < max(most, 1):
-            request = self._waiting[0]
+        while self.waiting and len(batch) < max(most, 1):
+            request = self.waiting[0]
             seconds += self._seconds.get(request.type, math.inf)
             if batch and (seconds > SPAN or self._goes_alone(request) or self._limit_of(request) != limit):
                 break
-            self._waiting.popleft()
+            self.waiting.popleft()
             if request.revoked():
                 continue
             batch.append(request)
@@ -248,7 +243,7 @@ class Batches:
         def over() -> None:
             if self._running.pop(job, None):
                 self._free.append(batch.slot)
-            if not self._waiting:  # the broker may be to send more, and a process would wait for the timer
+            if not self.waiting:  # the broker may be to send more, and a process would wait for the timer
                 resize.fit_prefetch(self._consumer)
 
         def ended(result: tuple[float, list[Outcome]]) -> None:
@@ -309,15 +304,15 @@ class Batches:
         for batch in [each for each in tuple(self._running.values()) if each.since < latest]:
             if others := batch.take_back():
                 self._again(others)
-        if self._waiting and self._sent < latest and self._ahead:
+        if self.waiting and self._sent < latest and self._ahead:
             # Not here: the hub keeps what a timer raises to itself, and a channel that the broker closes
             # meanwhile would stay without consumers. And what processes reported by now is read before.
             self._consumer.call_soon(self._give_back)
-        if self._waiting or any(len(batch.requests) > 1 for batch in tuple(self._running.values())):
+        if self.waiting or any(len(batch.requests) > 1 for batch in tuple(self._running.values())):
             self._watch_soon()
 
     def _give_back(self) -> None:
-        if self._waiting and self._sent < time.monotonic() - self._most_wait and self._ahead:
+        if self.waiting and self._sent < time.monotonic() - self._most_wait and self._ahead:
             self._ahead.give_back()
 
     def _ended(self, batch: list[Any], seconds: float, outcomes: list[Outcome]) -> None:
@@ -358,7 +353,7 @@ class Batches:
                 request.reject(requeue=True)
                 task_ready(request)
             else:
-                self._waiting.appendleft(request)
+                self.waiting.appendleft(request)
         self._ask()
 
 

@@ -36,6 +36,7 @@ from clusterkit.runtime.worker import failures, reading, resize, silence, tasklo
 from clusterkit.runtime.worker.acks import Acks
 from clusterkit.runtime.worker.ahead import Ahead
 from clusterkit.runtime.worker.batches import Batches
+from clusterkit.runtime.worker.depths import Depths
 from clusterkit.runtime.worker.drain import Drain, end_task
 from clusterkit.runtime.worker.events import GATHER, Dispatcher, Together, without_confirms
 from clusterkit.runtime.worker.greenlets import Greenlets
@@ -44,6 +45,7 @@ from clusterkit.runtime.worker.rates import Limiter, Rate
 from clusterkit.runtime.worker.reporter import Reporter
 from clusterkit.runtime.worker.request import Request
 from clusterkit.runtime.worker.slots import Slots
+from clusterkit.runtime.worker.surplus import Surplus
 from clusterkit.runtime.worker.validation import MalformedTaskError
 
 if TYPE_CHECKING:
@@ -121,6 +123,9 @@ class Consumer(celery.worker.consumer.Consumer):
         self._arrivals = tasklog.Arrivals()
         self._run_in_batches(profiles.current())
         self._acknowledge_together()
+        self.depths = Depths(self)
+        if self.acks and profiles.may_give_back(self.prefetch_multiplier):  # not `solo`, and with RabbitMQ
+            Surplus(self)
         self._trace()
         if self.timer is not None:  # an empty one counts as false
             self.timer.call_repeatedly(BEAT, self._beat)

@@ -27,7 +27,7 @@ from clusterkit.runtime.worker.failures import OverLimit, greenlet_is_ended_by_n
 
 if TYPE_CHECKING:
     import logging
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
 
     from clusterkit.runtime.publishing.rejections import Notes
 
@@ -105,9 +105,16 @@ class Guard:
         """Whether the pool has ``request``: it runs it, or will."""
         return request in self._runs and not self._runs[request].over
 
-    def withdraw(self) -> list[Any]:
-        """Return the requests that wait for a free thread; none of them will run."""
-        return [request for request, run in list(self._runs.items()) if run.cancel()]
+    def waiting(self) -> list[Any]:
+        """Return the requests that wait for a free thread."""
+        return [request for request, run in list(self._runs.items()) if run.waits]
+
+    def withdraw(self, only: Container[Any] | None = None) -> list[Any]:
+        """Return the requests that wait for a free thread, all or ``only`` some; none of them will run."""
+        runs = [
+            (request, run) for request, run in list(self._runs.items()) if only is None or request in only
+        ]
+        return [request for request, run in runs if run.cancel()]
 
     def kept(self, request: Any, callback: Callable[..., Any]) -> Callable[..., Any]:
         """Return ``callback``, after whose error ``request`` is settled all the same."""
@@ -246,6 +253,12 @@ class Run:
         if run is not None:
             self._handle = weakref.ref(run)  # it holds the request, which this belongs to
         return handle
+
+    @property
+    def waits(self) -> bool:
+        """Whether it waits for a thread."""
+        handle = self._handle() if self._handle else None
+        return isinstance(handle, Future) and not handle.done() and not handle.running()
 
     def cancel(self) -> bool:
         """Keep it from beginning if it waits for a thread, and say whether it did."""

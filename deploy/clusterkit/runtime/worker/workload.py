@@ -1,13 +1,11 @@
 """What a worker node that sizes itself knows of its work and of its host, without waiting for anybody.
 
-It asks the broker how many tasks wait in its queues, on the connection that they arrive on, and takes the
-answer when it comes: whoever waits for a broker that hangs does nothing else. On how many hosts the node runs
-it knows from the result store, where each writes its metrics (``reporter``).
+It asks the broker how many tasks wait in its queues (``depths``). On how many hosts the node runs it knows
+from the result store, where each writes its metrics (``reporter``).
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import time
@@ -15,7 +13,6 @@ from pathlib import Path
 from statistics import median_low
 from typing import TYPE_CHECKING, Any, Final
 
-from amqp import spec
 from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime.base import memory
@@ -43,17 +40,15 @@ class Workload:
 
     def __init__(self, worker: Any) -> None:
         self._worker = worker
-        self._channel: Any = None
-        #: Queue -> tasks that wait in it, as the broker said last.
-        self._waiting: dict[str, int] = {}
 
     def look(self) -> Look:
         """Return what there is to do, and ask the broker for the next time."""
-        self._ask()
+        consumer = self._worker.consumer
+        consumer.depths.ask(queue.name for queue in consumer.task_consumer.queues)
         succeeded, seconds = counters.ran()
         running, now = held(active_requests), time.time()
         ages = [now - request.time_start for request in running if request.time_start]
-        _, busy = slots(self._worker.consumer)
+        _, busy = slots(consumer)
         in_advance = max(len(reserved_requests) - busy, 0)
         return Look(
             at=time.monotonic(),
@@ -64,29 +59,13 @@ class Workload:
             age=max(median_low(ages), 0.0) if ages else 0.0,  # one that is long tells nothing of the others
         )
 
-    def _ask(self) -> None:
-        tasks = self._worker.consumer.task_consumer
-        if tasks.channel is not self._channel:
-            self._channel, self._waiting = tasks.channel, {}
-            # py-amqp has no other way to take an answer without waiting for it.
-            self._channel._callbacks[spec.Queue.DeclareOk] = self._told  # noqa: SLF001
-        with contextlib.suppress(*self._worker.consumer.connection_errors):  # who reads it is told, too
-            for queue in tasks.queues:
-                # "Is it there?" That says how many are in it. The last but one: an answer is wanted.
-                question: tuple[Any, ...] = (0, queue.name, True, False, False, False, False, {})
-                self._channel.send_method(spec.Queue.Declare, "BsbbbbbF", question)
-
-    def _told(self, queue: str, messages: int, consumers: int) -> None:
-        del consumers
-        self._waiting[queue] = messages
-
     def _share(self) -> int:
         own = logical(self._worker.hostname)
         nodes = sorted({own, *self._worker.consumer.reporter.peers})
         turn = (nodes.index(own) + int(time.time() / _TURN)) % len(nodes)
         # Of a queue that is consumed no more the broker's last word stays here.
-        queues = self._worker.consumer.task_consumer.queues
-        return share(sum(self._waiting.get(queue.name, 0) for queue in queues), len(nodes), turn)
+        queues, ready = self._worker.consumer.task_consumer.queues, self._worker.consumer.depths.ready
+        return share(sum(ready.get(queue.name, 0) for queue in queues), len(nodes), turn)
 
 
 def slots(consumer: Any) -> tuple[int, int]:

@@ -42,7 +42,7 @@ class Tasks(TaskConsumer):
         self.channel = broker
         self.no_ack = False
         self._live, self._gone, self.fits, self.first_prefetch = {}, {}, True, prefetch
-        self._fitted = False
+        self._fitted, self.paused = False, set()
         self.tag_prefix, self._tags = "", iter("abcdefgh")
         broker.consumers["first"] = prefetch
         self.on_stopped = lambda _: None
@@ -65,6 +65,17 @@ class Consumed(Queue):
 @pytest.fixture
 def broker() -> Broker:
     return Broker()
+
+
+def test_a_paused_queue_has_no_consumer_until_it_is_taken_from_again(broker: Broker) -> None:
+    tasks = Tasks(broker, 2)
+    assert tasks.consumers_of("cpu") == 1
+    tasks.paused.add("cpu")
+    tasks.fit(2, {"first": 2})
+    assert (broker.consumers, tasks.consumers_of("cpu"), tasks.fits) == ({}, 0, True)
+    tasks.paused.clear()
+    tasks.fit(2, {})
+    assert (list(broker.consumers.values()), tasks.consumers_of("cpu")) == ([2], 1)
 
 
 def test_more_is_one_more_consumer_and_less_is_one_less(broker: Broker) -> None:

@@ -33,7 +33,8 @@ class Worker:
 
 
 def state_of(worker: Worker) -> SimpleNamespace:
-    return SimpleNamespace(consumer=SimpleNamespace(controller=worker))
+    guard = SimpleNamespace(waiting=list, withdraw=lambda _: [])
+    return SimpleNamespace(consumer=SimpleNamespace(controller=worker, guard=guard, slots=None, batches=None))
 
 
 def test_each_waiting_message_is_requeued_once_and_counted() -> None:

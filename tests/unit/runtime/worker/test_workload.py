@@ -11,12 +11,13 @@ from amqp import spec
 
 from clusterkit.runtime.base import memory
 from clusterkit.runtime.worker import workload
+from clusterkit.runtime.worker.depths import Depths
 from clusterkit.runtime.worker.workload import Host, Workload
 
 
 def worker(channel: Any, *peers: str) -> Any:
     """Return a worker with four slots, of which three are taken, and a queue."""
-    return SimpleNamespace(
+    node = SimpleNamespace(
         hostname="cpu.b@h1",
         consumer=SimpleNamespace(
             connection_errors=(OSError,),
@@ -26,6 +27,8 @@ def worker(channel: Any, *peers: str) -> Any:
             task_consumer=SimpleNamespace(channel=channel, queues=[SimpleNamespace(name="cpu")]),
         ),
     )
+    node.consumer.depths = Depths(node.consumer)
+    return node
 
 
 def test_what_the_broker_says_of_its_queues_counts_when_it_has_come() -> None:
