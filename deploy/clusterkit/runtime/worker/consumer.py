@@ -32,7 +32,7 @@ from clusterkit.runtime.base.notifier import Notifier
 from clusterkit.runtime.base.watchdog import INTERVAL as BEAT
 from clusterkit.runtime.base.watchdog import watchdog
 from clusterkit.runtime.publishing import rejections
-from clusterkit.runtime.worker import failures, reading, resize, silence, tasklog, timers, validation
+from clusterkit.runtime.worker import failures, forks, reading, resize, silence, tasklog, timers, validation
 from clusterkit.runtime.worker.acks import Acks
 from clusterkit.runtime.worker.ahead import Ahead
 from clusterkit.runtime.worker.batches import Batches
@@ -103,6 +103,7 @@ class Consumer(celery.worker.consumer.Consumer):
             self.app.conf.result_backend_thread_safe = True
             if pool_of(type(self.pool).__module__) == "gevent":
                 Greenlets(self.pool)
+                forks.isolate()
         self._drain: Drain | None = None
         self._gathers_events = False
         self._connects = False

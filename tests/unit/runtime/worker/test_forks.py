@@ -1,0 +1,42 @@
+"""Greenlets of a gevent worker run in the worker alone, whatever libraries do after a fork."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+from gevent import monkey
+monkey.patch_all()
+import os, subprocess, sys
+import gevent
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
+from clusterkit.runtime.worker import forks
+
+for _ in range(int(sys.argv[1])):
+    forks.isolate()
+provider, worker = TracerProvider(), os.getpid()
+provider.add_span_processor(BatchSpanProcessor(ConsoleSpanExporter()))
+task = gevent.spawn(lambda: subprocess.run(["echo", "program"], check=True))
+other = gevent.spawn(lambda: os.write(1, b"worker\\n" if os.getpid() == worker else b"child\\n"))
+gevent.joinall([task, other], raise_error=True)
+"""
+
+
+def ran(isolated: int) -> tuple[list[str], str]:
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, str(isolated)], capture_output=True, text=True, check=True
+    )
+    return sorted(done.stdout.split()), done.stderr
+
+
+@pytest.mark.parametrize("times", [1, 2])
+def test_no_greenlet_runs_in_the_child_that_becomes_a_program(times: int) -> None:
+    assert ran(times) == (["program", "worker"], "")
+
+
+def test_with_gevent_and_opentelemetry_alone_one_does() -> None:
+    assert "child" in ran(0)[0]
