@@ -56,7 +56,7 @@ class System:
 _KIT_QUEUES: Final[dict[Kind, str]] = {
     "noop": "drain",
     "nap": "waits",
-    "compute": "cpu",
+    "compute": "steady",
     "paced": "steady",
     "stored": "steady",
     "mixed": "mixed",
@@ -64,7 +64,7 @@ _KIT_QUEUES: Final[dict[Kind, str]] = {
 _KIT_NODES: Final[dict[Kind, tuple[str, ...]]] = {
     "noop": ("drain",),
     "nap": ("waits-1", "waits-2"),
-    "compute": ("cpu",),
+    "compute": ("steady",),
     "paced": ("steady",),
     "stored": ("steady",),
     "mixed": ("mixed-1", "mixed-2"),

@@ -45,7 +45,7 @@ WORKLOAD = Workload(
     ),
     notes=(
         "One task at a time in one worker process per core; the broker runs on the same cores.",
-        "The kit's queue has the profile `throughput`; without it a process waits for the broker after each.",
+        "The kit is without any setting.",
         *drain.COUNTED,
     ),
 )

@@ -51,7 +51,7 @@ def measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
     )
 
 
-CONTENDERS = (systems.KIT, systems.CELERY, systems.DRAMATIQ, systems.TASKIQ)
+CONTENDERS = (systems.KIT_DEFAULT, systems.CELERY, systems.DRAMATIQ, systems.TASKIQ)
 COUNTED = (
     (
         "Every task marks its number in shared memory, the same for all: all must have run, and afterwards"

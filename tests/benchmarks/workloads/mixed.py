@@ -47,7 +47,7 @@ WORKLOAD = Workload(
     unit="ms (longest wait)",
     contenders=tuple(
         Contender(system.name, system.runs, functools.partial(_measure, system))
-        for system in (drain.CONTENDERS[0], _FAIRER, *drain.CONTENDERS[1:])
+        for system in (KIT, _FAIRER, *drain.CONTENDERS[1:])
     ),
     notes=(
         (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tests.benchmarks import systems
 from tests.benchmarks.systems import WAITING
 from tests.benchmarks.workload import Workload
@@ -9,6 +11,7 @@ from tests.benchmarks.workloads import drain
 
 #: Celery 5.7 reads its events' connection for up to 0.1 s after each message where greenlets run the tasks.
 _FEW, _MANY = 500, 10_000
+_DEFAULT = replace(systems.KIT_DEFAULT, workers=lambda scene, _: scene.nodes("naps-1", "naps-2"))
 
 WORKLOAD = Workload(
     name="sleep",
@@ -17,7 +20,8 @@ WORKLOAD = Workload(
     contenders=tuple(
         drain.contender(system, "nap", count)
         for system, count in (
-            (systems.KIT, _MANY),
+            (_DEFAULT, _MANY),
+            (replace(systems.KIT, name="kit, throughput"), _MANY),
             (systems.CELERY, _FEW),
             (systems.CELERY_SILENT, _MANY),
             (systems.DRAMATIQ, _MANY),
@@ -30,8 +34,9 @@ WORKLOAD = Workload(
             " gevent), threads (dramatiq), coroutines (taskiq)."
         ),
         (
-            "The kit's queue has the profile `throughput` (no log lines). Its nodes send no task events,"
-            " and take two messages for each greenlet, as dramatiq does for each thread."
+            "`kit` is without any setting but pool and size. `kit, throughput` has that profile (no log"
+            " lines), sends no task events, and takes two messages for each greenlet, as dramatiq does for"
+            " each thread."
         ),
         (
             "Celery 5.7 with gevent waits up to 0.1 s for its events' connection after each message; so it"

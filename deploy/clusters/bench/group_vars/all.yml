@@ -10,7 +10,6 @@ queues:
   default: {}
   drain: {profile: throughput}
   waits: {profile: throughput}
-  cpu: {profile: throughput}
   steady: {}
   mixed: {}
   long: {profile: long-tasks}
@@ -19,8 +18,9 @@ worker_nodes:
   - {name: drain, queues: [drain], task_events: false}
   - {name: waits-1, pool: gevent, queues: [waits], concurrency: 100, prefetch_multiplier: 2, task_events: false}
   - {name: waits-2, pool: gevent, queues: [waits], concurrency: 100, prefetch_multiplier: 2, task_events: false}
-  - {name: cpu, queues: [cpu], task_events: false}
   - {name: steady, queues: [steady]}
+  - {name: naps-1, pool: gevent, queues: [steady], concurrency: 100}
+  - {name: naps-2, pool: gevent, queues: [steady], concurrency: 100}
   - {name: mixed-1, queues: [mixed], concurrency: 1}
   - {name: mixed-2, queues: [mixed], concurrency: 1}
   - {name: fair-1, queues: [mixed], concurrency: 1, most_wait: 0.02}

@@ -41,7 +41,7 @@ def paced(number: int) -> None:
     marks.here().ran(number)
 
 
-@app.task(queue="cpu")
+@app.task(queue="steady")
 def compute(number: int, loops: int) -> None:
     """Keep a core busy."""
     work.compute(number, loops)
