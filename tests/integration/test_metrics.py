@@ -6,6 +6,7 @@ import json
 import re
 import termios
 from collections import Counter
+from collections.abc import Container
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -33,18 +34,32 @@ TASKS: dict[str, tuple[list[Any], int, dict[str, int]]] = {
 }
 
 
-def counted(cluster: LocalCluster) -> Counter[tuple[str, str, str]]:
-    """What each node counts: how often what became of which task."""
+def counted(cluster: LocalCluster, tasks: Container[str] = TASKS) -> Counter[tuple[str, str, str]]:
+    """What each node counts: how often what became of which of these ``tasks``."""
     found: Counter[tuple[str, str, str]] = Counter()
     for family in text_string_to_metric_families(cluster.make("cluster-metrics", "TEXT=yes").stdout):
         for sample in family.samples:
-            if sample.labels.get("task") in TASKS:
+            if sample.labels.get("task") in tasks:
                 what = sample.name.removeprefix("clusterkit_")
                 found[sample.labels["node"], sample.labels["task"], what] += int(sample.value)
     return found
 
 
+def catch_up(cluster: LocalCluster, app: Celery) -> None:
+    """Wait until each node has reported anew: it does so every 10 s, and earlier tests ran tasks there."""
+    task = "promises.app.sleep"
+    before = counted(cluster, [task])
+    group(app.signature(task, [0], queue=queue) for queue in POOLS).apply_async().get(timeout=PATIENCE)
+    eventually(
+        lambda: len({node for node, *_ in counted(cluster, [task]) - before}) == len(POOLS),
+        what="each node has reported",
+        cluster=cluster,
+        every=3,
+    )
+
+
 def test_every_pool_counts_each_task_once(cluster: LocalCluster, app: Celery) -> None:
+    catch_up(cluster, app)
     before = counted(cluster)
     sent = [
         app.signature(task, args, queue=queue)
