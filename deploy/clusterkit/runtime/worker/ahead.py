@@ -12,11 +12,10 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
-from celery.worker.state import task_ready
 
 from clusterkit.runtime.base import profiles
 from clusterkit.runtime.worker import resize
-from clusterkit.runtime.worker.giveback import may_leave
+from clusterkit.runtime.worker.giveback import may_leave, send_back
 
 if TYPE_CHECKING:
     import logging
@@ -91,12 +90,8 @@ class Ahead:
         # First, or the broker sends them here again.
         resize.set_prefetch(self._consumer, leaving=leaving)
         # With those that arrived before the broker had answered: nothing would take them away later.
-        go = [each for each in self.waiting if may_leave(each)]
-        for request in go:
-            self.waiting.remove(request)
-            request.reject(requeue=True)
-            task_ready(request)
-        logger.info("%d messages went back to their queues: the tasks before them take long", len(go))
+        given = send_back(self._consumer, set(filter(may_leave, self.waiting)))
+        logger.info("%d messages went back to their queues: the tasks before them take long", given)
 
     def _fewest(self) -> int:
         """Return how many may wait here with nothing taken in advance: each may be the next to run."""

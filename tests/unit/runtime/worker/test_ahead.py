@@ -24,6 +24,8 @@ class Node:
         self.soon: list[Any] = []
         self.call_soon = self.soon.append
         self.ahead = Ahead(self)
+        self.slots, self.batches = None, SimpleNamespace(waiting=self.ahead.waiting)
+        self.guard = SimpleNamespace(withdraw=lambda _: [])
 
     def give_back(self, *waiting: Request) -> list[Request]:
         """Have so many tasks wait behind long ones; return those that stay."""
