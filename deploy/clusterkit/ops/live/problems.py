@@ -24,8 +24,13 @@ if TYPE_CHECKING:
 RETIRING: Final = "retiring"
 #: The problem of a worker node that answers no control command.
 SILENT: Final = "does not answer"
-#: How the names of a group's servers begin.
-_SERVERS: Final = {"brokers": "rabbitmq", "results": "valkey"}
+#: What runs on every host of a group. Worker nodes that are missing do not answer, which the status tells.
+OF_GROUP: Final[dict[Group, str]] = {
+    "brokers": "rabbitmq",
+    "results": "valkey",
+    "schedulers": "scheduler",
+    "monitors": "flower",
+}
 #: Who is silent may be busy.
 _IF_IT_STAYS: Final = "if it stays so for more than a minute"
 #: Seconds after which a task should have left the outbox: a relay that died is followed after 15.
@@ -191,7 +196,7 @@ def _wake(cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group) -
         for one in services
         if one.host in cluster.group(group)
         # With Compose a server is a host of its own, and has that name.
-        and (one.name.startswith(_SERVERS[group]) or one.name == one.host or one.state == "unreachable")
+        and (one.name.startswith(OF_GROUP[group]) or one.name == one.host or one.state == "unreachable")
     )
     # `up` starts what is down and leaves alone what runs; a server that hangs is restarted by nothing else.
     down = of_services(cluster, own)

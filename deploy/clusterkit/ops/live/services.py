@@ -19,13 +19,13 @@ import httpx
 
 from clusterkit.ops.live import unitstates
 from clusterkit.ops.live.playbook import Task
-from clusterkit.ops.live.problems import RETIRING
+from clusterkit.ops.live.problems import OF_GROUP, RETIRING
 from clusterkit.ops.live.status import ServiceStatus
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from clusterkit.ops.inventory.model import Cluster, Group
+    from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.live.playbook import Outcome
     from clusterkit.ops.live.times import Ran
 
@@ -37,13 +37,6 @@ _CLOCK: Final = re.compile(r"now=(\d{10})")
 _NOTE: Final = re.compile(r"clusterkit-(.+)\.service:X-Clusterkit(\w+)=(.*)")
 #: What the role `logs` notes while the inventory's collector takes none, as `grep` shows it.
 _TROUBLE: Final = re.compile(r"/logs/state/trouble:(.+)")
-#: What runs on every host of a group. Worker nodes that are missing do not answer, which the status tells.
-_OF_GROUP: Final[dict[Group, str]] = {
-    "brokers": "rabbitmq",
-    "results": "valkey",
-    "schedulers": "scheduler",
-    "monitors": "flower",
-}
 #: The mark of a service that was replaced (clusterkit_slots.py), and its states once it has ended.
 _RETIRED: Final = "retired"
 _ENDED: Final = {"STOPPED", "EXITED", "FATAL", "UNKNOWN"}
@@ -113,7 +106,7 @@ def _complete(cluster: Cluster, host: str, services: tuple[ServiceStatus, ...]) 
     there = {service.name for service in services}
     lacking = (
         ServiceStatus(host, name, "missing", 0, 0)
-        for group, name in _OF_GROUP.items()
+        for group, name in OF_GROUP.items()
         if host in cluster.group(group) and name not in there
     )
     return (*services, *lacking)
