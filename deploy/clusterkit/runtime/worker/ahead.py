@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 logger: logging.Logger = get_logger(__name__)
 
 #: Messages for each process; few steps, for each change costs the broker a consumer.
-_STEPS: Final = (60, 16, 4, 1)
+_STEPS: Final = (60, 16, 8, 4, 1)
 #: Less is taken when what there is takes longer than this many times `most_wait`: not at each small change.
 _SLACK: Final = 1.5
 #: Tasks for each process in a second, below which there is nothing to gain, and nothing to go by.

@@ -45,8 +45,9 @@ if TYPE_CHECKING:
 logger: logging.Logger = get_logger(__name__)
 
 #: Seconds that the tasks of a batch take together, as far as can be told before; and after which a process
-#: begins no other task of its batch.
-SPAN: Final = 0.02
+#: begins no other task of its batch. Between two batches it waits for about a millisecond: with 0.02 that was
+#: after each task of 10 ms, too much at 90 % load (decision 66).
+SPAN: Final = 0.05
 #: Weight of the newest batch in how long a task of some name takes.
 _WEIGHT: Final = 0.3
 
@@ -195,8 +196,9 @@ class Batches:
     def _next_batch(self) -> list[Any]:
         """Take from those that wait what goes into the pool together."""
         batch: list[Any] = []
-        idle = self._consumer.controller.semaphore.value + 1
-        most = min(self._most, math.ceil(len(self.waiting) / idle))
+        # No more than its share: the processes that are busy now may be idle long before this one is.
+        share = math.ceil(len(self.waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
+        most = min(self._most, share)
         seconds, limit = 0.0, None
         while self.waiting and len(batch) < max(most, 1):
             request = self.waiting[0]

@@ -53,7 +53,7 @@ class Request:
         self.given_back = requeue
 
 
-@pytest.mark.parametrize(("milliseconds", "taken"), [(0.05, 60), (3, 16), (10, 4), (40, 1)])
+@pytest.mark.parametrize(("milliseconds", "taken"), [(0.05, 60), (3, 16), (10, 8), (20, 4), (40, 1)])
 def test_the_shorter_tasks_are_the_more_are_taken(milliseconds: float, taken: int) -> None:
     assert Node().second(50, milliseconds / 1_000) == taken
 

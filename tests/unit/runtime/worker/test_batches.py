@@ -159,6 +159,17 @@ def test_tasks_that_waited_go_together() -> None:
     assert worker.batch_of(*(Request(each) for each in "abc")).ids == ["a", "b", "c"]
 
 
+def test_a_process_leaves_the_busy_ones_their_share() -> None:
+    worker = Worker(processes=2)
+    assert worker.batch_of(Request("second"), *(Request(each) for each in "abcd")).ids == ["a", "b"]
+
+
+def test_tasks_of_ten_milliseconds_go_together_too() -> None:
+    worker = Worker()
+    worker.batches._seconds["short"] = 0.0105
+    assert worker.batch_of(*(Request(each) for each in "abcdef")).ids == ["a", "b", "c", "d"]
+
+
 def test_no_more_go_together_than_the_profile_says() -> None:
     worker = Worker(most=2)
     assert worker.batch_of(*(Request(each) for each in "abc")).ids == ["a", "b"]
