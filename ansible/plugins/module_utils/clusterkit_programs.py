@@ -160,6 +160,9 @@ serverurl = unix://{literal(layout.socket)}
 [rpcinterface:supervisor]
 supervisor.rpcinterface_factory = supervisor.rpcinterface:make_main_rpcinterface
 
+[rpcinterface:pace]
+supervisor.rpcinterface_factory = clusterkit.ops.live.supervisord:pace
+
 [include]
 files = {literal(layout.sets)}/*.conf
 """

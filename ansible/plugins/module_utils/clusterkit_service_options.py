@@ -130,7 +130,10 @@ SERVICES: dict[str, dict[str, Any]] = {
         " RV(pending), also by later runs, until something restarts them.",
     ),
     "supervisor_bin": _default(
-        "", "Directory that holds the C(supervisord) command. Needed with supervisor.", type="path"
+        "",
+        "Directory that holds the C(supervisord) command, of an environment that has the kit. Needed with"
+        " supervisor.",
+        type="path",
     ),
     "log_directory": _default(
         "",

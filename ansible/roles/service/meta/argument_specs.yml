@@ -49,7 +49,7 @@ argument_specs:
         type: dict
         default: {}
       service_supervisor_bin:
-        description: Directory with the command C(supervisord). Needed with supervisor.
+        description: Directory with the command C(supervisord), of an environment that has the kit. Needed with supervisor.
         type: path
         default: ""
       service_start_timeout: &service_start_timeout
