@@ -21,6 +21,8 @@ from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
 from tests.benchmarks.workloads import (
     backlog,
+    beside,
+    broker,
     calls,
     cpu,
     cpumap,
@@ -31,7 +33,9 @@ from tests.benchmarks.workloads import (
     nodes,
     profiles,
     publish,
+    slow,
     stored,
+    stream,
     waiting,
     watching,
 )
@@ -42,8 +46,8 @@ if TYPE_CHECKING:
 WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
     for module in (
-        *(publish, drain, stored, waiting, cpu, latency, mixed, profiles),
-        *(calls, cpumap, watching, nodes, backlog, idle),
+        *(publish, drain, stored, stream, waiting, slow, cpu, latency, mixed, beside, profiles),
+        *(calls, cpumap, watching, broker, nodes, backlog, idle),
     )
 }
 PAGE = ROOT / "docs" / "performance.md"

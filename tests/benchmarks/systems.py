@@ -12,12 +12,12 @@ import psutil
 
 from tests.benchmarks.scene import Place, Scene
 
-#: Kinds of work: no-ops, tasks that wait (100 at a time a process), tasks that compute (one at a time a
+#: Kinds of work: no-ops, tasks that wait 10 ms, tasks that wait a second, tasks that compute (one at a time a
 #: process), tasks at a steady rate (one at a time a process), no-ops with results, short and long
 #: tasks (two nodes, one at a time each).
-Kind = Literal["noop", "nap", "compute", "paced", "stored", "mixed"]
+Kind = Literal["noop", "nap", "slow", "compute", "paced", "stored", "mixed"]
 #: Tasks at a time of a process whose tasks wait.
-WAITING: Final = 100
+WAITING: Final[dict[Kind, int]] = {"nap": 100, "slow": 1_000}
 
 Workers = Callable[[Scene, Kind], AbstractContextManager[list[psutil.Process]]]
 
@@ -39,7 +39,7 @@ class System:
     pipelined: bool = False
     """Whether many publishes are under way at a time: these are measured with more messages."""
     queue: str = ""
-    """The kit's queue that every kind of task goes to; empty: each to its own."""
+    """The queue that every kind of task goes to; empty: the usual one of the system, or of the kind."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -50,12 +50,13 @@ class System:
         """Return the queue its tasks go through."""
         if self.module == "benchwork.kit":
             return Place(self.queue or _KIT_QUEUES[kind], peers=False)
-        return Place(_PEER_QUEUES[self.module])
+        return Place(self.queue or _PEER_QUEUES[self.module])
 
 
 _KIT_QUEUES: Final[dict[Kind, str]] = {
     "noop": "drain",
     "nap": "waits",
+    "slow": "steady",
     "compute": "steady",
     "paced": "steady",
     "stored": "steady",
@@ -64,6 +65,7 @@ _KIT_QUEUES: Final[dict[Kind, str]] = {
 _KIT_NODES: Final[dict[Kind, tuple[str, ...]]] = {
     "noop": ("drain",),
     "nap": ("waits-1", "waits-2"),
+    "slow": ("slow-1", "slow-2"),
     "compute": ("steady",),
     "paced": ("steady",),
     "stored": ("steady",),
@@ -90,10 +92,10 @@ def _stock(scene: Scene, kind: Kind, *options: str) -> AbstractContextManager[li
     worker = ("celery", "--app", "benchwork.stock", "worker", *options)
     if kind == "mixed":
         return scene.processes(*((*worker, "--concurrency", "1", "--hostname", f"{n}@bench") for n in (1, 2)))
-    if kind != "nap":
+    if kind not in WAITING:
         backend = {"CELERY_RESULT_BACKEND": scene.result_url} if kind == "stored" else {}
         return scene.processes((*worker, "--concurrency", str(scene.cores)), **backend)
-    green = ("--pool", "gevent", "--concurrency", str(WAITING))
+    green = ("--pool", "gevent", "--concurrency", str(WAITING[kind]))
     return scene.processes(*((*worker, *green, "--hostname", f"{n}@bench") for n in range(scene.cores)))
 
 
@@ -106,7 +108,7 @@ def _processes(scene: Scene, kind: Kind) -> str:
 
 
 def _dramatiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
-    threads = {"noop": 8, "nap": WAITING}.get(kind, 1)
+    threads = {"noop": 8, **WAITING}.get(kind, 1)
     return scene.processes(
         (
             "dramatiq",
@@ -120,7 +122,7 @@ def _dramatiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Pr
 
 
 def _taskiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
-    at_once = {"noop": WAITING, "nap": WAITING}.get(kind, 1)
+    at_once = {"noop": 100, **WAITING}.get(kind, 1)
     return scene.processes(
         (
             *("taskiq", "worker", "benchwork.taskiq_tasks:broker", "--workers", _processes(scene, kind)),
@@ -130,8 +132,8 @@ def _taskiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Proc
     )
 
 
-def _raw(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
-    return scene.processes(*[("python", "-m", "benchwork.raw")] * scene.cores)
+def _raw(scene: Scene, kind: Kind, /, **environment: str) -> AbstractContextManager[list[psutil.Process]]:
+    return scene.processes(*[("python", "-m", "benchwork.raw")] * scene.cores, **environment)
 
 
 _LATE: Final = "acknowledged after the task; what a killed worker had runs again"
@@ -157,7 +159,7 @@ PROFILES: Final = tuple(
     System(
         profile,
         "benchwork.kit",
-        "",
+        KIT.publishes,
         _KIT_RUNS,
         functools.partial(_node, queue),
         pipelined=True,
@@ -201,7 +203,7 @@ TASKIQ_TOGETHER: Final = System(
     "taskiq, 1,000 at a time",
     "benchwork.taskiq_tasks",
     "confirmed, 1,000 under way",
-    "",
+    _LATE,
     _taskiq,
     "together",
     pipelined=True,
@@ -214,3 +216,9 @@ RAW: Final = System(
     _raw,
     pipelined=True,
 )
+
+
+def raw(name: str, way: str) -> System:
+    """Return py-amqp alone, on a queue of its own that is used in some ``way`` (`benchwork.raw`)."""
+    system = replace(RAW, name=name, way=way, queue="-".join(("raw", *way.split())))
+    return replace(system, workers=functools.partial(_raw, **system.environment))

@@ -15,7 +15,7 @@ from tests.benchmarks.systems import Kind, System
 from tests.benchmarks.workload import MICRO, Contender, Workload
 
 #: Of so many tasks the first tenth only gets the workers going.
-_WARM = 10
+WARM = 10
 #: Tasks of one publisher, which has two minutes.
 _AT_ONCE = 100_000
 
@@ -37,14 +37,14 @@ def measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
     count = count // 50 if quick else count
     marks = fill(system, kind, count, arguments, scene)
     with system.workers(scene, kind) as workers:
-        scene.all_ran(marks, count // _WARM)
+        scene.all_ran(marks, count // WARM)
         watch = Watch({"workers": workers, "broker": scene.broker})
         watched = max(count - marks.done(), 1)
         scene.all_ran(marks, count)
         used = watch.used()
     scene.holds(system.place(kind), 0)
     return Sample(
-        marks.pace(count // _WARM),
+        marks.pace(count // WARM),
         used["workers"] / watched * MICRO,
         used["broker"] / watched * MICRO,
         {"ran twice": marks.twice()},

@@ -30,8 +30,8 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            f"One worker process per core, {WAITING} tasks at a time in each: greenlets (the kit and Celery:"
-            " gevent), threads (dramatiq), coroutines (taskiq)."
+            f"One worker process per core, {WAITING['nap']} tasks at a time in each: greenlets (the kit and"
+            " Celery: gevent), threads (dramatiq), coroutines (taskiq)."
         ),
         (
             "`kit` is without any setting but pool and size. `kit, throughput` has that profile (no log"

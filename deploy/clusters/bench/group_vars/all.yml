@@ -21,6 +21,8 @@ worker_nodes:
   - {name: steady, queues: [steady]}
   - {name: naps-1, pool: gevent, queues: [steady], concurrency: 100}
   - {name: naps-2, pool: gevent, queues: [steady], concurrency: 100}
+  - {name: slow-1, pool: gevent, queues: [steady], concurrency: 1000}
+  - {name: slow-2, pool: gevent, queues: [steady], concurrency: 1000}
   - {name: mixed-1, queues: [mixed], concurrency: 1}
   - {name: mixed-2, queues: [mixed], concurrency: 1}
   - {name: fair-1, queues: [mixed], concurrency: 1, most_wait: 0.02}

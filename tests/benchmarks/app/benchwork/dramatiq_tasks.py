@@ -43,6 +43,13 @@ def nap(number: int) -> None:
 
 
 @dramatiq.actor(queue_name="dramatiq")
+def slow(number: int) -> None:
+    """Wait a second."""
+    time.sleep(work.SLOW)
+    marks.here().ran(number)
+
+
+@dramatiq.actor(queue_name="dramatiq")
 def paced(number: int) -> None:
     """Wait 10 ms, and note when that began."""
     marks.here().begins(number)

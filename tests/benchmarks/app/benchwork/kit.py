@@ -34,6 +34,13 @@ def nap(number: int) -> None:
 
 
 @app.task(queue="steady")
+def slow(number: int) -> None:
+    """Wait a second."""
+    time.sleep(work.SLOW)
+    marks.here().ran(number)
+
+
+@app.task(queue="steady")
 def paced(number: int) -> None:
     """Wait 10 ms, and note when that began."""
     marks.here().begins(number)
@@ -48,9 +55,9 @@ def compute(number: int, loops: int) -> None:
 
 
 @app.task(queue="mixed")
-def mixed(number: int) -> None:
+def mixed(number: int, stretch: int = 1) -> None:
     """Be short, or long."""
-    work.mixed(number)
+    work.mixed(number, stretch)
 
 
 @app.task(queue="steady", ignore_result=False)

@@ -16,11 +16,22 @@ from benchwork import work
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-QUEUE: Final = "raw"
+QUEUE: Final = os.environ.get("BENCH_QUEUE") or "raw"
+#: Words for what is other than the cheapest way to a quorum queue: topic, policy, each, classic.
+_WAY: Final = os.environ.get("BENCH_WAY", "").split()
+_EXCHANGE: Final = "amq.topic" if "topic" in _WAY else ""
+#: What the kit's policy says of a queue, on every version of RabbitMQ.
+_POLICY: Final = {
+    "x-dead-letter-exchange": "amq.fanout",
+    "x-dead-letter-strategy": "at-least-once",
+    "x-overflow": "reject-publish",
+    "x-delivery-limit": 20,
+    "x-max-length": 1_000_000,
+}
 #: Messages under way without a confirm.
 WINDOW: Final = 1_000
 #: Messages taken in advance, and how many are acknowledged at a time.
-PREFETCH, _TOGETHER = 64, 16
+PREFETCH, _TOGETHER = 64, 1 if "each" in _WAY else 16
 
 
 def connect() -> amqp.Connection:
@@ -34,9 +45,14 @@ def connect() -> amqp.Connection:
         confirm_publish=False,
     )
     connection.connect()
-    connection.channel(1).queue_declare(
-        QUEUE, durable=True, auto_delete=False, arguments={"x-queue-type": "quorum"}
+    channel = connection.channel(1)
+    kind = {"x-queue-type": "classic" if "classic" in _WAY else "quorum"}
+    channel.queue_declare(
+        QUEUE, durable=True, auto_delete=False, arguments=kind | (_POLICY if "policy" in _WAY else {})
     )
+    if _EXCHANGE:  # as the kit's: by its name, and for delayed tasks by whatever ends in that
+        for key in (QUEUE, f"#.{QUEUE}"):
+            channel.queue_bind(QUEUE, _EXCHANGE, key)
     return connection
 
 
@@ -76,7 +92,7 @@ class Sender:
             )
             self._tag += 1
             self._waiting[self._tag] = None
-            self._channel.basic_publish(message, exchange="", routing_key=QUEUE, mandatory=True)
+            self._channel.basic_publish(message, exchange=_EXCHANGE, routing_key=QUEUE, mandatory=True)
             self._wait(WINDOW)
         self._wait(1)
 

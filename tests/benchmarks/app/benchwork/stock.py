@@ -38,6 +38,13 @@ def nap(number: int) -> None:
 
 
 @app.task
+def slow(number: int) -> None:
+    """Wait a second."""
+    time.sleep(work.SLOW)
+    marks.here().ran(number)
+
+
+@app.task
 def paced(number: int) -> None:
     """Wait 10 ms, and note when that began."""
     marks.here().begins(number)

@@ -33,6 +33,13 @@ async def nap(number: int) -> None:
     marks.here().ran(number)
 
 
+@broker.task(task_name="slow")
+async def slow(number: int) -> None:
+    """Wait a second."""
+    await asyncio.sleep(work.SLOW)
+    marks.here().ran(number)
+
+
 @broker.task(task_name="paced")
 async def paced(number: int) -> None:
     """Wait 10 ms, and note when that began."""
@@ -53,7 +60,7 @@ def mixed(number: int) -> None:
     work.mixed(number)
 
 
-_TASKS: Final[dict[str, Any]] = {"noop": noop, "nap": nap, "paced": paced, "compute": compute, "mixed": mixed}
+_TASKS: Final[dict[str, Any]] = {task.task_name: task for task in (noop, nap, slow, paced, compute, mixed)}
 
 
 class Sender:

@@ -7,8 +7,8 @@ from typing import Final
 
 from benchwork import marks
 
-#: Seconds the task ``nap`` waits.
-NAP: Final = 0.01
+#: Seconds that the tasks ``nap`` and ``slow`` wait.
+NAP, SLOW = 0.01, 1.0
 #: Seconds of the long tasks of ``mixed``, by their numbers.
 LONG: Final = {170: 1.0, 420: 3.0}
 
@@ -18,10 +18,10 @@ def noop(number: int) -> None:
     marks.here().ran(number)
 
 
-def mixed(number: int) -> None:
-    """Wait 1 ms, or seconds, and note when that began."""
+def mixed(number: int, stretch: int = 1) -> None:
+    """Wait 1 ms, or seconds, and note when that began; the long ones come ``stretch`` times as late."""
     marks.here().begins(number)
-    time.sleep(LONG.get(number, 0.001))
+    time.sleep(0.001 if number % stretch else LONG.get(number // stretch, 0.001))
     marks.here().ran(number)
 
 
