@@ -29,7 +29,7 @@ def _measure(system: System, scene: Scene, quick: bool) -> Sample:
         used = watch.used()
     scene.holds(place, 0)
     return Sample(
-        marks.pace(latency.WARM + count // 10),
+        marks.pace(latency.WARM + count // drain.WARM),
         used["workers"] / count * MICRO,
         used["broker"] / count * MICRO,
         {"ran twice": marks.twice()},
