@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the tests that `make test TESTS=...` names, and first provides what they need of the distribution.
+"""Runs the tests of `make test` or `make test-long`, and first provides what they need of the distribution.
 
 Unit tests need nothing. The others may need a browser, a database, CPython's own tests, Prometheus and, in
 CI, a Docker engine: what cannot be had without root is skipped, with that as the reason; in CI it fails.
@@ -29,6 +29,8 @@ CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 #: A whole run has three processes (tests/conftest.py) and says what took longest. It ends at the fifth
 #: failure: on a cluster that one test broke each later one waits out its deadline, and buries the first.
 FOR_A_WHOLE_RUN = ["--numprocesses", "3", "--durations", "40", "--maxfail", "5"]
+#: `make test-long`: those alone that the others leave out, and time for an upgrade of a whole lab.
+FOR_LONG_ONES = ["-m", "long", "--override-ini", "timeout=5400"]
 
 
 def main() -> None:
@@ -39,7 +41,8 @@ def main() -> None:
     if any(not place.startswith("tests/unit") for place in places):
         _provide(places)
     pytest = str(Path(sys.executable).parent / "pytest")
-    os.execv(pytest, [pytest, *(FOR_A_WHOLE_RUN if wanted == WHOLE else []), *wanted])  # noqa: S606
+    options = FOR_LONG_ONES if os.environ.get("LONG") else FOR_A_WHOLE_RUN if wanted == WHOLE else []
+    os.execv(pytest, [pytest, *options, *wanted])  # noqa: S606
 
 
 def _provide(places: list[str]) -> None:
