@@ -23,8 +23,9 @@ from celery.utils.threads import bound_open_broker_sockets
 from celery.utils.time import rate
 from celery.worker import state
 
+import clusterkit.runtime.worker.collector
 import clusterkit.runtime.worker.commands
-import clusterkit.runtime.worker.giveback  # noqa: F401 - both register control commands
+import clusterkit.runtime.worker.giveback  # noqa: F401 - they register with Celery: a signal, commands
 from clusterkit.runtime.base import apps, profiles, properties
 from clusterkit.runtime.base.no_loss import weakened
 from clusterkit.runtime.base.nodename import pool_of
