@@ -103,11 +103,19 @@ def _silent(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Proc
     return _stock(scene, kind, "--without-gossip", "--without-mingle", "--without-heartbeat")
 
 
+def _stock_tuned(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
+    del kind
+    worker = ("celery", "--app", "benchwork.stock", "worker", "--concurrency", str(scene.cores))
+    return scene.processes(worker, BENCH_WAY="tuned")
+
+
 def _processes(scene: Scene, kind: Kind) -> str:
     return str(2 if kind == "mixed" else scene.cores)
 
 
-def _dramatiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
+def _dramatiq(
+    scene: Scene, kind: Kind, /, **environment: str
+) -> AbstractContextManager[list[psutil.Process]]:
     threads = {"noop": 8, **WAITING}.get(kind, 1)
     return scene.processes(
         (
@@ -117,7 +125,8 @@ def _dramatiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Pr
             _processes(scene, kind),
             "--threads",
             str(threads),
-        )
+        ),
+        **environment,
     )
 
 
@@ -178,6 +187,7 @@ CELERY: Final = System("Celery", "benchwork.stock", "not confirmed", _STOCK_RUNS
 CELERY_SILENT: Final = System(
     "Celery, silent", "benchwork.stock", "not confirmed", f"{_STOCK_RUNS}; nobody sees it", _silent
 )
+CELERY_TUNED: Final = System("Celery, tuned", "benchwork.stock", "not confirmed", _LATE, _stock_tuned)
 CELERY_CONFIRMS: Final = System(
     "Celery, confirm_publish", "benchwork.stock", "confirmed, one at a time", "", _stock, "confirms"
 )
@@ -190,6 +200,9 @@ CELERY_THREADS: Final = System(
     "threads",
 )
 DRAMATIQ: Final = System("dramatiq", "benchwork.dramatiq_tasks", "not confirmed", _LATE, _dramatiq)
+DRAMATIQ_TUNED: Final = replace(
+    DRAMATIQ, name="dramatiq, tuned", workers=functools.partial(_dramatiq, dramatiq_queue_prefetch="100")
+)
 DRAMATIQ_CONFIRMS: Final = System(
     "dramatiq, confirm_delivery",
     "benchwork.dramatiq_tasks",

@@ -75,7 +75,7 @@ WORKLOAD = Workload(
         for system in (
             systems.KIT_DEFAULT,
             replace(systems.KIT, name="kit, throughput"),
-            *CONTENDERS[1:],
+            *(systems.CELERY, systems.CELERY_TUNED, systems.DRAMATIQ, systems.DRAMATIQ_TUNED, systems.TASKIQ),
             systems.RAW,
         )
     ),
@@ -84,7 +84,7 @@ WORKLOAD = Workload(
             "Worker processes: one per core of every system. `kit` is without any setting, with events and"
             " log lines; `kit, throughput` has neither: that profile, and `task_events: false`. Prefetch of"
             " raw py-amqp is 64, of taskiq 100, of Celery and dramatiq the default. dramatiq has 8 threads a"
-            " process."
+            " process. Tuned: Celery with late acknowledgements and 64 messages a process, dramatiq with 100."
         ),
         *COUNTED,
     ),

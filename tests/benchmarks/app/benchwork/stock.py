@@ -22,6 +22,9 @@ app.conf.worker_detect_quorum_queues = True
 app.conf.broker_connection_retry_on_startup = True
 if os.environ.get("BENCH_WAY") in {"confirms", "threads"}:
     app.conf.broker_transport_options = {"confirm_publish": True}
+if os.environ.get("BENCH_WAY") == "tuned":
+    app.conf.task_acks_late = True
+    app.conf.worker_prefetch_multiplier = 64
 
 
 @app.task
