@@ -34,6 +34,7 @@ from tests.benchmarks.workloads import (
     profiles,
     publish,
     slow,
+    steps,
     stored,
     stream,
     waiting,
@@ -47,7 +48,7 @@ WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
     for module in (
         *(publish, drain, stored, stream, waiting, slow, cpu, latency, mixed, beside, profiles),
-        *(calls, cpumap, watching, broker, nodes, backlog, idle),
+        *(calls, cpumap, watching, steps, broker, nodes, backlog, idle),
     )
 }
 PAGE = ROOT / "docs" / "performance.md"

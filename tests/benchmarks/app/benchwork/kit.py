@@ -6,9 +6,9 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery
+from celery import Celery, signals
 
-from benchwork import marks, turn, work
+from benchwork import marks, sampler, turn, work
 from clusterkit.runtime import configure
 from clusterkit.runtime.bulk import submit_many
 
@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 app = Celery("benchwork")
 app.conf.task_ignore_result = True  # as with the others, none of which stores any
 configure(app)
+if os.environ.get(sampler.DIRECTORY):
+    signals.worker_ready.connect(sampler.begin)
+    signals.worker_process_init.connect(sampler.begin)
 
 
 @app.task(queue="drain")
