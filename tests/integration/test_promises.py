@@ -26,6 +26,7 @@ from harness import PATIENCE, LocalCluster, eventually
 from clusterkit.ops.live.session import operator_app
 from clusterkit.runtime import client
 from clusterkit.runtime.base import revoked
+from clusterkit.runtime.base.nodename import logical
 from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.worker.replacement import STATS
 
@@ -107,14 +108,18 @@ def test_a_pool_process_that_is_replaced_is_named_with_the_reason_and_counted(
     def replaced() -> Counter[str]:
         """How many processes were, by reason; of all nodes together."""
         stats = operator_app(cluster.model).control.inspect(timeout=PATIENCE, limit=len(POOLS)).stats() or {}
-        return sum((Counter(stats[f"{name}@localhost"][STATS]) for name in names), Counter())
+        by_name = {logical(node): said for node, said in stats.items()}  # one that was handed over is `.b`
+        return sum((Counter(by_name[f"{name}@localhost"][STATS]) for name in names), Counter())
+
+    def is_logged(name: str, text: str) -> bool:
+        return any(says(log, text) for log in (cluster.home / "log").glob(f"worker-{name}.*log"))
 
     before = replaced()
     for name in names:
         pid = app.send_task("promises.app.grow", [600], queue=name).get(timeout=PATIENCE)
         next(process for process in cluster.pool(name) if process.pid != pid).kill()
-        log, told = cluster.home / "log" / f"worker-{name}.log", f"pool process {pid} is replaced after"
-        eventually(functools.partial(says, log, told), what=told, cluster=cluster)
+        told = f"pool process {pid} is replaced after"
+        eventually(functools.partial(is_logged, name, told), what=told, cluster=cluster)
     eventually(
         lambda: replaced() - before == {"memory": len(names), "died": len(names)},
         what="they are counted",
