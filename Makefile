@@ -46,7 +46,7 @@ test-quick: .venv/.ready-dev ## Run lint and the unit tests: minutes, no root, n
 	@.venv/bin/pytest --quiet --numprocesses 2 tests/unit
 
 test-long: .venv/.ready-dev ## Run the tests that `make test` leaves out, because they take hours [TESTS=].
-	$(call only,TESTS)@LONG=1 .venv/bin/python tests/run.py
+	$(call only,TESTS)@LONG=1 .venv/bin/python tests/run.py --override-ini timeout=5400 -m long
 
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; say what is newer and what broke [TESTS=].
 	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py

@@ -29,19 +29,17 @@ CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 #: A whole run has three processes (tests/conftest.py) and says what took longest. It ends at the fifth
 #: failure: on a cluster that one test broke each later one waits out its deadline, and buries the first.
 FOR_A_WHOLE_RUN = ["--numprocesses", "3", "--durations", "40", "--maxfail", "5"]
-#: `make test-long`: those alone that the others leave out, and time for an upgrade of a whole lab.
-FOR_LONG_ONES = ["-m", "long", "--override-ini", "timeout=5400"]
 
 
 def main() -> None:
-    """Become pytest."""
+    """Become pytest, with the options of the command line if it has any."""
     os.chdir(ROOT)
     wanted = shlex.split(given(os.environ.get("MAKEFLAGS", "")).get("TESTS", "")) or WHOLE
     places = [word.partition("::")[0].removeprefix("./").rstrip("/") for word in wanted if "tests" in word]
     if any(not place.startswith("tests/unit") for place in places):
         _provide(places)
     pytest = str(Path(sys.executable).parent / "pytest")
-    options = FOR_LONG_ONES if os.environ.get("LONG") else FOR_A_WHOLE_RUN if wanted == WHOLE else []
+    options = sys.argv[1:] or (FOR_A_WHOLE_RUN if wanted == WHOLE else [])
     os.execv(pytest, [pytest, *options, *wanted])  # noqa: S606
 
 
