@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import checkout
+import psutil
 import pytest
 from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, eventually, needs_servers
 from labcluster import FIGURES
@@ -72,10 +73,18 @@ def dead_letters(folder: Path) -> set[str]:
     return {letter["id"] for letter in listed["letters"]}
 
 
+def running_releases(folder: Path) -> set[str]:
+    """Return the ids of the releases that have running processes."""
+    commands = (" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"]))
+    pattern = re.compile(rf"{re.escape(str(folder))}/\.cluster/local/releases/(\w+)/venv/")
+    return {release for command in commands for release in pattern.findall(command)}
+
+
 def test_an_upgrade_and_the_way_back_lose_no_task(
     kit: Path, old_client: dict[str, str], tmp_path: Path
 ) -> None:
     checkout.succeed(kit, "make cluster-up")
+    old_releases = running_releases(kit)
     file = tmp_path / "client.json"
     file.write_bytes((kit / ".cluster/local/client.json").read_bytes())
     app = client.connect(path=file, timeout=PATIENCE)
@@ -94,6 +103,14 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
         follow(kit, "Afterwards")
         assert dead_letters(kit) == {unknown}
         assert delayed.get(timeout=DELAY + PATIENCE) == 832_040
+        assert running_releases(kit) != old_releases
+        # A setting that the old release does not know, with a value that has to be written.
+        settings = kit / "deploy/clusters/local/group_vars/all.yml"
+        before = settings.read_text()
+        settings.write_text(f"{before}\nlog_format: json\n")
+        follow(kit, "Roll back only the release")
+        eventually(lambda: running_releases(kit) == old_releases, what="only the old release runs", every=2)
+        settings.write_text(before)
         follow(kit, "The way back")
         assert dead_letters(kit) == {unknown}
         said = json.loads(process.communicate()[0])

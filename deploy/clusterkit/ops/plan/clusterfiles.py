@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -84,7 +83,7 @@ def _ca_file(cluster: Cluster, role: str) -> str:
 
 def to_json(file: ClusterFile) -> dict[str, Any]:
     """Return ``file`` as JSON-safe values."""
-    return {**asdict(file), "queues": list(file.queues)}
+    return file.to_json()
 
 
 def path_of(cluster: Cluster, producer: str) -> Path:

@@ -2,14 +2,19 @@
 
 ``make cluster-up`` writes one per role (worker, scheduler, flower, producer), mode 0600, each with
 that role's own credentials. Every process of the kit finds its file through ``$CLUSTERKIT_CONFIG``.
+
+Other versions of the kit read the file too: after a rollback, during an upgrade, and in clients. Versions up
+to 0.2.0 reject unknown keys, so the top-level keys are frozen (``_TOP_LEVEL``). Any other field is written to
+the fragment of ``result_url``, which those versions ignore: ``redis://host/0#log_format=%22json%22``.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import parse_qsl, urlencode
 
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
@@ -23,6 +28,11 @@ STATE_DIRECTORY = ".cluster"
 OWN_PRODUCERS: Final = {"client": "producer", "revoker": "revoker"}
 #: What the users of all others begin with; the producer's name follows.
 PRODUCER: Final = "producer-"
+#: The keys that versions 0.1.0 and 0.2.0 accept. Never add one: their releases could no longer start.
+_TOP_LEVEL: Final = frozenset(
+    {"cluster", "role", "broker_url", "result_url", "queues", "default_queue", "celery_app", "ca_file"}
+    | {"broker_name", "result_master", "result_expires", "stock", "tasks"}
+)
 
 
 def user_of(producer: str) -> str:
@@ -63,7 +73,7 @@ class ClusterFile:
 
     @classmethod
     def load(cls, path: str | Path) -> ClusterFile:
-        """Read the file at ``path``; a relative ``ca_file`` is beside it.
+        """Read the file at ``path``; a relative ``ca_file`` is beside it. Unknown keys are ignored.
 
         Raises:
             NoClusterError: there is no such file.
@@ -73,16 +83,37 @@ class ClusterFile:
             content: dict[str, Any] = json.loads(Path(path).read_text(encoding="utf-8"))
             if content.get("ca_file"):
                 content["ca_file"] = str(Path(path).absolute().parent / content["ca_file"])
-            return cls(**{**content, "queues": tuple(content["queues"])})
+            content["result_url"], _, fragment = content["result_url"].partition("#")
+            content = {key: json.loads(value) for key, value in parse_qsl(fragment)} | content
+            known = {one.name: content[one.name] for one in fields(cls) if one.name in content}
+            tuples: dict[str, Any] = {key: tuple(one) for key, one in known.items() if isinstance(one, list)}
+            return cls(**known | tuples)
         except FileNotFoundError as error:
             raise NoClusterError(
                 f"{path}: there is no such cluster file", next_step="make cluster-up writes it"
             ) from error
-        except (ValueError, TypeError, KeyError) as error:
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise BadInputError(
                 f"{path}: not a cluster file of this version: {error}",
                 next_step="make cluster-up writes it anew",
             ) from error
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the content of the file as JSON-safe values, in a form that every version of the kit reads.
+
+        A field outside ``_TOP_LEVEL`` is omitted when it has its default value.
+        """
+        values = asdict(self)
+        newer = {
+            one.name: json.dumps(values[one.name])
+            for one in fields(self)
+            if one.name not in _TOP_LEVEL and values[one.name] != one.default
+        }
+        return {
+            **{key: value for key, value in values.items() if key in _TOP_LEVEL},
+            "result_url": f"{self.result_url}#{urlencode(newer)}" if newer else self.result_url,
+            "queues": list(self.queues),
+        }
 
     @property
     def producer(self) -> str:

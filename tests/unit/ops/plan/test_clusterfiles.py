@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,6 +14,7 @@ from clusterkit.ops.plan import clusterfiles
 from clusterkit.ops.record import secrets
 from clusterkit.ops.record.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets
 from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.runtime.results import places
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -86,3 +88,28 @@ def test_a_copied_file_finds_the_authority_beside_it(tmp_path: Path) -> None:
     file = clusterfiles.cluster_file(loader.load("example", ROOT), SECRETS, "producer")
     clusterfiles.write(replace(file, ca_file="ca.pem"), tmp_path / "cluster.json")
     assert ClusterFile.load(tmp_path / "cluster.json").ca_file == str(tmp_path / "ca.pem")
+
+
+@pytest.mark.parametrize("name", ["local", "example"])
+def test_newer_settings_are_written_where_older_kits_ignore_them(name: str, tmp_path: Path) -> None:
+    file = clusterfiles.cluster_file(loader.load(name, ROOT), SECRETS, "worker")
+    file = replace(file, log_format="json", traces="https://user@collector:4318/a;b?c=d&e#f")
+    clusterfiles.write(file, tmp_path / "cluster.json")
+    written = json.loads((tmp_path / "cluster.json").read_text())
+    # The fields of ClusterFile in 0.1.0 and 0.2.0, which reject any other key.
+    assert " ".join(written) == (
+        "cluster role broker_url result_url queues default_queue celery_app ca_file broker_name"
+        " result_master result_expires stock tasks"
+    )
+    assert places(replace(file, result_url=written["result_url"])) == places(file)
+    assert ClusterFile.load(tmp_path / "cluster.json") == file
+
+
+def test_settings_of_a_newer_kit_are_ignored(tmp_path: Path) -> None:
+    file = replace(
+        clusterfiles.cluster_file(loader.load("local", ROOT), SECRETS, "worker"), traces="http://a"
+    )
+    content = clusterfiles.to_json(file)
+    newer = {**content, "future": 1, "result_url": f"{content['result_url']}&later=true"}
+    (tmp_path / "cluster.json").write_text(json.dumps(newer))
+    assert ClusterFile.load(tmp_path / "cluster.json") == file
