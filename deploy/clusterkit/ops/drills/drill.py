@@ -15,7 +15,7 @@ from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError
-from clusterkit.ops.drills import accounting, deadletters, outcome, publish_log, scheduler_checks
+from clusterkit.ops.drills import accounting, deadletters, disks, outcome, publish_log, scheduler_checks
 from clusterkit.ops.drills.context import FaultContext
 from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.load import Options, Sender, seconds
@@ -74,6 +74,15 @@ def run(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: P
         ClusterUnhealthyError: it is not healthy to begin with.
         DeployError: the fault could not be caused or undone.
     """
+    progress.start(LOAD)
+    _must_be_healthy(cluster, progress.doing)
+    if not (server := fault.value.isolates):
+        return _under_load(cluster, fault, plan, directory, progress)
+    with disks.isolated(cluster, server, lambda: _wait_for_health(cluster, progress.doing)):
+        return _under_load(cluster, fault, plan, directory, progress)
+
+
+def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: Progress) -> Outcome:
     drill = f"{fault.title}-{int(time.time())}"
     path = directory / f"{fault.title}.jsonl"
     options = Options(
@@ -85,8 +94,6 @@ def run(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: P
         rate=plan.rate,
         bulk=plan.bulk,
     )
-    progress.start(LOAD)
-    _must_be_healthy(cluster, progress.doing)
     with PublishLog(path) as notes, Producer(options, directory / f"{fault.title}.log") as producer:
         context = FaultContext(
             cluster=cluster,

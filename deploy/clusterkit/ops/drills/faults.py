@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from clusterkit.ops.drills.context import FaultContext
+    from clusterkit.ops.drills.disks import Server
     from clusterkit.ops.inventory.model import Cluster
 
 #: Fewest brokers of which one may be cut off: the others have to be the majority.
@@ -79,6 +80,8 @@ class Spec:
     lasts: float = 0.0
     obstacle: Callable[[Cluster], str] = _anywhere
     """Returns why the fault is not possible on a cluster; empty when it is."""
+    isolates: Server | None = None
+    """The server whose data is on a tmpfs during the drill, so that `disks.full` can fill it."""
 
 
 class Fault(Enum):

@@ -13,10 +13,24 @@ from clusterkit.ops.live import playbook, session
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds after which a host undoes a fault by itself, should the drill be gone.
-SAFETY: Final = 300
-_UNDO_UNIT: Final = "clusterkit-fault-undo"
 _TABLE: Final = "clusterkit_fault"
+
+
+@dataclass(frozen=True)
+class Timer:
+    """Runs an undo script on a host after ``seconds`` if the drill is gone. A host has one per name."""
+
+    name: str
+    seconds: int
+
+    @property
+    def unit(self) -> str:
+        """The name of its transient systemd unit."""
+        return f"clusterkit-{self.name}-undo"
+
+
+#: Undoes a lasting fault.
+SAFETY: Final = Timer("fault", 300)
 
 
 @dataclass(frozen=True)
@@ -34,10 +48,12 @@ class Hosts:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def run(self, scripts: dict[str, str], undo: dict[str, str] | None = None) -> ScriptRun:
+    def run(
+        self, scripts: dict[str, str], undo: dict[str, str] | None = None, timer: Timer = SAFETY
+    ) -> ScriptRun:
         """Run each host's script, on all of them at once.
 
-        Where ``undo`` has a script, the host runs it by itself after SAFETY seconds unless `undo` came first.
+        Where ``undo`` has a script, the host runs it when ``timer`` expires, unless `undo` came first.
 
         Raises:
             DeployError: a script failed, or a host cannot be reached.
@@ -46,7 +62,7 @@ class Hosts:
             host: "\n".join(
                 (
                     "set -e",
-                    self._safety_net(undo[host]) if undo and host in undo else "",
+                    self._safety_net(undo[host], timer) if undo and host in undo else "",
                     "date +%s.%N",
                     script,
                     "date +%s.%N",
@@ -70,27 +86,27 @@ class Hosts:
             printed={host: "\n".join(each[1:-1]) for host, each in lines.items()},
         )
 
-    def undo(self, scripts: dict[str, str]) -> ScriptRun:
+    def undo(self, scripts: dict[str, str], timer: Timer = SAFETY) -> ScriptRun:
         """Run scripts that undo a fault, and take back what the hosts would do by themselves."""
-        return self.run({host: f"{script}\n{self._no_safety_net()}" for host, script in scripts.items()})
+        return self.run({host: f"{script}\n{self._no_safety_net(timer)}" for host, script in scripts.items()})
 
-    def _safety_net(self, script: str) -> str:
+    def _safety_net(self, script: str, timer: Timer) -> str:
         if self._cluster.tls:
             return (
-                f"systemd-run --quiet --collect --unit={_UNDO_UNIT} --on-active={SAFETY}"
-                f" /bin/sh -c {quote(script)}"
+                f"systemd-run --quiet --collect --unit={timer.unit} --on-active={timer.seconds}"
+                f" /bin/sh -c {quote(script.replace('$', '$$'))}"  # systemd expands a single $
             )
-        waits = f"echo $$ >{self._pid_file}; sleep {SAFETY}; {script}"
+        waits = f"echo $$ >{self._pid_file(timer)}; sleep {timer.seconds}; {script}"
         return f"setsid /bin/sh -c {quote(waits)} </dev/null >/dev/null 2>&1 &"
 
-    def _no_safety_net(self) -> str:
+    def _no_safety_net(self, timer: Timer) -> str:
         if self._cluster.tls:
-            return f"systemctl stop {_UNDO_UNIT}.timer 2>/dev/null || true"
-        return f"kill -s TERM -- -$(cat {self._pid_file}) 2>/dev/null || true; rm -f {self._pid_file}"
+            return f"systemctl stop {timer.unit}.timer 2>/dev/null || true"
+        pid_file = self._pid_file(timer)
+        return f"kill -s TERM -- -$(cat {pid_file}) 2>/dev/null || true; rm -f {pid_file}"
 
-    @property
-    def _pid_file(self) -> str:
-        return quote(str(self._cluster.home / "fault.pid"))
+    def _pid_file(self, timer: Timer) -> str:
+        return quote(str(self._cluster.home / f"{timer.name}.pid"))
 
     def _serving(self, service: str) -> str:
         """Return what a shell turns into the slot of a service that serves: worker-cpu.b for worker-cpu."""
@@ -164,6 +180,12 @@ echo "killed$killed"
         if self._cluster.tls:
             return f"systemctl restart {self._serving(service)}"
         return f"{self._command('supervisorctl')} restart {self._serving(service)}"
+
+    def control(self, verb: Literal["start", "stop"], services: list[str]) -> str:
+        """Return a script that starts or stops servers, which have no slots."""
+        if self._cluster.tls:
+            return f"systemctl {verb} {' '.join(f'clusterkit-{name}.service' for name in services)}"
+        return f"{self._command('supervisorctl')} {verb} {' '.join(services)}"
 
     def cut_off(self, addresses: list[str]) -> str:
         """Return a script that drops whatever comes from or goes to ``addresses``, without a word."""
