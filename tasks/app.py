@@ -25,4 +25,8 @@ app.conf.beat_schedule = {
     },
 }
 
+# Every producer may call the public functions of these modules through ClusterExecutor. Remove this setting
+# if you do not use it.
+app.conf.clusterkit_callables = ["tasks.compute", "tasks.probes"]
+
 configure(app)

@@ -21,6 +21,7 @@ import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
+from clusterkit.runtime.builtin import calls
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError
 from clusterkit.runtime.executor import ClusterExecutor
 from tasks import compute, probes
@@ -35,9 +36,9 @@ def executor(app: Celery) -> Iterator[ClusterExecutor]:
 def test_map_gives_results_in_order_whatever_the_chunks(executor: ClusterExecutor) -> None:
     expected = [compute._fibonacci(n % 50) for n in range(3_000)]
     numbers = [n % 50 for n in range(3_000)]
-    assert list(executor.map(compute._fibonacci, numbers)) == expected
-    assert list(executor.map(compute._fibonacci, numbers, chunksize=700)) == expected
-    assert list(executor.map(compute._fibonacci, iter(numbers[:5]), chunksize=1)) == expected[:5]
+    assert list(executor.map(compute.fibonacci, numbers)) == expected
+    assert list(executor.map(compute.fibonacci, numbers, chunksize=700)) == expected
+    assert list(executor.map(compute.fibonacci, iter(numbers[:5]), chunksize=1)) == expected[:5]
 
 
 @pytest.mark.parametrize("chunksize", [None, 2])
@@ -74,6 +75,23 @@ def test_a_worker_calls_nothing_but_the_apps_functions(app: Celery, executor: Cl
         executor.submit(os.system, "true").result(timeout=PATIENCE)
 
 
+@pytest.mark.parametrize(
+    ("function", "reason"),
+    [
+        ("tasks.compute:_fibonacci", "private"),
+        ("tasks.text:count_words", "add 'tasks.text' to app.conf.clusterkit_callables"),
+        ("tasks.compute:checked", "not defined in tasks.compute"),
+        ("tasks.compute:fibonacci.run", "top level"),
+    ],
+)
+def test_worker_refuses_a_function_that_is_not_opted_in(
+    function: str, reason: str, executor: ClusterExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls, "reference", lambda _: function)  # a producer can name anything
+    with pytest.raises(calls.NotCallableError, match=reason):
+        executor.submit(print, 1).result(timeout=PATIENCE)
+
+
 @pytest.mark.parametrize("function", ["posix:system", "os:system", "tasks.probes:os.system"])
 def test_nor_does_it_when_a_message_asks_for_it(function: str, app: Celery, tmp_path: Path) -> None:
     path = tmp_path / "made"
@@ -98,10 +116,10 @@ def test_a_call_that_is_too_large_together_with_what_all_have_in_common_fails_al
     executor: ClusterExecutor,
 ) -> None:
     large = "x" * (9 * 2**20)
-    calls = executor.map(functools.partial(probes.echo, large), [large])
+    values = executor.map(functools.partial(probes.echo, large), [large])
     other = executor.submit(probes.echo, 1)
     with pytest.raises(MessageTooLargeError, match="the broker takes 16,777,216"):
-        next(calls)
+        next(values)
     assert other.result(timeout=PATIENCE) == 1
 
 

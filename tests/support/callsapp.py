@@ -7,7 +7,10 @@ from celery import Celery
 
 from clusterkit.runtime import configure
 
-cpython_tests.find()
 app = Celery("calls")
-app.conf.clusterkit_callables = ["builtins", "time", "test"]
+app.conf.clusterkit_callables = [
+    "builtins",
+    "time",
+    *(one.__name__ for one in cpython_tests.modules().values()),
+]
 configure(app)

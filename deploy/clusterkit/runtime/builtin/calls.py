@@ -1,9 +1,8 @@
 """The task behind ``ClusterExecutor``: it calls a function of the deployed app, once or many times.
 
-A message names the function, so whoever may publish could name any: ``os.system`` is importable too. A
-worker calls those alone that ``clusterkit_callables`` allows, a list of modules and packages; without the
-setting those are the packages of the deployed app: of its own module, and of those it lists in ``include``
-and ``imports``. Not those of all tasks it has: a library may bring some, and with them all its functions.
+A message names the function, so any producer could name any function. Remote calls are therefore opt-in: a
+worker calls only public functions defined at the top level of a module that the app's setting
+``clusterkit_callables`` lists. Without the setting it calls nothing.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ import importlib
 import inspect
 import itertools
 import os
-import re
 import signal
 import time
 import traceback
@@ -25,20 +23,19 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from celery.exceptions import WorkerShutdown, WorkerTerminate
 from celery.local import maybe_evaluate
 from kombu.utils import json as kombu_json
+from kombu.utils.functional import maybe_list
 
 from clusterkit.runtime.base import sizes
 from clusterkit.runtime.errors import BadInputError, ResultTooLargeError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterator
 
     from celery import Celery
 
-    from clusterkit.runtime.base.clusterfile import ClusterFile
-
 #: The task's name.
 CALL: Final = "clusterkit.call"
-#: The setting that lists what may be called: modules and packages.
+#: The setting that lists the modules whose public functions may be called.
 SETTING: Final = "clusterkit_callables"
 #: A message that was delivered this often before, and that nobody has answered: its calls fail instead. Most
 #: likely it kills its process; but a drain that gives it back and a lost connection count as well. The broker
@@ -95,14 +92,8 @@ def _plain(function: Any) -> Any:
 
 
 def allowed(app: Celery) -> tuple[str, ...]:
-    """Return the modules and packages whose functions workers of ``app`` call."""
-    listed: Iterable[str] | None = app.conf.get(SETTING)
-    if listed is not None:
-        return tuple(listed)
-    cluster: ClusterFile | None = app.conf.get("clusterkit_cluster_file")
-    modules = [*app.conf.include, *app.conf.imports, *([cluster.celery_app] if cluster else [])]
-    packages = {re.split("[.:]", module)[0] for module in modules}
-    return tuple(sorted(packages - {"celery", "clusterkit"}))
+    """Return the names of the modules that ``app`` has opted in. A package does not include its modules."""
+    return tuple(maybe_list(app.conf.get(SETTING)) or ())
 
 
 def knows(app: Celery) -> bool:
@@ -111,36 +102,41 @@ def knows(app: Celery) -> bool:
 
 
 def check(app: Celery, function: str) -> None:
-    """Raise unless workers of ``app`` call ``function``.
+    """Check the name ``function``, ``package.module:name``, without importing anything.
 
     Raises:
-        NotCallableError: they do not.
+        NotCallableError: its module is not opted in, or the name is private or not a top-level name.
     """
-    module = function.partition(":")[0]
-    packages = allowed(app)
-    if not any(module == package or module.startswith(f"{package}.") for package in packages):
+    module, _, name = function.partition(":")
+    # The advice is part of the message: a worker's error reaches the caller without its `next_step`.
+    if module not in allowed(app):
         raise NotCallableError(
-            f"workers do not call {function}: it is not in {', '.join(packages) or 'any allowed package'}",
-            next_step=f"the app's setting {SETTING} lists the modules and packages whose functions they call",
+            f"workers do not call {function}: its module is not opted in. To let every producer call the"
+            f" module's public functions, add {module!r} to app.conf.{SETTING} and deploy the app"
+        )
+    if name.startswith("_"):
+        raise NotCallableError(
+            f"workers do not call {function}: a name that starts with an underscore is private"
+        )
+    if not name.isidentifier():
+        raise NotCallableError(
+            f"workers do not call {function}: only functions at the top level of a module can be called"
         )
 
 
 def resolve(app: Celery, function: str) -> Callable[..., Any]:
-    """Return the function named, imported.
+    """Import and return the function named ``package.module:name``.
 
     Raises:
-        NotCallableError: it must not be called, or is not what it is called: ``tasks.app:os.system`` would be
-            found in an allowed module, and is not defined there.
+        NotCallableError: ``check`` refuses the name, or the module only imports it or has it as an alias.
         ImportError: this release does not have it.
     """
     check(app, function)
     module, _, name = function.partition(":")
-    found: Any = importlib.import_module(module)
-    try:
-        for part in name.split("."):
-            found = getattr(found, part)
-    except AttributeError as error:
-        raise ImportError(f"the worker's release has no {function}") from error
+    # Not getattr: that would run a module's __getattr__ with a name from the message.
+    found = vars(importlib.import_module(module)).get(name)
+    if found is None:
+        raise ImportError(f"the worker's release has no {function}")
     plain = _plain(found)
     if not callable(plain) or (getattr(plain, "__module__", None), getattr(plain, "__qualname__", None)) != (
         module,

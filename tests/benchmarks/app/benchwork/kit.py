@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 app = Celery("benchwork")
 app.conf.task_ignore_result = True  # as with the others, none of which stores any
+app.conf.clusterkit_callables = ["benchwork.work"]
 configure(app)
 if os.environ.get(sampler.DIRECTORY):
     signals.worker_ready.connect(sampler.begin)

@@ -53,9 +53,8 @@ def test_a_function_inside_a_function_is_refused() -> None:
         calls.reference(inner)
 
 
-def test_the_packages_of_the_apps_tasks_are_allowed() -> None:
+def test_public_functions_of_opted_in_modules_are_allowed() -> None:
     default_app.loader.import_default_modules()
-    assert calls.allowed(default_app) == ("tasks",)
     assert calls.resolve(default_app, "tasks.compute:tile_pixels") is tile_pixels
     assert calls.resolve(default_app, "tasks.compute:fibonacci")(10) == 55
 
@@ -75,6 +74,10 @@ def test_the_packages_of_the_apps_tasks_are_allowed() -> None:
         "tasks.compute:fibonacci.run.__globals__.clear",
         "tasks.compute:app.send_task",
         "tasksevil:run",
+        "tasks.compute:_fibonacci",
+        "tasks.compute:checked",
+        "tasks.compute:fibonacci.run",
+        "tasks.text:count_words",
         "clusterkit.runtime.builtin.calls:resolve",
         "celery.app.base:Celery",
     ],
@@ -85,16 +88,21 @@ def test_nothing_else_is_called_whatever_a_message_says(function: str) -> None:
         calls.resolve(default_app, function)
 
 
-def test_the_setting_replaces_the_rule() -> None:
-    app = configure(Celery("unit", set_as_current=False))
-    assert calls.allowed(app) == ()
-    with pytest.raises(calls.NotCallableError):
-        calls.resolve(app, "subprocess:run")
+def test_nothing_is_called_until_the_app_opts_in_a_module() -> None:
+    app = configure(Celery("unit", set_as_current=False, include=["tasks.compute"]))
+    for listed in (None, ["tasks"]):
+        app.conf.clusterkit_callables = listed
+        with pytest.raises(
+            calls.NotCallableError, match=r"add 'tasks\.compute' to app\.conf\.clusterkit_callables"
+        ):
+            calls.resolve(app, "tasks.compute:tile_pixels")
     app.conf.clusterkit_callables = ["math", "subprocess"]
     assert calls.resolve(app, "subprocess:run") is subprocess.run
     assert calls.resolve(app, "math:sqrt")(9) == 3
     with pytest.raises(calls.NotCallableError, match="not defined in subprocess"):
-        calls.resolve(app, "subprocess:os.system")
+        calls.resolve(app, "subprocess:contextlib")
+    with pytest.raises(calls.NotCallableError, match="top level"):
+        calls.resolve(app, "subprocess:Popen.kill")
 
 
 def test_a_value_that_json_cannot_carry_fails_its_own_call_alone() -> None:
