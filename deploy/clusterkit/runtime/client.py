@@ -11,6 +11,7 @@ import argparse
 import difflib
 import json
 import os
+import stat
 import sys
 import time
 from pathlib import Path
@@ -111,18 +112,47 @@ def find_file(cluster: str) -> Path:
     """Return the client file of ``cluster``, looked for upwards from here and from the script.
 
     Raises:
-        NoClusterError: it is in neither place.
+        NoClusterError: it is in neither place, or another user could have written the first one found.
     """
     starts = (Path.cwd(), Path(sys.argv[0]).resolve().parent)
     for directory in dict.fromkeys(folder for start in starts for folder in (start, *start.parents)):
         path = directory / STATE_DIRECTORY / Path(cluster).name / "client.json"
-        if path.exists():
+        if os.path.exists(path):  # noqa: PTH110 - Path.exists raises below another user's private directory
+            _check_trusted(path)
             return path
     raise NoClusterError(
         f"there is no running cluster {cluster!r} here",
         next_step=f"make cluster-up CLUSTER={cluster}, or name another with --cluster; on another machine set"
         f" {CONFIG_VARIABLE} to a producer's file",
     )
+
+
+def _check_trusted(file: Path) -> None:
+    """Refuse a client file that another user could have planted, as in ``/tmp``: it names the broker."""
+    for path in (file.parent.parent, file.parent, file):
+        found = path.stat()
+        if not {found.st_uid, path.lstat().st_uid} <= {os.geteuid(), 0}:
+            reason = "belongs to another user"
+        elif found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and not _has_private_group(found)):
+            reason = "is writable by other users"
+        else:
+            continue
+        raise NoClusterError(
+            f"the client file {file} is not trusted: {path} {reason}",
+            next_step=f"correct its owner or mode (chmod go-w), or name the file in {CONFIG_VARIABLE}",
+        )
+
+
+def _has_private_group(found: os.stat_result) -> bool:
+    """Return whether a file's group is its owner's private group, which umask 002 gives write access."""
+    import grp  # noqa: PLC0415 - not on Windows, where a producer may import this module
+    import pwd  # noqa: PLC0415
+
+    try:
+        user, group = pwd.getpwuid(found.st_uid), grp.getgrgid(found.st_gid)
+    except KeyError:
+        return False
+    return group.gr_gid == user.pw_gid and {group.gr_name, *group.gr_mem} == {user.pw_name}
 
 
 def connected(app: Celery, file: ClusterFile, timeout: float) -> Connection:

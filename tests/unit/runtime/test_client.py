@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import grp
 import os
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,7 +16,7 @@ from celery import Celery
 from celery.result import AsyncResult, GroupResult
 
 from clusterkit.runtime import client, configure
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, NoClusterError
 from clusterkit.runtime.publishing.frames import CapturingProducer
 
 
@@ -75,3 +77,57 @@ def test_a_script_ends_quietly_when_nobody_reads_what_it_prints(main: str, code:
     os.close(writing)
     assert done.returncode == code, done.stderr
     assert bool(done.stderr) == bool(code)
+
+
+#: The parts of a client file's path that another user could have planted.
+PARTS = (".cluster", ".cluster/unit", ".cluster/unit/client.json")
+NOBODY = 65_534
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
+
+
+@pytest.fixture
+def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A directory with a client file that is found from the working directory below it."""
+    (tmp_path / ".cluster" / "unit").mkdir(parents=True)
+    (tmp_path / PARTS[-1]).touch()
+    for part in PARTS:
+        (tmp_path / part).chmod(0o755)
+    (tmp_path / "below").mkdir()
+    monkeypatch.chdir(tmp_path / "below")
+    assert client.find_file("unit") == tmp_path / PARTS[-1]
+    return tmp_path
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_find_file_refuses_a_world_writable_path(checkout: Path, part: str) -> None:
+    (checkout / part).chmod(0o757)
+    with pytest.raises(NoClusterError, match=f"{part} is writable by other users"):
+        client.find_file("unit")
+
+
+@as_root
+@pytest.mark.parametrize("part", PARTS)
+def test_find_file_refuses_a_path_of_another_user(checkout: Path, part: str) -> None:
+    os.chown(checkout / part, NOBODY, -1)
+    with pytest.raises(NoClusterError, match=f"{part} belongs to another user") as refused:
+        client.find_file("unit")
+    assert "CLUSTERKIT_CONFIG" in refused.value.next_step
+
+
+@as_root
+def test_find_file_refuses_a_link_of_another_user(checkout: Path) -> None:
+    link = checkout / "below" / ".cluster"
+    link.symlink_to(checkout / ".cluster")
+    assert client.find_file("unit").is_relative_to(link)
+    os.lchown(link, NOBODY, -1)
+    with pytest.raises(NoClusterError, match="belongs to another user"):
+        client.find_file("unit")
+
+
+@as_root
+def test_find_file_accepts_group_write_only_for_the_owners_private_group(checkout: Path) -> None:
+    (checkout / ".cluster").chmod(0o775)  # umask 002
+    assert client.find_file("unit")
+    os.chown(checkout / ".cluster", -1, grp.getgrnam("users").gr_gid)
+    with pytest.raises(NoClusterError, match="writable by other users"):
+        client.find_file("unit")
