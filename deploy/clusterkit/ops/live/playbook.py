@@ -6,12 +6,11 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import sys
-import tempfile
 import threading
-import time
 import uuid
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -22,7 +21,7 @@ import yaml
 
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
-from clusterkit.ops.live import stopping
+from clusterkit.ops.live import leftovers, stopping
 from clusterkit.ops.live.times import Ran
 from clusterkit.ops.plan import routes
 from clusterkit.ops.record import lock
@@ -31,21 +30,18 @@ from clusterkit.runtime.base.redacted import redacted
 from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
 
-#: Runs whose events are kept for a look afterwards.
+#: Runs whose output is kept for a look afterwards.
 _RUNS_KEPT = 10
 #: Actions that only steer the playbook: nothing a person waits for.
 _NO_WORK = {"include_role", "include_tasks", "set_fact", "assert", "validate_argument_spec"}
 _FAILED = {"runner_on_failed", "runner_on_unreachable"}
 #: Events after which a host has ended its step.
 _ENDED = {"runner_on_ok", "runner_on_skipped", *_FAILED}
-#: Marks the processes of one run in their environment.
-_RUN = "CLUSTERKIT_RUN"
-#: Seconds that steps which are under way get to end after Ctrl-C.
-_ENDING = 60.0
-_PAUSE = 0.2
 #: Tells the callback `kept_modules` where hosts keep the code of Ansible's modules.
 _KEPT_MODULES = "CLUSTERKIT_KEPT_MODULES"
 #: Lines of a failed task's output that are shown.
@@ -179,39 +175,40 @@ def run(
     outcome, mark = Outcome(), uuid.uuid4().hex
     listener = _Listener(cluster, outcome, progress)
     work = cluster.state_dir / "ansible"
-    work.mkdir(parents=True, exist_ok=True)
-    # A file of its own for each run, mode 0600: a status may be asked for in the middle of an up.
-    handle, secrets = tempfile.mkstemp(dir=work, prefix="variables-", suffix=".json")
-    with os.fdopen(handle, "w") as file:
-        json.dump(variables, file)
+    artifacts = work / "artifacts" / mark
+    artifacts.mkdir(mode=0o700, parents=True)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
-        runner = ansible_runner.run(
-            private_data_dir=str(work),
-            playbook=str(_path(cluster, playbook)),
-            inventory=str(cluster.directory),
-            cmdline=f"--extra-vars @{secrets}",
-            envvars={**_environment(cluster), _RUN: mark},
-            event_handler=listener.handle,
-            suppress_env_files=True,
-            quiet=True,
-        )
+        with leftovers.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
+            runner = ansible_runner.run(
+                private_data_dir=str(work),
+                ident=mark,
+                playbook=str(_path(cluster, playbook)),
+                inventory=str(cluster.directory),
+                cmdline=shlex.join(["--extra-vars", f"@{pipe}"]),
+                envvars={**_environment(cluster), leftovers.RUN: mark},
+                event_handler=listener.handle,
+                # Just before the playbook starts, ansible-runner writes the whole environment to this file.
+                status_handler=lambda *_, **__: (artifacts / "command").unlink(missing_ok=True),
+                # ansible-runner's default writes facts to disk, a host's environment among them.
+                fact_cache_type="memory",
+                suppress_env_files=True,
+                quiet=True,
+            )
+            if runner.status == "canceled":  # Ctrl-C, which ansible-runner takes and ends the playbook for
+                raise InterruptedByUserError(
+                    f"interrupted in the middle of {playbook}",
+                    next_step="running it again goes on where it stopped",
+                )
     finally:
-        Path(secrets).unlink()
-        # ansible-runner notes there the whole environment of who typed the command, secrets among it.
-        for noted in work.glob("artifacts/*/command"):
-            noted.unlink(missing_ok=True)
+        for left in work.glob("variables-*.json"):  # by a killed command of an earlier version
+            left.unlink(missing_ok=True)
         _forget_old_runs(work)
         lock.note(outcome.changed_hosts())
         # ansible-runner puts its own in their place for good: Ctrl-C would do nothing any more.
         if threading.current_thread() is threading.main_thread():
             for number, handler in handlers.items():
                 signal.signal(number, handler)
-    if runner.status == "canceled":  # Ctrl-C, which ansible-runner takes and ends the playbook for
-        _await_end(mark, _ENDING)  # steps that are under way are still told of
-        raise InterruptedByUserError(
-            f"interrupted in the middle of {playbook}", next_step="running it again goes on where it stopped"
-        )
     if progress:
         progress.idle()
     if runner.status != "successful" and not (partial and outcome.failures):
@@ -219,8 +216,33 @@ def run(
     return outcome
 
 
+@contextlib.contextmanager
+def _piped(path: Path, variables: dict[str, Any]) -> Iterator[Path]:
+    """Serve ``variables`` once, as JSON, through a named pipe at ``path``.
+
+    They include every password and key. A file would stay on disk if this process were killed.
+    """
+    content = json.dumps(variables).encode()
+
+    def write() -> None:
+        # OSError: Ansible exited before it had read them, and reports why.
+        with contextlib.suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY), "wb") as pipe:
+            path.unlink(missing_ok=True)  # a second reader would block forever
+            pipe.write(content)
+
+    os.mkfifo(path, 0o600)
+    threading.Thread(target=write, daemon=True).start()
+    try:
+        yield path
+    finally:
+        with contextlib.suppress(FileNotFoundError):  # otherwise the writer still waits for a reader
+            reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+            path.unlink(missing_ok=True)
+            os.close(reader)
+
+
 def _forget_old_runs(work: Path) -> None:
-    """Remove the events of all runs but the last ones that have ended.
+    """Remove the output of all runs but the last ones that have ended.
 
     ansible-runner would also take them from one that is under way, which then fails: an `up` can take longer
     than ten looks at the cluster.
@@ -229,29 +251,6 @@ def _forget_old_runs(work: Path) -> None:
         ended = sorted(work.glob("artifacts/*/rc"), key=lambda path: path.stat().st_mtime)
         for path in ended[:-_RUNS_KEPT]:
             shutil.rmtree(path.parent)
-
-
-def _await_end(mark: str, timeout: float) -> None:
-    """Wait until the steps of a run that was interrupted have ended.
-
-    Each is a session of its own, which goes on on its host when the playbook is gone. Until then the cluster
-    stays locked.
-    """
-    give_up_at = time.monotonic() + timeout
-    while _under_way(mark) and time.monotonic() < give_up_at:
-        time.sleep(_PAUSE)
-
-
-def _under_way(mark: str) -> bool:
-    """Tell whether a process of ansible-playbook is there; connections that ssh keeps are none."""
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has ended
-            command = (process / "cmdline").read_bytes().split(b"\0")
-            if any(Path(os.fsdecode(word)).name == "ansible-playbook" for word in command[:2]):
-                environment = (process / "environ").read_bytes().split(b"\0")
-                if f"{_RUN}={mark}".encode() in environment:
-                    return True
-    return False
 
 
 def _path(cluster: Cluster, playbook: str) -> Path:
@@ -268,6 +267,8 @@ def _environment(cluster: Cluster) -> dict[str, str]:
         # with the other it compiles the module anew for each task on this machine.
         "PYTHONUNBUFFERED": "",
         "PYTHONDONTWRITEBYTECODE": "",
+        # ansible-runner silently replaces a result of more than 700,000 characters, such as a log, with {}.
+        "MAX_EVENT_RES": str(sys.maxsize),
         "ANSIBLE_CALLBACK_PLUGINS": str(cluster.root / "ansible" / "plugins" / "callback"),
         # Modules of a private cluster run on this machine, and leave nothing outside of `.cluster`.
         _KEPT_MODULES: "" if cluster.service_backend == "supervisor" else "/var/cache/clusterkit",
@@ -285,7 +286,7 @@ class _Listener:
         """What the next step waits for that stops services, by host."""
 
     def handle(self, event: dict[str, Any]) -> bool:
-        """Take an event; True has ansible-runner keep it."""
+        """Record an event. Return False, so that ansible-runner does not store it: it may hold secrets."""
         data = event.get("event_data", {})
         kind, host = event["event"], data.get("host", "")
         if self._progress:
@@ -295,7 +296,7 @@ class _Listener:
             self._outcome.ran.append(Ran.of(data))
         elif kind in _FAILED and not data.get("ignore_errors"):
             self._outcome.failures.append(Failure(data.get("task", ""), host, data["res"]))
-        return True
+        return False
 
     def _show(self, progress: Progress, kind: str, data: dict[str, Any]) -> None:
         task, host = data.get("task", ""), data.get("host", "")

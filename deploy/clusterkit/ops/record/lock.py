@@ -3,19 +3,22 @@
 Commands that only move messages leave a line as well, at any time.
 
 The lock is the kernel's (flock): it is gone with the process that held it, however that ended, so there is
-never a stale one to remove. What the file holds says who has it.
+never a stale one to remove. Only a running playbook extends it (``ops.live.leftovers``).
+What the file holds says who has it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import itertools
 import json
 import os
 import sys
 import time
 from contextvars import ContextVar
 from datetime import datetime
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
@@ -28,8 +31,12 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 _FILE: Final = "lock"
+#: Seconds to wait for a killed command's playbook, whose running tasks get 60 (``ops.live.leftovers``).
+_KILLED_TIMEOUT: Final = 120.0
+_POLL_INTERVAL: Final = 0.2
 #: What the command that holds the lock will leave in the record.
 _entry: ContextVar[AuditEntry | None] = ContextVar("entry", default=None)
+_descriptors: ContextVar[tuple[int, ...]] = ContextVar("descriptors", default=())
 
 
 @contextlib.contextmanager
@@ -48,22 +55,51 @@ def alone(cluster: Cluster) -> Iterator[AuditEntry]:
         return
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise _taken(cluster, _read(file)) from None
+        _acquire(cluster, file)
         _record_killed(cluster, _read(file))
         entry = _this_command()
         _write(file, json.dumps(entry.to_json()))
         try:
             with _recorded(cluster, entry):
-                token = _entry.set(entry)
+                token, shared = _entry.set(entry), _descriptors.set((file.fileno(),))
                 try:
                     yield entry
                 finally:
                     _entry.reset(token)
+                    _descriptors.reset(shared)
         finally:
             _write(file, "")  # text left in an unlocked file means that its holder was killed
+
+
+def _acquire(cluster: Cluster, file: IO[str]) -> None:
+    """Lock ``file``. Wait only if its holder was killed, and that command's playbook is being stopped."""
+    deadline = time.monotonic() + _KILLED_TIMEOUT
+    for attempt in itertools.count():
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            other = _read(file)
+            if not other or _is_running(other.pid) or time.monotonic() > deadline:
+                raise _taken(cluster, other) from None
+            if not attempt:
+                sys.stderr.write(
+                    f"waiting for the last step of a killed command: clusterkit {other.command}\n"
+                )
+            time.sleep(_POLL_INTERVAL)
+        else:
+            return
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        return "State:\tZ" not in Path(f"/proc/{pid}/status").read_text(errors="replace")
+    except OSError:
+        return False
+
+
+def descriptors() -> tuple[int, ...]:
+    """Return the held lock's file descriptor, if any. A child process that inherits it shares the lock."""
+    return _descriptors.get()
 
 
 @contextlib.contextmanager

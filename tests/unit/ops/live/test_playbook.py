@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import psutil
 import pytest
+from harness import PATIENCE, eventually
 
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.live import playbook, stopping
+from clusterkit.ops.live import leftovers, playbook, stopping
+from clusterkit.ops.record import lock
 from clusterkit.runtime.base.environment import packed
 
 if TYPE_CHECKING:
@@ -23,26 +26,26 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.parametrize(
-    ("program", "mark", "waits"),
+    ("program", "run", "killed"),
     [("ansible-playbook", "one", True), ("ansible-playbook", "two", False), ("ssh", "one", False)],
-    ids=["a step of the run", "a step of another run", "a connection that is kept"],
+    ids=["a task of the run", "a task of another run", "a persistent connection"],
 )
-def test_after_ctrl_c_it_is_waited_for(tmp_path: Path, program: str, mark: str, waits: bool) -> None:
-    (tmp_path / program).write_text("import time; print(flush=True); time.sleep(1000)")
-    command = [sys.executable, str(tmp_path / program)]
-    environment = {**os.environ, "CLUSTERKIT_RUN": mark}
-    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, start_new_session=True) as step:
-        assert step.stdout
-        step.stdout.readline()
-        assert playbook._under_way("one") == waits
-        patience = 0.5 if waits else 60
-        began = time.monotonic()
-        playbook._await_end("one", patience)
-        assert (time.monotonic() - began >= patience) == waits
-        step.kill()
-    began = time.monotonic()
-    playbook._await_end("one", 60)
-    assert time.monotonic() - began < 60, "it has ended"
+def test_stop_kills_only_the_runs_tasks_after_the_grace_period(
+    tmp_path: Path, program: str, run: str, killed: bool
+) -> None:
+    (tmp_path / program).write_text("import sys; print(file=sys.stderr, flush=True); sys.stdin.read()")
+    command, name = [sys.executable, str(tmp_path / program)], tmp_path.name
+    with subprocess.Popen(
+        command,
+        env={**os.environ, leftovers.RUN: name + run},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+    ) as task:
+        assert task.stderr
+        task.stderr.readline()
+        leftovers.stop(tmp_path / f"{name}one", grace=0.3)
+    assert task.returncode == (-signal.SIGKILL if killed else 0)
 
 
 class Watcher:
@@ -75,7 +78,7 @@ def test_of_a_step_that_stops_services_it_is_told_which_have_to_end() -> None:
         event("runner_on_failed", "Stop the services", "service_control"),
         event("runner_on_start", "Remove the services", "service_control"),
     ):
-        assert listener.handle(one), "ansible-runner keeps it"
+        listener.handle(one)
     assert watcher.told == [
         ("end", "h4"),
         ("begin", "h4", "Look at something", ""),
@@ -97,7 +100,7 @@ def test_the_tasks_whose_results_are_read_are_in_the_playbooks() -> None:
     assert {str(task) for task in playbook.Task} - named == set()
 
 
-def with_playbook(inventory: Inventory, *tasks: dict[str, str]) -> Cluster:
+def with_playbook(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
     """Return a cluster whose playbook `look` runs ``tasks`` on this machine."""
     cluster = inventory.load()
     folder = cluster.root / "ansible" / "playbooks"
@@ -130,6 +133,73 @@ def test_modules_on_this_machine_keep_their_compiled_code_whatever_the_shell_say
     ask = {"name": "Ask", "command": f"{sys.executable} -c 'import sys; print(sys.dont_write_bytecode)'"}
     cluster = with_playbook(inventory, ask)
     assert [result["stdout"] for result in playbook.run(cluster, "look", {}).all()] == ["False"]
+
+
+SECRET = "hunter2-of-this-test"
+#: Runs the playbook `look` as a command does: under the lock, with a secret among its variables.
+COMMAND = """
+import os, pathlib, sys
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.live import playbook
+from clusterkit.ops.record import lock
+cluster = loader.load(sys.argv[1], pathlib.Path(sys.argv[2]))
+with lock.alone(cluster):
+    playbook.run(cluster, "look", {"password": os.environ["PASSWORD"]})
+"""
+
+
+def files_with_secret(folder: Path) -> list[Path]:
+    return [path for path in folder.rglob("*") if path.is_file() and SECRET.encode() in path.read_bytes()]
+
+
+def playbook_processes(cluster: Cluster) -> list[psutil.Process]:
+    path = str(cluster.root / "ansible" / "playbooks" / "look.yml")
+    return [one for one in psutil.process_iter(["cmdline"]) if path in (one.info["cmdline"] or ())]
+
+
+def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    started, proceed, after = (tmp_path / name for name in ("started", "proceed", "after"))
+    cluster = with_playbook(
+        inventory,
+        {"name": "Use the secret", "command": "true {{ password }}"},
+        {"name": "Wait", "shell": f"touch {started}; until test -e {proceed}; do sleep 0.1; done"},
+        {"name": "Continue", "command": f"touch {after}"},
+    )
+    command = [sys.executable, "-c", COMMAND, str(cluster.directory), str(cluster.root)]
+    with subprocess.Popen(command, env={**os.environ, "PASSWORD": SECRET}, start_new_session=True) as running:
+        try:
+            eventually(lambda: started.exists() or running.poll() is not None, what="the second task runs")
+            os.killpg(running.pid, signal.SIGKILL)
+            running.wait(PATIENCE)
+            locked = bool(lock.holder(cluster))
+            eventually(
+                lambda: len(playbook_processes(cluster)) <= 1 or not lock.holder(cluster),
+                what="only the running task is left",
+            )
+        finally:
+            proceed.touch()
+    with lock.alone(cluster):  # the next command waits instead of being refused
+        assert (locked, playbook_processes(cluster), files_with_secret(cluster.root)) == (True, [], [])
+    assert not after.exists()
+
+
+def test_finished_run_leaves_no_secret_on_disk(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PASSWORD", SECRET)
+    cluster = with_playbook(
+        inventory,
+        {"name": "Gather the environment", "setup": {"gather_subset": ["!all", "!min", "env"]}},
+        {"name": "Keep the secret", "set_fact": {"kept": "{{ password }}"}},
+    )
+    outcome = playbook.run(cluster, "look", {"password": SECRET})
+    assert outcome.results["Keep the secret"]["localhost"]["ansible_facts"] == {"kept": SECRET}
+    assert files_with_secret(cluster.root) == []
+
+
+def test_large_result_is_not_dropped(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory, {"name": "Print", "raw": "printf %0800000d 0"})
+    assert [len(result.get("stdout", "")) for result in playbook.run(cluster, "look", {}).all()] == [800_000]
 
 
 def failure(host: str, task: str, message: str) -> playbook.Failure:
