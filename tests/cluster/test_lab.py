@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from harness import ENVIRONMENT, PATIENCE
 from labcluster import LAB
 
 from clusterkit.ops.lab import lab, ssh
@@ -99,6 +100,101 @@ def test_a_host_that_shows_another_key_is_refused(bench: Bench) -> None:
     bench.make("lab-ssh", "HOST=h1", "COMMAND=true", code=2)
     bench.lab.known_hosts.write_text(pinned)
     bench.on("h1", "true")
+
+
+@pytest.fixture
+def plain_inventory(bench: Bench, tmp_path: Path) -> Path:
+    """An inventory for h1 without the lab's strict SSH options; its known_hosts is beside it, and empty.
+
+    The SSH configuration turns host key checking off, as many people have it for other purposes.
+    """
+    inventory = tmp_path / f"{NAME}-keys"
+    shutil.copytree(bench.lab.inventory, inventory)
+    (tmp_path / "known_hosts").touch()
+    (tmp_path / "config").write_text(f"StrictHostKeyChecking no\nUserKnownHostsFile {tmp_path}/known_hosts\n")
+    variables = {
+        "ansible_host": lab.address(bench.lab, "h1"),
+        "ansible_user": ssh.ADMIN,
+        "ansible_ssh_private_key_file": str(bench.lab.key),
+        # No connection sharing: each command has to verify the key itself.
+        "ansible_ssh_args": f"-F {tmp_path}/config",
+    }
+    groups = {
+        name: {"hosts": {"h1": None}} for name in ("brokers", "results", "workers", "schedulers", "monitors")
+    }
+    (inventory / "hosts.yml").write_text(
+        json.dumps({"all": {"hosts": {"h1": variables}, "children": groups}})
+    )
+    return inventory
+
+
+def preflight(inventory: Path) -> subprocess.CompletedProcess[str]:
+    """Run `clusterkit cluster preflight` from a shell that turns Ansible's host key checking off."""
+    try:
+        return subprocess.run(
+            [Path(sys.executable).parent / "clusterkit", "cluster", "preflight", "--cluster", inventory],
+            cwd=ROOT,
+            env={**ENVIRONMENT, "ANSIBLE_HOST_KEY_CHECKING": "False"},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=PATIENCE,
+            check=False,
+        )
+    finally:
+        shutil.rmtree(ROOT / ".cluster" / inventory.name, ignore_errors=True)
+
+
+def logins(bench: Bench) -> int:
+    """Return how many SSH logins h1 has accepted."""
+    container = bench.lab.container("h1")
+    return bench.docker("exec", container, "sh", "-c", "journalctl --sync; journalctl -q").count(
+        "Accepted publickey"
+    )
+
+
+def test_commands_refuse_an_unknown_host_until_its_key_is_accepted(
+    bench: Bench, plain_inventory: Path
+) -> None:
+    address, before = lab.address(bench.lab, "h1"), logins(bench)
+    refused = preflight(plain_inventory)
+    assert logins(bench) == before, refused.stdout
+    assert refused.returncode == 5
+    assert f"SSH host key of {address} is not known" in refused.stdout
+    assert f"`ssh {address}`" in refused.stdout
+    shutil.copy(bench.lab.known_hosts, plain_inventory.parent / "known_hosts")
+    accepted = preflight(plain_inventory)
+    assert accepted.returncode == 0, accepted.stdout
+    assert logins(bench) > before
+
+
+def test_commands_refuse_a_changed_host_key(bench: Bench, plain_inventory: Path) -> None:
+    first, second = (line.split() for line in bench.lab.known_hosts.read_text().splitlines())
+    known_hosts = plain_inventory.parent / "known_hosts"
+    known_hosts.write_text(f"{first[0]} {second[1]} {second[2]}\n")
+    before = logins(bench)
+    refused = preflight(plain_inventory)
+    assert logins(bench) == before, refused.stdout
+    assert f"SSH host key of {first[0]} has changed" in refused.stdout
+    assert f"ssh-keygen -f {known_hosts} -R {first[0]}" in refused.stdout
+
+
+def test_commands_do_not_reuse_connections_of_other_ansible_projects(
+    bench: Bench, plain_inventory: Path, tmp_path: Path
+) -> None:
+    hosts = plain_inventory / "hosts.yml"
+    hosts.write_text(hosts.read_text().replace("ansible_ssh_args", "ansible_ssh_common_args"))
+    (tmp_path / "ansible.cfg").touch()
+    # Ansible's defaults keep this connection open for a minute.
+    subprocess.run(
+        [Path(sys.executable).parent / "ansible", "-i", hosts, "h1", "-m", "raw", "-a", "true"],
+        env={**ENVIRONMENT, "ANSIBLE_CONFIG": str(tmp_path / "ansible.cfg")},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        check=True,
+    )
+    (tmp_path / "known_hosts").write_text("")
+    assert "is not known" in preflight(plain_inventory).stdout
 
 
 def test_lab_ssh_runs_a_command_there_with_its_quotes_and_ends_as_it_did(bench: Bench) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,12 @@ import pytest
 from harness import BIN, ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, eventually, new_cluster
 
 from clusterkit.ops.drills.malformed import KINDS
+from clusterkit.ops.plan import clusterfiles
+from clusterkit.ops.record import secrets
+from clusterkit.runtime import client
+from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.base.deaths import DEAD_LETTERS
+from clusterkit.runtime.builtin.drill import DRILL
 
 #: Enough for a fault to meet some of them, on a busy machine too.
 LOAD = ("TASKS=120", "RATE=20", "SEED=1")
@@ -33,6 +39,41 @@ def test_a_cluster_that_is_not_marked_is_not_hurt(cluster: LocalCluster) -> None
     finally:
         cluster.settings()
     assert "not marked" in refused.stderr
+
+
+def test_drill_task_is_registered_only_with_drills_enabled(cluster: LocalCluster, tmp_path: Path) -> None:
+    file, log, node = tmp_path / "cluster.json", tmp_path / "worker.log", "io@pytest"
+    unmarked = cluster.model.model_copy(update={"drills": False})
+    clusterfiles.write(clusterfiles.cluster_file(unmarked, secrets.of(unmarked), "worker"), file)
+    command = [str(BIN / "celery"), "--app", "tasks.app", "worker", "--queues", "io", "--hostname", node]
+    options = ["--pool", "solo", "--without-gossip", "--without-mingle", "--loglevel", "INFO"]
+    environment = {**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(file)}
+    with (
+        log.open("w") as output,
+        subprocess.Popen(
+            [*command, *options], env=environment, cwd=ROOT, stdout=output, stderr=output
+        ) as worker,
+    ):
+        try:
+            eventually(lambda: "ready." in log.read_text(), what="the worker is ready", cluster=cluster)
+        finally:
+            worker.terminate()
+    registered = [line.removeprefix("  . ") for line in log.read_text().splitlines()]
+    assert "clusterkit.probe" in registered
+    assert DRILL not in registered
+    assert DRILL not in client.known_tasks(cluster.producer()), "a release does not depend on drills"
+    cluster.healthy()
+
+
+def test_drill_is_refused_until_drills_enabled_is_deployed(cluster: LocalCluster) -> None:
+    path = cluster.model.state_dir / "operator.json"
+    deployed = ClusterFile.load(path)
+    clusterfiles.write(replace(deployed, drills=False), path)
+    try:
+        refused = cluster.make("drill", "DRILL=worker-killed", code=4)
+    finally:
+        clusterfiles.write(deployed, path)
+    assert "make cluster-up" in refused.stderr
 
 
 def test_killed_pool_processes_lose_nothing(cluster: LocalCluster) -> None:

@@ -24,6 +24,7 @@ import clusterkit.runtime
 from clusterkit.runtime.base import queues, replaced
 from clusterkit.runtime.base.memory import resident
 from clusterkit.runtime.base.no_loss import NO_LOSS
+from clusterkit.runtime.builtin.drill import DRILL
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 from clusterkit.runtime.outbox import database
 
@@ -57,9 +58,9 @@ def manifest(app: Celery) -> dict[str, Any]:
     default = app.conf.task_default_queue
     if default in {DEFAULT, DEFAULTS["task_default_queue"]}:  # the second with `celery_settings: stock`
         default = None
-    tasks = {
-        name: _queue(app, name) or default for name in sorted(app.tasks) if not name.startswith("celery.")
-    }
+    # The drill task depends on the inventory, which can change while the release and its manifest stay.
+    names = [name for name in sorted(app.tasks) if not name.startswith("celery.") and name != DRILL]
+    tasks = {name: _queue(app, name) or default for name in names}
     options = {name: dict(entry).get("options") or {} for name, entry in app.conf.beat_schedule.items()}
     schedule = {name: queue for name, given in options.items() if (queue := queues.named(given))}
     routes = {f"task_routes {name}": queue for name, route in _routes(app) if (queue := queues.named(route))}

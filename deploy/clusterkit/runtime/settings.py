@@ -57,7 +57,6 @@ def configure(app: Celery) -> Celery:
     delays.bound()
     probe.register(app)
     resize.attach(app)
-    drill.register(app)
     calls.register(app)
     errbacks.register(app)
     path = os.environ.get(CONFIG_VARIABLE)
@@ -70,6 +69,8 @@ def configure(app: Celery) -> Celery:
 def join(app: Celery, cluster: ClusterFile) -> Celery:
     """Point ``app`` at ``cluster`` as the role its file was written for, and return it."""
     _join(app, cluster)
+    if cluster.drills:  # the task lets any producer kill worker processes
+        drill.register(app)
     if cluster.stock:
         stock.undo(app, cluster, NO_LOSS)
     return app

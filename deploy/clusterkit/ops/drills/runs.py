@@ -17,6 +17,7 @@ from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.outcome import Run
 from clusterkit.ops.plan import addresses
 from clusterkit.ops.record.lock import alone
+from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -84,6 +85,11 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
     cluster = addresses.resolved(cluster)
     impossible = obstacles(cluster)
     faults = chosen(name, plan.seed, impossible)
+    if not ClusterFile.load(cluster.state_dir / "operator.json").drills:
+        raise PreflightError(
+            f"cluster {cluster.name!r} was deployed without drills: true, so its workers lack the drill task",
+            next_step=cluster.make("cluster-up"),
+        )
     started = time.time()
     stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(started))
     directory = cluster.state_dir / "drills" / f"{stamp}-{name}"

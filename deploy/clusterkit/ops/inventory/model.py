@@ -635,8 +635,8 @@ class Settings(Model):
     """Whether brokers may get a RabbitMQ that is newer than all that the kit was tried with."""
 
     drills: bool = False
-    """Whether `make drill` may hurt this cluster: kill its processes, stop its hosts, cut its network. Labs
-    have it."""
+    """Whether `make drill` may hurt this cluster: kill its processes, stop its hosts, cut its network. It
+    also lets every producer kill worker processes. Labs have it."""
 
     celery_settings: CelerySettings = "no-loss"
     """`stock` runs the app with Celery's own defaults on classic queues without dead letters, to compare

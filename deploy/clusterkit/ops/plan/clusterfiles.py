@@ -43,6 +43,7 @@ def cluster_file(
         log_format="json" if cluster.logs else cluster.log_format,
         traces=cluster.traces,
         stock=cluster.stock,
+        drills=cluster.drills,
         tasks=tasks or {},
     )
 

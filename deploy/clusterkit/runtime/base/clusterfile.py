@@ -52,7 +52,7 @@ class ClusterFile:
     ``tasks`` maps the task names of the deployed release to their queues (None: the default queue).
     ``result_expires`` is in seconds. ``log_format`` is ``text`` or ``json``. ``traces`` is the URL of the
     collector that worker nodes send traces to. ``stock`` is for comparison alone: Celery's own defaults,
-    which lose tasks.
+    which lose tasks. ``drills`` registers the drill task.
     """
 
     cluster: str
@@ -69,6 +69,7 @@ class ClusterFile:
     log_format: str = "text"
     traces: str = ""
     stock: bool = False
+    drills: bool = False
     tasks: dict[str, str | None] = field(default_factory=dict)
 
     @classmethod

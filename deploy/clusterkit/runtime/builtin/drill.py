@@ -3,6 +3,9 @@
 Two notes an execution, its begin and its end, in the list ``clusterkit:executions:<drill>`` of the result
 store. A result that is lost is then no lost task, and the other way round; and a task that began twice and
 ended once can be told from one that ended twice.
+
+The task can kill its process, so it is registered only on a cluster with ``drills: true``. A release's
+manifest does not list it: the same release runs with and without it.
 """
 
 from __future__ import annotations

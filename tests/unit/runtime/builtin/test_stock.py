@@ -40,7 +40,7 @@ def test_a_stock_app_has_celerys_own_default(name: str) -> None:
 
 
 def test_a_stock_app_has_celerys_own_classes() -> None:
-    app = joined(stock=True)
+    app = joined(stock=True, drills=True)
     classes = [type(app.amqp), type(app.control), type(app.tasks[DRILL]).__mro__[1], type(app.backend)]
     assert all(each.__module__.startswith("celery.") for each in classes), classes
 
@@ -53,4 +53,8 @@ def test_a_stock_app_declares_classic_queues() -> None:
 def test_any_other_app_has_the_kits_settings() -> None:
     app = joined()
     assert not weakened(app)
-    assert DRILL in app.tasks
+
+
+@pytest.mark.parametrize("drills", [False, True])
+def test_drill_task_is_registered_only_with_drills_enabled(drills: bool) -> None:
+    assert (DRILL in joined(drills=drills).tasks) == drills
