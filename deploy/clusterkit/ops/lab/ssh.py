@@ -9,6 +9,7 @@ import subprocess
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
+from clusterkit.ops.record.vault import write_private
 from clusterkit.ops.supply import images
 from clusterkit.ops.supply.images import docker
 
@@ -70,7 +71,7 @@ def pin_host_keys(lab: Lab, addresses: Mapping[str, str]) -> None:
         DeployError: a host has none; the message has its log.
     """
     lines = [f"{ip} {_host_key(lab, host)}\n" for host, ip in addresses.items()]
-    lab.known_hosts.write_text("".join(lines), encoding="ascii")
+    write_private(lab.known_hosts, "".join(lines).encode("ascii"))  # atomic: a playbook may be connecting
 
 
 def _host_key(lab: Lab, host: str) -> str:

@@ -21,7 +21,7 @@ import yaml
 
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
-from clusterkit.ops.live import leftovers, stopping
+from clusterkit.ops.live import hostkeys, leftovers, stopping
 from clusterkit.ops.live.times import Ran
 from clusterkit.ops.plan import routes
 from clusterkit.ops.record import lock
@@ -44,6 +44,8 @@ _FAILED = {"runner_on_failed", "runner_on_unreachable"}
 _ENDED = {"runner_on_ok", "runner_on_skipped", *_FAILED}
 #: Tells the callback `kept_modules` where hosts keep the code of Ansible's modules.
 _KEPT_MODULES = "CLUSTERKIT_KEPT_MODULES"
+#: Marks the result of a host whose SSH key was refused.
+_HOST_KEY_REFUSED = "host_key_refused"
 #: Lines of a failed task's output that are shown.
 _TAIL = 40
 
@@ -262,6 +264,10 @@ def _environment(cluster: Cluster) -> dict[str, str]:
     config = str(cluster.root / "ansible" / "ansible.cfg")
     return {
         "ANSIBLE_CONFIG": config,
+        # ansible-runner sets the first to False unless it is set, which overrides ansible.cfg. A shell that
+        # turns checking off for other projects must not do so here either.
+        "ANSIBLE_HOST_KEY_CHECKING": "True",
+        "ANSIBLE_SSH_HOST_KEY_CHECKING": "True",
         "PATH": path,
         # Many images set these two. With one Python reads each module that Ansible hands it byte by byte, and
         # with the other it compiles the module anew for each task on this machine.
@@ -295,7 +301,10 @@ class _Listener:
             self._outcome.results.setdefault(data["task"], {})[host] = data["res"]
             self._outcome.ran.append(Ran.of(data))
         elif kind in _FAILED and not data.get("ignore_errors"):
-            self._outcome.failures.append(Failure(data.get("task", ""), host, data["res"]))
+            result = data["res"]
+            if kind == "runner_on_unreachable" and (refusal := hostkeys.explain(str(result.get("msg")))):
+                result = {**result, "msg": refusal, _HOST_KEY_REFUSED: True}
+            self._outcome.failures.append(Failure(data.get("task", ""), host, result))
         return False
 
     def _show(self, progress: Progress, kind: str, data: dict[str, Any]) -> None:
@@ -332,6 +341,10 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
     if not outcome.failures:
         output = runner.stdout.read().strip().splitlines()[-_TAIL:]
         return DeployError(f"playbook {playbook} did not run:\n" + "\n".join(output))
+    if refused := [one for one in outcome.failures if one.result.get(_HOST_KEY_REFUSED)]:
+        return DeployError(
+            "\n".join(f"{one.host}: {one.said}" for one in refused), next_step=hostkeys.NEXT_STEP
+        )
     problems = [
         f"{failure.host}: {problem['what']}\n    {problem['next']}"
         for failure in outcome.failures
