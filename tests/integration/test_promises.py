@@ -5,7 +5,9 @@ A test here is one promise, in its words. All share the cluster of `everypool`.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import json
 import subprocess
 import time
 import uuid
@@ -21,9 +23,11 @@ from celery import Celery, chord, group
 from celery.exceptions import ChordError
 from celery.result import AsyncResult
 from everypool import POOLS
-from harness import PATIENCE, LocalCluster, eventually
+from harness import PATIENCE, LocalCluster, eventually, standing_still
+from resultstore import unwritable
 
 from clusterkit.ops.live.session import operator_app
+from clusterkit.ops.queues import transport
 from clusterkit.runtime import client
 from clusterkit.runtime.base import revoked
 from clusterkit.runtime.base.nodename import logical
@@ -97,6 +101,61 @@ def ran_again(cluster: LocalCluster, sent: list[AsyncResult]) -> None:
         return {result.result if result.state == "SUCCESS" else "" for result in results}
 
     eventually(lambda: outcomes() == {"delivered again"}, what="each ran again", cluster=cluster)
+    nothing_is_held(cluster)
+
+
+def assert_results(cluster: LocalCluster, app: Celery, expected: dict[str, Any]) -> None:
+    """Wait until the task ids have the ``expected`` results; a reused id has an older one at first."""
+
+    def wrong() -> dict[str, Any]:
+        found = {task_id: app.backend.get_result(task_id) for task_id in expected}
+        return {task_id: result for task_id, result in found.items() if result != expected[task_id]}
+
+    deadline = time.monotonic() + PATIENCE
+    while (left := wrong()) and time.monotonic() < deadline:
+        time.sleep(0.5)
+    assert not left, f"{len(left)} of {len(expected)} tasks have a wrong result: {left}\n{cluster.logs(3)}"
+
+
+@pytest.mark.parametrize("producer", ["kit", "stock"])
+def test_a_redelivered_task_runs_although_an_earlier_task_with_its_id_succeeded(
+    producer: str, cluster: LocalCluster, app: Celery
+) -> None:
+    def publish(task_id: str, queue: str, value: str) -> None:
+        if producer == "kit":
+            app.send_task("promises.app.requeued", [value], task_id=task_id, queue=queue)
+            return
+        properties = {"content_type": "application/json", "content_encoding": "utf-8", "delivery_mode": 2}
+        headers = {"task": "promises.app.requeued", "id": task_id}
+        message = transport.Message(json.dumps([[value], {}, {}]).encode(), properties, headers)
+        with transport.connected(cluster.model) as connection:
+            transport.Publisher(connection, cluster.model).publish(message, queue)
+
+    ids = {str(uuid.uuid4()): queue for queue in POOLS}
+    for value in ("first", "second"):
+        for task_id, queue in ids.items():
+            publish(task_id, queue, value)
+        assert_results(cluster, app, dict.fromkeys(ids, value))
+
+
+def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_disk(
+    cluster: LocalCluster, app: Celery, store: Any
+) -> None:
+    def echo(queue: str, *arguments: Any, **options: Any) -> Any:
+        return app.signature("promises.app.echo", arguments, queue=queue, **options)
+
+    def refused() -> int:
+        return int(store.info("errorstats").get("errorstat_MISCONF", {"count": 0})["count"])
+
+    # A chord needs the store to be sent, so it is sent first and waits in the stopped nodes' queues.
+    with contextlib.ExitStack() as fault:
+        with standing_still(psutil.Process(cluster.pid_of(f"worker-{name}")) for name in POOLS):
+            chords = {name: chord([echo(name, 1), echo(name, 2)], echo(name), app=app)() for name in POOLS}
+            fault.enter_context(unwritable(store))
+        sent = {echo(name, number).delay().id: number for name in POOLS for number in range(10)}
+        before = refused()
+        eventually(lambda: refused() > before + len(sent), what="writes are refused", cluster=cluster)
+    assert_results(cluster, app, {**sent, **{whole.id: [1, 2] for whole in chords.values()}})
     nothing_is_held(cluster)
 
 

@@ -155,6 +155,16 @@ def test_what_expired_in_its_queue_is_revoked_and_waits_again_when_it_is_replaye
     assert [result.get(timeout=PATIENCE) for result in (first, again)] == ["first", "late"]
 
 
+def test_each_dead_letter_of_a_reused_id_is_reported(app: Celery) -> None:
+    task_id = app.send_task(ECHO, [1], queue="default").id
+    assert app.AsyncResult(task_id).get(timeout=PATIENCE) == 1
+    for name in (f"{UNKNOWN}.first", f"{UNKNOWN}.second"):
+        called, call = errback(app)
+        app.send_task(name, task_id=task_id, queue="default", link_error=[called])
+        assert call.get(timeout=PATIENCE) == task_id
+        assert name in str(app.backend.get_result(task_id))
+
+
 def test_error_callbacks_and_a_chord_hear_of_a_dead_part(app: Celery) -> None:
     """For an errback and a chord's body whose part died; it names the part."""
     for queue in POOLS:

@@ -210,3 +210,24 @@ def running(home: Path, *, replicated: bool) -> Iterator[Store]:
         yield store
     finally:
         store.stop()
+
+
+@contextlib.contextmanager
+def unwritable(admin: Any) -> Iterator[None]:
+    """Make the server of the client ``admin`` answer writes with MISCONF, as it does when its disk is full.
+
+    No disk is filled: a directory in the place of the snapshot file makes saving fail.
+    """
+    directory, name = (os.fsdecode(admin.config_get(one)[one]) for one in ("dir", "dbfilename"))
+    obstacle = Path(directory, name)
+    obstacle.unlink(missing_ok=True)
+    obstacle.mkdir()
+    try:
+        admin.config_set("save", "3600 1000000")
+        admin.bgsave()
+        wait_until("saving failed", lambda: admin.info("persistence")["rdb_last_bgsave_status"] == "err")
+        yield
+    finally:
+        admin.config_set("save", "")
+        obstacle.rmdir()
+        admin.save()  # clears the error for the next test

@@ -29,7 +29,7 @@ from kombu.utils import json as kombu_json
 
 from clusterkit.runtime import results
 from clusterkit.runtime.app import app
-from clusterkit.runtime.base import counts, deaths, properties
+from clusterkit.runtime.base import counts, deaths, properties, publishes
 from clusterkit.runtime.base.nodename import logical
 from clusterkit.runtime.builtin.calls import CALL
 from clusterkit.runtime.builtin.errbacks import ERRBACKS
@@ -64,6 +64,7 @@ _THIRD_PART: Final = b'{"callbacks": '
 _KEPT: Final = (
     *("root_id", "parent_id", "group", "taskset", "group_index", "retries", "ignore_result"),
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
+    *(counts.SENT, publishes.FIRST_SENT),
 )
 #: Which argument of an executor's task says where its outcome is told (`runtime.builtin.calls`).
 _CHANNEL: Final = 2
@@ -90,6 +91,7 @@ class Notice:
     times: int
     fingerprint: str
     """By what the worker's own reason is found."""
+    death: settled.Death
 
     @classmethod
     def of(cls, message: amqp.Message) -> Notice | None:
@@ -125,6 +127,7 @@ class Notice:
             str(death.get("reason") or ""),
             deaths.times(headers),
             rejections.fingerprint(letter),
+            settled.Death(request.id, deaths.identity(request.id, headers), deaths.times(headers)),
         )
 
     @property
@@ -192,7 +195,7 @@ class Backend(results.Backend):
         request, state = notice.request, notice.state
         meta = self._get_result_meta(self.encode_result(error, state), state, None, request)
         value = self.encode({**meta, "task_id": request.id})
-        if not settled.end(self.client, request.id, value, notice.times, self.expires):
+        if not settled.end(self.client, notice.death, value, self.expires):
             return False
         # Once more, in the same words: what is told shall be safe with a replica, as any result.
         self.ensure(self._set, (self.get_key_for_task(request.id), value, None, channel_of(request)))
@@ -241,7 +244,7 @@ class Teller:
         request, backend = notice.request, app.backend
         request.hostname = self._node
         _place.queue, _place.times = notice.queue, notice.times
-        if settled.times(backend.client, request.id) >= notice.times:
+        if settled.is_settled(backend.client, notice.death):
             return
         note = None
         if notice.reason == "rejected":
@@ -257,7 +260,7 @@ class Teller:
                 backend._call_task_errbacks(request, error, None)  # noqa: SLF001
             self._send_event(notice, error)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
-        settled.settle(backend.client, request.id, notice.times)
+        settled.settle(backend.client, notice.death)
 
     def _send_event(self, notice: Notice, error: Exception) -> None:
         """Tell Flower; nobody waits for that, and it may be lost."""

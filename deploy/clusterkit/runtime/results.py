@@ -9,6 +9,7 @@ the master and is repeated until it is answered; what is stored counts when a re
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import socket
 import threading
@@ -26,6 +27,7 @@ from celery.backends import redis as celery_redis
 from celery.backends.asynchronous import greenletDrainer
 from celery.canvas import _chain, chord, group, maybe_signature
 from celery.contrib.abortable import ABORTED
+from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.result import ResultSet
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
@@ -39,7 +41,7 @@ from redis.sentinel import (
     SentinelManagedSSLConnection,
 )
 
-from clusterkit.runtime.base import apps, revoked, sizes
+from clusterkit.runtime.base import apps, publishes, revoked, sizes
 from clusterkit.runtime.base.watchdog import watchdog
 from clusterkit.runtime.errors import NotAllowedError
 
@@ -84,16 +86,23 @@ _KEEPALIVE: Final[dict[int, int]] = {
     }.items()
     if hasattr(socket, name)
 }
-#: What a server answers that cannot take a write now and will be able to, or whose successor is.
-_NOT_NOW: Final = re.compile(r"\b(NOREPLICAS|READONLY|MASTERDOWN|OOM) ")
-_NOT_NOW_ERRORS: Final = (redis.exceptions.ReadOnlyError, redis.exceptions.OutOfMemoryError)
+#: Error replies that a retry cannot fix, because the command itself is wrong; redis-py removes the prefix
+#: ERR. Every other reply is retried: MISCONF, OOM, READONLY, NOREPLICAS, BUSY and so on.
+_PERMANENT: Final = re.compile(
+    "WRONGTYPE|unknown (sub)?command|wrong number of arguments|syntax error|value is not|invalid expire time"
+    "|Protocol error|string exceeds maximum|DB index is out of range|No such master"
+    "|Error compiling script|user_script:|ACL failure in script|The user executing the script",
+    re.IGNORECASE,
+)
+#: redis-py puts this between a pipeline's command, which may contain any text, and the error reply.
+_IN_PIPELINE: Final = " of pipeline caused error: "
 #: What a chord's count consists of in the store: Celery's endings of the group's key.
 _COUNTED: Final = (".j", ".t", ".s", ".d", ".c")
 _AWAY: Final = (redis.exceptions.ConnectionError, redis.exceptions.TimeoutError, OSError)
 
 
 class NotNowError(redis.exceptions.ConnectionError):
-    """The server is there and cannot do it now: it has no replica, no memory, or is no longer the master."""
+    """The server sent an error reply that may be temporary: its disk or memory is full, it is a replica."""
 
 
 class StoreRefusedError(NotAllowedError, redis.exceptions.NoPermissionError):
@@ -204,10 +213,13 @@ def _translated(do: Callable[[], Any], cluster: ClusterFile | None) -> Any:
         if cluster is None or isinstance(error, NotAllowedError):  # of a command within this one
             raise
         raise _refusal(error, cluster) from error
-    except redis.exceptions.ResponseError as error:
-        if isinstance(error, _NOT_NOW_ERRORS) or _NOT_NOW.search(str(error)):
-            raise NotNowError(str(error)) from error
+    except redis.exceptions.NoScriptError:  # redis-py loads the script and calls it again
         raise
+    except redis.exceptions.ResponseError as error:
+        reply = str(error).rpartition(_IN_PIPELINE)[2]
+        if _PERMANENT.match(reply):
+            raise
+        raise NotNowError(reply) from error
 
 
 class _ToMaster:
@@ -572,12 +584,28 @@ class Backend(celery_redis.SentinelBackend):
         """Return the values of ``keys``; only those who wait for results ask, and they go on without."""
         return self.hasty_client.mget(keys)
 
+    def store_result(self, task_id: Any, result: Any, state: str, *args: Any, **options: Any) -> Any:
+        """Store a state. A soft time limit that expires during the wait for the store does not replace it.
+
+        Raises:
+            Reject: the limit expired before the task could start; its message is requeued.
+        """
+        try:
+            return super().store_result(task_id, result, state, *args, **options)
+        except SoftTimeLimitExceeded as error:
+            if state == states.STARTED:
+                raise Reject("the result store used up the soft time limit", requeue=True) from error
+            if state not in {states.SUCCESS, states.FAILURE, states.RETRY}:  # progress of a running task
+                raise
+            return super().store_result(task_id, result, state, *args, **options)  # it expires only once
+
     def _store_result(
         self, task_id: Any, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
     ) -> Any:
         """Store a result. Celery looks first whether a success is there, which nothing must replace.
 
-        Another success may, so it needs no look: one answer of the store less for each task.
+        Another success may, so it needs no look: one answer of the store less for each task. So may any
+        state of a later call that reuses the task id.
 
         Raises:
             ResultTooLargeError: it is; Celery makes that the task's failure.
@@ -587,7 +615,8 @@ class Backend(celery_redis.SentinelBackend):
             return result
         if state != states.SUCCESS:
             traceback = traceback and sizes.shortened(str(traceback))
-            if self._get_task_meta_for(task_id)["status"] == states.SUCCESS:
+            before = self._get_task_meta_for(task_id)
+            if before["status"] == states.SUCCESS and not publishes.supersedes(request or {}, before):
                 return result
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
@@ -601,6 +630,15 @@ class Backend(celery_redis.SentinelBackend):
         else:
             self._set_with_state(key, stored, state)
         return result
+
+    def _get_result_meta(
+        self, result: Any, state: str, traceback: Any, request: Any, **options: Any
+    ) -> dict[str, Any]:
+        """Return the fields to store, including those that identify the publish."""
+        meta: dict[str, Any] = super()._get_result_meta(result, state, traceback, request, **options)
+        if request:
+            meta |= publishes.marks(request)
+        return meta
 
     @contextlib.contextmanager
     def answered_together(self) -> Iterator[None]:
@@ -703,10 +741,11 @@ class Backend(celery_redis.SentinelBackend):
         """Raise unless the ``answers`` to such commands say that a replica has it, where there is one."""
         self._confirmed(answers[1:])
 
-    def tell(self, task_id: str, result: str, channel: str) -> None:
+    def tell(self, request: Any, result: str, channel: str) -> None:
         """Store the result of a task, JSON already, and tell it on ``channel`` instead of its own."""
-        meta = f'{{"status": "SUCCESS", "task_id": "{task_id}", "result": {result}}}'
-        self.ensure(self._set, (self.get_key_for_task(task_id), meta, None, channel))
+        fields = json.dumps({"status": states.SUCCESS, "task_id": request.id, **publishes.marks(request)})
+        meta = f'{fields[:-1]}, "result": {result}}}'
+        self.ensure(self._set, (self.get_key_for_task(request.id), meta, None, channel))
 
     def claim(self, key: str, as_what: bytes, task_id: str, channel: str) -> bool:
         """Have a task be ``as_what`` unless it is something else already; tell ``channel`` that it begins."""

@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,6 +28,7 @@ from resultstore import (
     Store,
     cluster_file,
     running,
+    unwritable,
     wait_until,
 )
 from sqlalchemy import MetaData, StaticPool, create_engine
@@ -217,6 +219,104 @@ def test_results_are_stored_though_their_connection_is_closed_between_two(store:
         for _ in range(2):  # the first may still be taken by the system
             backend.mark_as_done("fourth", 4, Context(task="add"))
     assert [backend.get_result(one) for one in ("third", "fourth")] == [3, 4]
+
+
+def _in_a_batch(backend: Any, key: str) -> None:
+    with backend.answered_together():
+        backend.mark_as_done(key.removeprefix("celery-task-meta-"), 1, Context(task="add"))
+
+
+WRITES: dict[str, Callable[[Any, str], Any]] = {
+    "command": lambda backend, key: backend.client.set(key, 1),
+    "pipeline": lambda backend, key: backend.client.pipeline(transaction=False).set(key, "NOPERM").execute(),
+    "transaction": lambda backend, key: backend.client.pipeline(transaction=True).set(key, 1).execute(),
+    "script": lambda backend, key: backend.client.register_script("redis.call('SET', KEYS[1], 1)")([key]),
+    "batch": _in_a_batch,
+}
+
+
+@contextlib.contextmanager
+def _configured(admin: Any, name: str, value: int) -> Iterator[None]:
+    admin.config_set(name, value)
+    try:
+        yield
+    finally:
+        admin.config_set(name, 0)
+
+
+FAULTS: dict[str, Callable[[Any], contextlib.AbstractContextManager[None]]] = {
+    "MISCONF": unwritable,
+    "OOM": lambda admin: _configured(admin, "maxmemory", 1),
+    "NOREPLICAS": lambda admin: _configured(admin, "min-replicas-to-write", 1),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("reply", FAULTS)
+def test_a_write_is_retried_until_the_error_reply_ends(store: Store, reply: str, write: str) -> None:
+    backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
+    key = f"celery-task-meta-{reply}-{write}"
+    admin.config_resetstat()
+    with ThreadPoolExecutor(1) as thread, FAULTS[reply](admin):
+        written = thread.submit(WRITES[write], backend, key)
+        wait_until(
+            "the write is retried",
+            lambda: (
+                written.done() or admin.info("errorstats").get(f"errorstat_{reply}", {}).get("count", 0) > 2
+            ),
+        )
+    written.result()
+    assert admin.exists(key)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("LLEN", "a-string"),
+        ("INCR", "a-string"),
+        ("NO-SUCH-COMMAND",),
+        ("GET",),
+        ("SET", "a-string", 1, "EX", 0),
+        ("SET", "a-string", 1, "NO-SUCH-OPTION"),
+        ("EVALSHA", "0" * 40, 0),
+        ("EVAL", "return redis.call('LLEN', KEYS[1])", 1, "a-string"),
+        ("EVAL", "return no_such_variable", 0),
+        ("EVAL", "no Lua", 0),
+    ],
+    ids=str,
+)
+def test_a_permanent_error_reply_is_not_retried(store: Store, command: tuple[Any, ...]) -> None:
+    client = results.client(store.file("operator"), patience=0)  # a retry would raise a ConnectionError
+    client.set("a-string", "text")
+    with pytest.raises(redis.exceptions.ResponseError):
+        run(client, *command)
+    for transaction in (False, True):
+        with pytest.raises(redis.exceptions.ResponseError):
+            run(client.pipeline(transaction=transaction), *command).execute()
+
+
+def test_the_revoke_lookup_retries_an_unknown_error_reply(store: Store) -> None:
+    """BUSY: an operator's script occupies the server until SCRIPT KILL, or for two minutes."""
+    backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
+    backend.note(["revoked-while-busy"])
+    admin.config_set("lua-time-limit", 10)
+    script = "local stop = redis.call('TIME')[1] + 120 while redis.call('TIME')[1] + 0 < stop do end"
+
+    def is_busy() -> bool:
+        try:
+            return not admin.ping()
+        except redis.exceptions.ResponseError:
+            return True
+
+    with ThreadPoolExecutor(1) as thread, pytest.MonkeyPatch.context() as patch:
+        thread.submit(admin.eval, script, 0)
+        wait_until("the server is busy", is_busy)
+        patch.setattr(results, "watchdog", SimpleNamespace(beat=lambda: is_busy() and admin.script_kill()))
+        try:
+            assert revoked.has(backend.client, ["revoked-while-busy"])
+        finally:
+            with contextlib.suppress(redis.exceptions.ResponseError):
+                admin.script_kill()
 
 
 def test_of_an_error_with_too_many_data_their_text_is_kept(store: Store) -> None:
@@ -453,23 +553,23 @@ def test_a_death_ends_a_task_once_and_never_after_its_success_or_its_replay(stor
         return json.dumps({"status": status, "result": None, settled.MARK: died}).encode()
 
     def end(task: str, number: int) -> bool:
-        return settled.end(worker.client, task, value("FAILURE", number), number, 60)
+        return settled.end(worker.client, settled.Death(task, task, number), value("FAILURE", number), 60)
 
     assert end("dies", 1)
     assert end("dies", 1), "who told of it had died before the end, and another goes on"
-    settled.replayed(operator, "dies", 1)
+    settled.replayed(operator, settled.Death("dies", "dies", 1))
     assert settled.result(operator, "dies") is None
     assert not end("dies", 1), "the notice came after the replay"
     assert end("dies", 2)
 
     worker.store_result("works", 1, "SUCCESS")
     assert not end("works", 1), "delivered again after its success, and dead then"
-    settled.replayed(operator, "works", 1, settled.result(operator, "works"))
+    settled.replayed(operator, settled.Death("works", "works", 1), settled.result(operator, "works"))
     assert worker.get_result("works") == 1
 
     worker.store_result("raises", ValueError("no"), "FAILURE")  # with acks_on_failure=False
     assert not end("raises", 1)
-    settled.replayed(operator, "raises", 1, settled.result(operator, "raises"))
+    settled.replayed(operator, settled.Death("raises", "raises", 1), settled.result(operator, "raises"))
     assert settled.result(operator, "raises") is None
 
 

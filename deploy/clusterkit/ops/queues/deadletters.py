@@ -28,7 +28,7 @@ from clusterkit.ops.queues.transport import (
 from clusterkit.runtime import results
 from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.base.counts import SENT
-from clusterkit.runtime.base.deaths import DEAD_LETTERS, DEATHS
+from clusterkit.runtime.base.deaths import DEAD_LETTERS, DEATHS, identity
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -263,9 +263,10 @@ class _Callers:
         """Have the task of ``letter``, and what was to follow it, be without a result; it is queued again."""
 
         def forget() -> None:
-            settled.replayed(self._store, letter.id, letter.times, before)
+            death = settled.Death(letter.id, identity(letter.id, letter.message.headers), letter.times)
+            settled.replayed(self._store, death, before)
             for follower in letter.followers:
-                settled.replayed(self._store, follower, 0)
+                settled.replayed(self._store, settled.Death(follower, follower, 0))
 
         if letter.id:
             self._ask(forget)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from clusterkit.runtime.base.counts import SENT
+
 #: Exchange and queue of dead letters.
 DEAD_LETTERS: Final = "celery.dead"
 #: The queue that gets each dead letter as well, until its caller has been told (`runtime.notices`).
@@ -29,6 +31,15 @@ def last_death(headers: dict[str, Any]) -> dict[str, Any]:
 def times(headers: dict[str, Any]) -> int:
     """Return how often the message has died: this time, and before each replay."""
     return _number(last_death(headers).get("count"), 1) + _number(headers.get(DEATHS), 0)
+
+
+def identity(task_id: str, headers: dict[str, Any]) -> str:
+    """Return a key for this death: the same in the dead letter and in its notice, but not for a reused id.
+
+    The broker's time of death has a resolution of 1 s. It is all that a stock producer's message offers.
+    """
+    sent = headers.get(SENT)
+    return f"{task_id}:{sent if isinstance(sent, float) else ''}:{last_death(headers).get('time')}"
 
 
 def _number(value: Any, default: int) -> int:

@@ -27,8 +27,9 @@ NO_LOSS: Final[dict[str, Any]] = {
     # After a lost connection the broker delivers running tasks again: end the first run, so that
     # the same task does not run twice at once.
     "worker_cancel_long_running_tasks_on_connection_loss": True,
-    # A message delivered again although its task is known to have succeeded is not run again.
-    "worker_deduplicate_successful_tasks": True,
+    # Celery deduplicates by task id, and so skips a redelivered message whose id an earlier task used.
+    # clusterkit.runtime.worker.duplicates skips a message only after a success of the same publish.
+    "worker_deduplicate_successful_tasks": False,
     # A misspelt queue is an error, not a new queue that nobody reads.
     "task_create_missing_queues": False,
     "task_default_exchange": EXCHANGE,

@@ -24,7 +24,7 @@ from amqp.exceptions import AccessRefused, MessageNacked
 from celery.app.routes import MapRoute
 from kombu.exceptions import EncodeError
 
-from clusterkit.runtime.base import sizes
+from clusterkit.runtime.base import publishes, sizes
 from clusterkit.runtime.base.counts import SENT
 from clusterkit.runtime.errors import PublishTimeoutError
 from clusterkit.runtime.publishing import connecting, priorities, refusals, texts, tracing
@@ -212,7 +212,10 @@ class AMQP(celery.app.amqp.AMQP):
             # What is sent by its name has 0 otherwise, and waits for all others from RabbitMQ 4.3 on.
             options.setdefault("priority", priority)
             # Over what a retry takes along of the message before it.
-            headers = options["headers"] = {**(options.get("headers") or {}), SENT: time.time()}
+            carried = options.get("headers") or {}
+            headers = options["headers"] = {**carried, SENT: time.time()}
+            if SENT in carried:
+                headers[publishes.FIRST_SENT] = publishes.called_at(carried)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):
                     return send(producer, name, message, **options)

@@ -1,22 +1,24 @@
 """Which deaths of a task's message are settled: told to its callers, or taken back by a replay.
 
 A message may die, be replayed and die again, and the notice of a death may come late or twice. So the result
-store keeps a number for each task, and each change of a result goes by it in one step (docs/decisions/0024).
+store keeps a record of each death, and each change of a result goes by it in one step (docs/decisions/0024).
 """
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend, decompress_payload
 from kombu.utils.encoding import bytes_to_str
 
+from clusterkit.runtime.base import publishes
+
 if TYPE_CHECKING:
     import redis
 
-#: Followed by the task's id; the worker's rights at the store allow it.
+#: Followed by `deaths.identity`; the worker's rights at the store allow it.
 PREFIX: Final = "clusterkit:executions:deaths:"
 #: Seconds it is kept: no notice comes later, as long as a worker host is up now and then.
 KEEP: Final = 7 * 86_400
@@ -40,24 +42,34 @@ return 0
 """
 
 
-def times(store: redis.Redis, task_id: str) -> int:
-    """Return how many deaths of the task are settled."""
-    return int(store.get(PREFIX + task_id) or 0)
+class Death(NamedTuple):
+    """One death of a task's message."""
+
+    task_id: str
+    identity: str
+    """From `deaths.identity`: the task id alone may have been used, and have died, before."""
+    number: int
+    """How often the message has died, replays included."""
 
 
-def settle(store: redis.Redis, task_id: str, number: int) -> None:
-    """Note that the task's death of this number is settled."""
-    store.set(PREFIX + task_id, number, ex=KEEP)
+def is_settled(store: redis.Redis, death: Death) -> bool:
+    """Return whether ``death`` was reported to the caller, or replayed."""
+    return int(store.get(PREFIX + death.identity) or 0) >= death.number
 
 
-def end(store: redis.Redis, task_id: str, value: Any, number: int, expires: int | None) -> bool:
-    """Store how a task ended by its death of this number; False if it had ended otherwise."""
-    key = _key(task_id)
+def settle(store: redis.Redis, death: Death) -> None:
+    """Record that ``death`` is settled."""
+    store.set(PREFIX + death.identity, death.number, ex=KEEP)
+
+
+def end(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
+    """Store the result ``value`` for ``death``; return False if the same call had ended otherwise."""
+    key, number = _key(death.task_id), death.number
     while True:
         found: Any = store.get(key) or b""
-        if found and _has_ended(found, number):
+        if found and _has_ended(found, number) and not publishes.supersedes(_meta(value), _meta(found)):
             return _died(found) == number
-        answer = store.eval(_END, 2, key, PREFIX + task_id, found, value, number, expires or 0)
+        answer = store.eval(_END, 2, key, PREFIX + death.identity, found, value, number, expires or 0)
         if answer != _CHANGED:
             return bool(answer == _STORED)
 
@@ -68,15 +80,15 @@ def result(store: redis.Redis, task_id: str) -> bytes | None:
     return found  # type: ignore[no-any-return]
 
 
-def replayed(store: redis.Redis, task_id: str, number: int, before: bytes | None = None) -> None:
+def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
     """Settle a death that a replay took back, after it; the task has no result until it ends again.
 
     ``before`` is the result that it had before, should that be none of a death: it may have raised.
     """
-    found = result(store, task_id) or b""
+    found = result(store, death.task_id) or b""
     of_old = _died(found) or (found == before and _meta(found).get("status") in states.EXCEPTION_STATES)
     old = found if found and of_old else b""
-    store.eval(_REPLAYED, 2, _key(task_id), PREFIX + task_id, number, KEEP, old)
+    store.eval(_REPLAYED, 2, _key(death.task_id), PREFIX + death.identity, death.number, KEEP, old)
 
 
 def _key(task_id: str) -> str:

@@ -20,14 +20,16 @@ from billiard.einfo import ExceptionInfo
 from celery import current_app, states
 from celery.app.task import Context, get_actual_ignore_result
 from celery.app.trace import TraceInfo, trace_ok_t
-from celery.exceptions import Reject, WorkerTerminate
+from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerTerminate
 from celery.signals import worker_process_init
 from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
+from redis.exceptions import RedisError
 
+from clusterkit.runtime.base import publishes
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.worker import revokes
+from clusterkit.runtime.worker import duplicates, revokes
 from clusterkit.runtime.worker.request import exception_of
 
 if TYPE_CHECKING:
@@ -99,7 +101,8 @@ def greenlet_is_ended_by_node() -> bool:
     return greenlet is not None and getattr(greenlet.getcurrent(), "ended_by_node", False)
 
 
-def _contained(task: Any, tracer: Any) -> Callable[..., Any]:
+def _wrap_calls(task: Any, tracer: Any) -> None:
+    """Wrap the task's function and handlers where ``tracer`` calls them."""
     cells = _cells(task, tracer)
     for names, wrap in ((_WORK, _failing), (_HANDLERS, _harmless)):
         for cell in (cells[name] for name in names):
@@ -108,46 +111,37 @@ def _contained(task: Any, tracer: Any) -> Callable[..., Any]:
         handler = getattr(task, name)
         if not hasattr(handler, "is_harmless"):
             setattr(task, name, _harmless(handler))
+
+
+def _contained(task: Any, tracer: Any) -> Callable[..., Any]:
+    _wrap_calls(task, tracer)
     if around:
         tracer = around(task, tracer)
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        if revokes.is_revoked(task.app, uuid, request or {}):
-            return revokes.outcome()
         try:
+            if revokes.is_revoked(task.app, uuid, request or {}):
+                return revokes.outcome()
+            if duplicates.skip(task, uuid, request or {}):
+                return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
             outcome = tracer(uuid, args, kwargs, request)
+        except (RedisError, SoftTimeLimitExceeded) as error:
+            # Not the task's own error, which the tracer stores. Celery would acknowledge the message.
+            logger.exception("Task %s[%s] is requeued: the result store failed", task.name, uuid)
+            raise Reject(repr(error), requeue=True) from error
         except BaseException as error:
             if (isinstance(error, Exception) and not isinstance(error, MemoryError)) or is_ended_by_node(
                 error
             ):
                 raise
             return _outcome_despite(error, task, Context(request or {}, id=uuid, args=args, kwargs=kwargs))
-        return (
-            _completed(outcome, task, uuid, request) if outcome.info or outcome.runtime is None else outcome
-        )
+        if outcome.info:
+            return _without_memory_error(outcome)
+        duplicates.record_success(uuid, request or {})
+        return outcome
 
     trace.contains = tracer  # type: ignore[attr-defined]
     return trace
-
-
-def _completed(outcome: Any, task: Any, uuid: str, request: Any) -> Any:
-    """Return the ``outcome`` of a task that raised, or was not run, after doing what Celery leaves undone."""
-    if outcome.info:
-        return _without_memory_error(outcome)
-    if request and request.get("chord"):
-        _count_in_chord(task, Context(request, id=uuid))
-    return outcome
-
-
-def _count_in_chord(task: Any, request: Context) -> None:
-    """Count a part of a chord that came again and was not run, because its success is stored.
-
-    Celery 5.7 does not, though the first run may have ended between its result and its count. No part counts
-    twice.
-    """
-    stored = task.backend.get_task_meta(request.id)
-    if stored["status"] == states.SUCCESS:
-        task.backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
 
 
 def _cells(task: Any, tracer: Any) -> dict[str, Any]:
@@ -207,7 +201,8 @@ def _harmless(handler: Callable[..., Any]) -> Callable[..., Any]:
 def _outcome_despite(error: BaseException, task: Any, request: Context) -> Any:
     """Return how a task ended though ``error`` came from what the app does around it: a signal's receiver."""
     logger.error("around task %s[%s]", task.name, request.id, exc_info=error)
-    stored = task.backend.get_state(request.id)
+    result = task.backend.get_task_meta(request.id, cache=False)
+    stored = states.PENDING if publishes.supersedes(request, result) else result["status"]
     if stored == states.SUCCESS:
         return trace_ok_t(None, None, 0.0, "")
     failure = TaskExitedError(f"the app raised {safe_repr(error)} around the task")

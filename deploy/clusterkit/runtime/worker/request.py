@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Any
 
 import celery.worker.request
 from billiard.einfo import ExceptionWithTraceback
+from celery.utils.log import get_logger
 
-from clusterkit.runtime.base import sizes
+from clusterkit.runtime.base import publishes, sizes
 from clusterkit.runtime.base.counts import SENT, counters
 from clusterkit.runtime.publishing import rejections
 
 if TYPE_CHECKING:
+    import logging
     from collections.abc import Callable
 
     from billiard.einfo import ExceptionInfo
     from kombu import Message
+
+logger: logging.Logger = get_logger(__name__)
 
 
 class Request(celery.worker.request.Request):
@@ -28,6 +33,8 @@ class Request(celery.worker.request.Request):
     _counted: bool = False
 
     acknowledged: bool
+    #: Revokes this message only. Celery's list of revoked ids would also discard later uses of the id.
+    is_revoked: bool = False
     #: Takes the message when it is acknowledged together with others; False: it is not.
     acknowledge_with_others: Callable[[Message], bool] = staticmethod(lambda _: False)
 
@@ -55,9 +62,21 @@ class Request(celery.worker.request.Request):
         """Return what is stored of a success though the task's process is lost; Celery then runs it no more.
 
         Nothing of a part of a chord: that is counted afterwards, and if it was not, the chord never ends.
-        It comes again, and `failures` counts it.
+        It comes again, and `duplicates` counts it. Nor does the success of another publish of this id count.
         """
-        return not self._context.chord and super()._success_was_stored()
+        stored = not self._context.chord and super()._success_was_stored()
+        return stored and publishes.succeeded(self.request_dict, stored) and stored
+
+    def maybe_expire(self) -> bool:
+        """Return whether the message has expired. Celery would also revoke every later use of its id."""
+        return bool(self.expires and self.expires.timestamp() < time.time())
+
+    def revoked(self) -> bool:
+        """Discard the task and return True if it is revoked or has expired."""
+        if self.is_revoked and not self._already_revoked:
+            logger.info("Discarding revoked task: %s[%s]", self.name, self.id)
+            self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
+        return bool(super().revoked())
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Send an event about the task, and count it; Celery calls this also while events are off.

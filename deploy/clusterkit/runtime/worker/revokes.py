@@ -108,7 +108,7 @@ def is_outcome(result: Any) -> bool:
 
 def settle(request: Any) -> None:
     """Have ``request``, which was not run, end as Celery ends a revoked task."""
-    worker_state.revoked.add(request.id)
+    request.is_revoked = True
     request.revoked()
 
 
@@ -193,8 +193,9 @@ def _revoke(
     if isinstance(backend, results.Backend):
         # A program without the kit has noted nothing. Of what may run here nobody shall say that it does not.
         backend.note([*(() if noted else names), *(revoked.RUNS + request.id for request in here)])
-    # The last ones stay in the list: Celery looks there before it gives a waiting task to the pool.
-    worker_state.revoked.update([*names[-worker_state.revoked.maxlen :], *(request.id for request in here)])
+    for request in here:
+        request.is_revoked = True
+    worker_state.revoked.update(names[-worker_state.revoked.maxlen :])
     told = f"{len(names)} revoked"
     if terminate:
         ended = sum([_terminate(request, state.consumer.pool, signal) for request in here])

@@ -24,6 +24,7 @@ from celery.utils.time import maybe_iso8601
 
 from clusterkit.runtime.base.counts import SENT
 from clusterkit.runtime.base.properties import UNREADABLE
+from clusterkit.runtime.base.publishes import FIRST_SENT
 from clusterkit.runtime.worker import rates
 
 if TYPE_CHECKING:
@@ -231,6 +232,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     rates.TURN: _none_or(_seconds),
     rates.DELIVERIES: _none_or(_number),
     SENT: _none_or(_seconds),
+    FIRST_SENT: _none_or(_seconds),
 }
 #: What the worker sets itself, and what the third part of the body would put something else in the place of.
 SET_BY_WORKER: Final = frozenset(

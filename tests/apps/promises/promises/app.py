@@ -8,6 +8,7 @@ from typing import Any
 
 import celery
 from celery import Celery
+from celery.exceptions import Reject
 from kombu.utils.imports import symbol_by_name
 
 from clusterkit.runtime import configure, results
@@ -85,6 +86,15 @@ def lost_before(task: celery.Task, step: str, *, fails: bool = False) -> str:
     if fails:
         raise ValueError(step)
     return step
+
+
+@app.task(bind=True)
+def requeued(task: celery.Task, value: str) -> str:
+    """Requeue the message on every first of two runs of this task id, and return ``value`` on the second."""
+    note(task)
+    if task.backend.client.llen(f"clusterkit:executions:{task.request.id}") % 2:
+        raise Reject(requeue=True)
+    return value
 
 
 @app.task

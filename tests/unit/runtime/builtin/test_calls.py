@@ -219,7 +219,7 @@ class Told:
     def claim(self, *_: Any) -> bool:
         return self.claimed
 
-    def tell(self, task_id: str, result: str, channel: str) -> None:
+    def tell(self, request: Any, result: str, channel: str) -> None:
         self.told.append(json.loads(result))
 
 

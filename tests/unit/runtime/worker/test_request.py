@@ -85,12 +85,12 @@ def test_a_task_is_counted_while_nobody_wants_its_events() -> None:
 def test_a_task_that_comes_again_after_it_succeeded_is_acknowledged_and_counted_once() -> None:
     app = configure(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
 
-    @app.task(name="unit.once", shared=False)
+    @app.task(name="unit.once", shared=False, ignore_result=True)
     def once() -> None:
         """Do nothing."""
 
     node = Node(app, solo.TaskPool, Consumer)
-    message = Fuzzed({"task": "unit.once", "id": "once"}, b"[[], {}, {}]")
+    message = Fuzzed({"task": "unit.once", "id": "once", SENT: time.time()}, b"[[], {}, {}]")
     with node.at_work():
         node.receive(message)
         assert node.outcome(1) == "ack"

@@ -84,6 +84,7 @@ WRONG: dict[str, list[Any]] = {
     "clusterkit-turn": ["soon", -1, True],
     "clusterkit-deliveries": ["1", -1],
     "clusterkit-sent": ["now", -1, float("nan")],
+    "clusterkit-first-sent": ["now", -1],
     "callbacks": ["x", {}, [5], [{}], [{"task": 5}], [{"task": ""}], [{**SIGNATURE, "args": 5}]],
     "errbacks": [5, [[SIGNATURE]], [{**SIGNATURE, "options": []}]],
     "chain": [

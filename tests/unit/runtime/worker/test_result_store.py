@@ -1,0 +1,271 @@
+"""A worker node and a real result store: reused task ids, error replies and hidden arguments."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import uuid
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from billiard.einfo import ExceptionInfo
+from billiard.exceptions import WorkerLostError
+from celery import Celery, signals
+from celery.concurrency import solo
+from celery.exceptions import SoftTimeLimitExceeded
+from celery.worker import state
+from fuzz import Fuzzed
+from resultstore import ADDRESSES, Store, running, unwritable, wait_until
+from workernode import Node
+
+from clusterkit.runtime import configure, results
+from clusterkit.runtime.base import revoked
+from clusterkit.runtime.base.counts import SENT
+from clusterkit.runtime.publishing import frames
+from clusterkit.runtime.worker import revokes
+from clusterkit.runtime.worker.consumer import Consumer
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+class Worker:
+    """Publishes and runs one task id; ``runs`` lists the argument of each run."""
+
+    def __init__(self, store: Store) -> None:
+        self.app = configure(Celery("unit", broker="memory://", set_as_current=False))
+        results.attach(self.app, store.file("worker"))
+        self.id = str(uuid.uuid4())
+        self.runs: list[Any] = []
+
+        @self.app.task(name="unit.echo", bind=True, shared=False)
+        def echo(task: Any, value: Any = None, **_: Any) -> Any:
+            self.runs.append(value)
+            if value == "fail":
+                raise ValueError(value)
+            if value == "retry" and not task.request.retries:
+                raise task.retry(countdown=0)
+            return value
+
+        self.task = echo
+        self.node = Node(self.app, solo.TaskPool, Consumer)
+
+    def publish(self, *args: Any, **options: Any) -> Fuzzed:
+        with frames.captured(self.app) as sent:
+            self.task.apply_async(args, task_id=self.id, **options)
+        return _message(sent[0])
+
+    def run(self, message: Fuzzed, *, again: bool = False) -> str:
+        """Deliver ``message``; return "ack", "requeue" or "dead"."""
+        self.node.receive(message, again=again)
+        return self.node.outcome(self.node.number)
+
+    def retry_of(self, message: Fuzzed) -> Fuzzed:
+        with frames.captured(self.app) as sent:
+            self.run(message)
+        return _message(sent[0])
+
+    def hold(self, message: Fuzzed) -> Any:
+        """Deliver ``message`` without running it; return its request."""
+        held: list[Any] = []
+        consumer, pool = self.node.consumer, self.node.consumer.on_task_request
+        consumer.on_task_request = held.append
+        consumer.update_strategies()
+        self.node.receive(message)
+        consumer.on_task_request = pool
+        consumer.update_strategies()
+        return held[0]
+
+    @property
+    def result(self) -> Any:
+        meta = self.app.backend.get_task_meta(self.id)
+        return meta["status"], meta["result"]
+
+
+def _message(sent: frames.Captured) -> Fuzzed:
+    return Fuzzed(sent.content.properties["application_headers"], sent.content.body.encode())
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
+        yield one
+
+
+@pytest.fixture
+def worker(store: Store) -> Iterator[Worker]:
+    one = Worker(store)
+    with one.node.at_work():
+        yield one
+
+
+# Reused ids.
+
+
+@pytest.mark.parametrize("ignore_result", [False, True])
+def test_skips_a_redelivery_only_after_a_success_of_the_same_publish(
+    worker: Worker, ignore_result: bool
+) -> None:
+    first, second = (worker.publish("same", ignore_result=ignore_result) for _ in range(2))
+    assert [worker.run(first), worker.run(first, again=True)] == ["ack", "ack"]
+    assert worker.runs == ["same"]
+    assert [worker.run(second, again=True), worker.run(second, again=True)] == ["ack", "ack"]
+    assert worker.runs == ["same", "same"]
+
+
+def test_runs_every_redelivery_from_a_stock_producer(worker: Worker) -> None:
+    message = worker.publish("stock")
+    del message.headers[SENT]
+    worker.run(message)
+    worker.run(message, again=True)
+    assert worker.runs == ["stock", "stock"]
+
+
+def test_a_failure_replaces_the_success_of_an_earlier_call_only(worker: Worker) -> None:
+    older, succeeds, newer = (worker.publish(value) for value in ("fail", "ok", "fail"))
+    worker.run(succeeds)
+    worker.run(older)
+    assert worker.result == ("SUCCESS", "ok")
+    worker.run(newer)
+    assert isinstance(worker.result[1], ValueError)
+
+
+def test_a_late_retry_state_keeps_the_success_of_the_retry_whatever_the_clocks_say(worker: Worker) -> None:
+    message = worker.publish("retry")
+    message.headers[SENT] += 3_600
+    worker.run(worker.retry_of(message))
+    worker.retry_of(message)
+    assert worker.result == ("SUCCESS", "retry")
+
+
+@pytest.mark.parametrize(("lost", "outcome"), [("first", "ack"), ("second", "requeue")])
+def test_a_lost_process_counts_as_a_success_only_for_the_same_publish(
+    worker: Worker, lost: str, outcome: str
+) -> None:
+    messages = {value: worker.publish(value) for value in ("first", "second")}
+    worker.run(messages["first"])
+    request = worker.hold(messages[lost])
+    try:
+        raise WorkerLostError
+    except WorkerLostError:
+        request.on_failure(ExceptionInfo())
+    assert worker.node.outcome(worker.node.number) == outcome
+
+
+def test_an_earlier_success_does_not_hide_an_exit_before_the_task(worker: Worker) -> None:
+    def leave(**_: Any) -> None:
+        raise SystemExit
+
+    worker.run(worker.publish("first"))
+    signals.task_prerun.connect(leave)
+    try:
+        worker.run(worker.publish("second"))
+    finally:
+        signals.task_prerun.disconnect(leave)
+    assert (worker.result[0], worker.runs) == ("FAILURE", ["first"])
+
+
+def test_an_expired_message_does_not_revoke_its_id(worker: Worker) -> None:
+    message = worker.publish("expired")
+    message.headers["expires"] = "2020-01-01T00:00:00+00:00"
+    worker.run(message)
+    assert worker.result[0] == "REVOKED"
+    worker.run(worker.publish("fresh"))
+    assert worker.runs == ["fresh"]
+
+
+@pytest.mark.parametrize("arrives", ["before the revoke", "after the revoke"])
+def test_revoking_a_stamp_does_not_revoke_the_id(worker: Worker, arrives: str) -> None:
+    stamp = {"order": worker.id}
+    message = worker.publish("stamped", stamped_headers=["order"], **stamp)
+    request = worker.hold(message) if arrives == "before the revoke" else None
+    revokes.revoke_by_stamped_headers(worker, stamp)
+    if request:
+        assert request.revoked()
+    else:
+        worker.run(message)
+    assert worker.result[0] == "REVOKED"
+    assert worker.id not in state.revoked
+    worker.run(worker.publish("unstamped"))
+    assert worker.runs == ["unstamped"]
+
+
+# Error replies.
+
+
+def test_a_message_is_acknowledged_only_when_the_store_can_write_again(worker: Worker, store: Store) -> None:
+    admin = store.admin(ADDRESSES[0])
+    admin.config_resetstat()
+    delivery = threading.Thread(target=worker.node.receive, args=(worker.publish("kept"),), daemon=True)
+
+    def was_retried() -> bool:
+        refused = admin.info("errorstats").get("errorstat_MISCONF", {"count": 0})["count"]
+        return refused > 2 or not delivery.is_alive()
+
+    with unwritable(admin):
+        delivery.start()
+        wait_until("the write is retried", was_retried)
+        assert not worker.node.channel.settled
+    assert worker.node.outcome(1) == "ack"
+    delivery.join()
+    assert (worker.result, worker.runs) == (("SUCCESS", "kept"), ["kept"])
+
+
+def test_a_permanent_error_in_the_revoke_lookup_requeues_the_message(worker: Worker, store: Store) -> None:
+    admin, message = store.admin(ADDRESSES[0]), worker.publish("kept")
+    revokes.doubt()
+    admin.set(revoked.KEY, "not a sorted set")
+    try:
+        assert worker.run(message) == "requeue"
+    finally:
+        admin.delete(revoked.KEY)
+    assert worker.runs == []
+
+
+def test_a_result_that_the_store_refuses_permanently_requeues_the_message(
+    worker: Worker, store: Store
+) -> None:
+    admin, message = store.admin(ADDRESSES[0]), worker.publish("kept")
+    admin.execute_command("ACL", "SETUSER", "worker", "-set")
+    try:
+        with pytest.warns(RuntimeWarning, match="outside body"):
+            assert worker.run(message) == "requeue"
+    finally:
+        admin.execute_command("ACL", "SETUSER", "worker", "+set")
+
+
+@pytest.mark.parametrize(
+    ("track_started", "outcome", "result"),
+    [(False, "ack", ("SUCCESS", "kept")), (True, "requeue", ("PENDING", None))],
+)
+def test_a_soft_time_limit_while_waiting_for_the_store_does_not_fail_the_task(
+    worker: Worker, store: Store, track_started: bool, outcome: str, result: tuple[str, Any]
+) -> None:
+    worker.task.track_started = track_started
+    admin, message = store.admin(ADDRESSES[0]), worker.publish("kept")
+
+    def on_limit(*_: Any) -> None:
+        """Raise in the main thread, as billiard's handler in a pool process does."""
+        raised.set()
+        raise SoftTimeLimitExceeded
+
+    def fault() -> None:
+        with unwritable(admin):
+            admin.config_resetstat()
+            began.set()
+            wait_until("a write is refused", lambda: "errorstat_MISCONF" in admin.info("errorstats"))
+            os.kill(os.getpid(), signal.SIGUSR1)
+            raised.wait(120)
+
+    began, raised = threading.Event(), threading.Event()
+    handler = signal.signal(signal.SIGUSR1, on_limit)
+    faulty = threading.Thread(target=fault)
+    faulty.start()
+    try:
+        assert began.wait(120)
+        assert worker.run(message) == outcome
+    finally:
+        faulty.join()
+        signal.signal(signal.SIGUSR1, handler)
+    assert worker.result == result
