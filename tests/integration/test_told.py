@@ -165,6 +165,12 @@ def test_each_dead_letter_of_a_reused_id_is_reported(app: Celery) -> None:
         assert name in str(app.backend.get_result(task_id))
 
 
+def test_the_result_of_a_dead_letter_has_no_hidden_arguments(app: Celery) -> None:
+    result = app.send_task(UNKNOWN, ["4111-secret"], argsrepr="(hidden)", queue="default")
+    assert isinstance(fate(result), DeadLetterError)
+    assert app.backend.get_task_meta(result.id)["args"] == "(hidden)"
+
+
 def test_error_callbacks_and_a_chord_hear_of_a_dead_part(app: Celery) -> None:
     """For an errback and a chord's body whose part died; it names the part."""
     for queue in POOLS:

@@ -64,7 +64,7 @@ _THIRD_PART: Final = b'{"callbacks": '
 _KEPT: Final = (
     *("root_id", "parent_id", "group", "taskset", "group_index", "retries", "ignore_result"),
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
-    *(counts.SENT, publishes.FIRST_SENT),
+    *("argsrepr", "kwargsrepr", counts.SENT, publishes.FIRST_SENT),
 )
 #: Which argument of an executor's task says where its outcome is told (`runtime.builtin.calls`).
 _CHANNEL: Final = 2

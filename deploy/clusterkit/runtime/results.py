@@ -41,7 +41,7 @@ from redis.sentinel import (
     SentinelManagedSSLConnection,
 )
 
-from clusterkit.runtime.base import apps, publishes, revoked, sizes
+from clusterkit.runtime.base import apps, hidden, publishes, revoked, sizes
 from clusterkit.runtime.base.watchdog import watchdog
 from clusterkit.runtime.errors import NotAllowedError
 
@@ -195,8 +195,8 @@ def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAll
         )
     return StoreRefusedError(
         f"{cluster.who} may not do that at the result store: {error}",
-        next_step="who reads results needs `results: true` in the inventory, and make cluster-up; only tasks"
-        " store them",
+        next_step="in the inventory, a producer needs `results: true` to read results, `forget: true` to delete"
+        " them, and `results: true` or `chords: true` to send chords; then run make cluster-up",
     )
 
 
@@ -634,10 +634,13 @@ class Backend(celery_redis.SentinelBackend):
     def _get_result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any
     ) -> dict[str, Any]:
-        """Return the fields to store, including those that identify the publish."""
+        """Return the fields to store, with the identity of the publish and without hidden arguments."""
         meta: dict[str, Any] = super()._get_result_meta(result, state, traceback, request, **options)
         if request:
             meta |= publishes.marks(request)
+            for field in ("args", "kwargs"):
+                if meta.get(field) and (text := hidden.text(self.app, request, field)) is not None:
+                    meta[field] = text
         return meta
 
     @contextlib.contextmanager

@@ -24,7 +24,7 @@ from amqp.exceptions import AccessRefused, MessageNacked
 from celery.app.routes import MapRoute
 from kombu.exceptions import EncodeError
 
-from clusterkit.runtime.base import publishes, sizes
+from clusterkit.runtime.base import hidden, publishes, sizes
 from clusterkit.runtime.base.counts import SENT
 from clusterkit.runtime.errors import PublishTimeoutError
 from clusterkit.runtime.publishing import connecting, priorities, refusals, texts, tracing
@@ -187,6 +187,11 @@ class AMQP(celery.app.amqp.AMQP):
         self, task_id: str, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any
     ) -> Any:
         """Make the message of a task; Celery makes the texts of its arguments only where that is not easy."""
+        running = self.app.current_task
+        if running is not None and running.request.id == task_id:  # a retry: Celery would drop the texts
+            for field in ("args", "kwargs"):
+                if options.get(f"{field}repr") is None:
+                    options[f"{field}repr"] = hidden.text(self.app, running.request, field)
         if options.get("argsrepr") is None:
             options["argsrepr"] = texts.plain(args or (), self.argsrepr_maxsize)
         if options.get("kwargsrepr") is None:

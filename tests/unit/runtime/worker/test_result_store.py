@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import threading
@@ -269,3 +270,40 @@ def test_a_soft_time_limit_while_waiting_for_the_store_does_not_fail_the_task(
         faulty.join()
         signal.signal(signal.SIGUSR1, handler)
     assert worker.result == result
+
+
+# Hidden arguments.
+
+
+@pytest.mark.parametrize("value", ["ok", "fail", "retry"])
+def test_hidden_arguments_are_stored_as_their_replacement_text(worker: Worker, value: str) -> None:
+    message = worker.publish(value, kwargs={"card": "4111-secret"}, kwargsrepr="{'card': '****'}")
+    worker.run(worker.retry_of(message) if value == "retry" else message)
+    stored = worker.app.backend.get(worker.app.backend.get_key_for_task(worker.id))
+    assert b"secret" not in stored
+    assert (json.loads(stored)["args"], json.loads(stored)["kwargs"]) == ([value], "{'card': '****'}")
+
+
+def test_hidden_arguments_of_a_failed_chains_next_task_are_not_stored(worker: Worker) -> None:
+    follower = worker.task.si("4111-secret").set(argsrepr="(hidden)", task_id=f"{worker.id}-next")
+    worker.run(worker.publish("fail", chain=[follower]))
+    meta = worker.app.backend.get_task_meta(follower.id)
+    assert (meta["status"], meta["args"]) == ("FAILURE", "(hidden)")
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        1,
+        "it's",
+        (1,),
+        {1: (2, [3, (4, (5,))])},
+        pytest.param("x" * 5_000, id="long"),
+        list(range(5_000)),
+        uuid.UUID(int=1),
+    ],
+)
+def test_other_arguments_are_stored_as_they_are(worker: Worker, value: Any) -> None:
+    worker.run(worker.publish(value, kwargs={"more": value}))
+    meta = worker.app.backend.get_task_meta(worker.id)
+    assert (meta["args"], meta["kwargs"]) == (worker.runs, {"more": worker.runs[0]})

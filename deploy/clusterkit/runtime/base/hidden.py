@@ -1,0 +1,31 @@
+"""Find the arguments that a caller hid with ``argsrepr`` or ``kwargsrepr``.
+
+A message does not say whether the caller set these texts or Celery generated them. So arguments count as
+hidden unless the text is the one Celery would generate. That also works for producers without the kit.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.utils.saferepr import saferepr
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: Removes what JSON changes on the way to the worker: tuples become lists, and numeric keys become strings.
+_PUNCTUATION: Final = str.maketrans("", "", "()[],'")
+
+
+def text(app: Celery, request: Any, field: str) -> str | None:
+    """Return the text that hides ``field`` ("args" or "kwargs") of ``request``; None if it is not hidden."""
+    value, shown = request.get(field), request.get(f"{field}repr")
+    if not value or not isinstance(shown, str):
+        return None
+    wanted = shown.translate(_PUNCTUATION)
+    limit = getattr(app.amqp, f"{field}repr_maxsize")
+    # repr() gives the same text for most arguments, at a tenth of the cost of saferepr().
+    if len(shown) < limit and "..." not in shown and repr(value).translate(_PUNCTUATION) == wanted:
+        return None
+    generated = saferepr(value, limit, maxlevels=app.conf.task_repr_maxlevels)
+    return None if generated.translate(_PUNCTUATION) == wanted else shown
