@@ -195,8 +195,8 @@ def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAll
         )
     return StoreRefusedError(
         f"{cluster.who} may not do that at the result store: {error}",
-        next_step="in the inventory, a producer needs `results: true` to read results, `forget: true` to delete"
-        " them, and `results: true` or `chords: true` to send chords; then run make cluster-up",
+        next_step="in the inventory, a producer needs `results: true` to read results, `forget: true` to"
+        " delete them, and `results: true` or `chords: true` to send chords; then make cluster-up",
     )
 
 

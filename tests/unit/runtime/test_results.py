@@ -404,6 +404,10 @@ REFUSED: dict[str, list[tuple[Any, ...]]] = {
         ("ZADD", revoked.KEY, 1, "x"),
         ("ZREM", revoked.KEY, "x"),
     ],
+    "producer-app": [("DEL", "celery-task-meta-x")],
+    "producer-blind": [("GET", "celery-taskset-meta-x")],
+    "producer-sensor": [("SET", "celery-taskset-meta-x", 1), ("DEL", "celery-taskset-meta-x.s")],
+    "flower": [("DEL", "celery-task-meta-x"), ("SET", "celery-taskset-meta-x", 1)],
     "revoker": [
         ("SET", "celery-task-meta-x", "forged"),
         ("PUBLISH", "celery-task-meta-x", "forged"),
@@ -413,6 +417,7 @@ REFUSED: dict[str, list[tuple[Any, ...]]] = {
     ],
     "worker": [("HSET", "clusterkit:redbeat:x", "definition", "{}"), ("GET", "clusterkit:redbeat:x")],
     "scheduler": [
+        ("DEL", "celery-task-meta-x"),
         ("SET", "celery-task-meta-x", "forged"),
         ("PUBLISH", "celery-task-meta-x", "forged"),
         ("SET", "clusterkit:executions:x", 1),
@@ -460,6 +465,21 @@ def test_a_producer_without_results_sends_groups_and_chords_and_is_told_what_wou
             with pytest.raises(NotAllowedError, match="producer 'blind' may not") as refused:
                 read()
             assert "`results: true`" in refused.value.next_step
+
+
+def test_a_refused_forget_or_chord_names_the_inventory_key(store: Store) -> None:
+    worker, app, sensor = (store.app(role) for role in ("worker", "producer-app", "producer-sensor"))
+    header = [sensor.signature("add", (number, 1)) for number in range(2)]
+    with start_worker(worker, perform_ping_check=False, shutdown_timeout=60):
+        sent = group(header).apply_async().results
+        results_of_sensor = [AsyncResult(one.id, app=app) for one in sent]
+        assert [one.get(timeout=60, disable_sync_subtasks=False) for one in results_of_sensor] == [1, 2]
+    with pytest.raises(NotAllowedError, match="producer 'app' may not") as refused:
+        results_of_sensor[0].forget()
+    assert "`forget: true`" in refused.value.next_step
+    with pytest.raises(NotAllowedError, match="producer 'sensor' may not") as refused:
+        chord(header, sensor.signature("total"), app=sensor)()
+    assert "`chords: true`" in refused.value.next_step
 
 
 def test_who_may_revoke_aborts_a_task_and_a_producer_is_told_how_to(store: Store) -> None:

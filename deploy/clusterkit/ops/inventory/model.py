@@ -441,6 +441,12 @@ class Producer(Model):
     results: bool = True
     """Whether it may read what tasks return, also those of others."""
 
+    forget: bool = False
+    """Whether it may delete results with `forget()`, including those of other producers."""
+
+    chords: bool = False
+    """Whether it may send chords despite `results: false`. That takes write access to the result store."""
+
     revoke: bool = False
     """Whether it may revoke and abort tasks, also those of others."""
 
@@ -490,7 +496,10 @@ class Alerts(Model):
 
 
 #: What each cluster has: those of `client.json` and `revoker.json` on the control machine.
-_OWN_PRODUCERS: Final = (Producer(name="client"), Producer(name="revoker", revoke=True))
+_OWN_PRODUCERS: Final = (
+    Producer(name="client", forget=True),
+    Producer(name="revoker", forget=True, revoke=True),
+)
 
 
 class Ports(Model):

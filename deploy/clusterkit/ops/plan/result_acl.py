@@ -35,14 +35,17 @@ _WAITING: Final = "+subscribe +unsubscribe"
 #: What redis-py asks Sentinel to find the master, and what people ask for.
 _FIND_MASTER: Final = f"{_CONNECTION} +sentinel|masters +sentinel|get-master-addr-by-name"
 
-#: Sends groups and chords.
-_SENDER: Final = (
-    f"{_CONNECTION} {_TRANSACTION} +wait"
-    f" (~{_GROUPS} &{_GROUPS} +get +mget +exists +set +setex +del +expire +publish)"
-    f" (~{_REVOKED} +exists +zmscore)"
+#: What every producer has. Sending a task, a chain or a group needs no key.
+_CLIENT: Final = f"{_CONNECTION} {_TRANSACTION} +wait"
+#: Sends chords, saves groups and cancels an executor's calls. An ACL cannot require an expiry with SET.
+_CHORDS: Final = f"(~{_GROUPS} &{_GROUPS} +set +setex +del +expire +publish)"
+#: Waits for results, and restores groups.
+_READER: Final = (
+    f"~{_RESULTS} &{_RESULTS} +get +mget +exists {_WAITING}"
+    f" (~{_GROUPS} +get +mget +exists) (~{_REVOKED} +exists +zmscore)"
 )
-#: Waits for results and forgets them; stores none itself.
-_READER: Final = f"~{_RESULTS} &{_RESULTS} +get +mget +exists +del {_WAITING}"
+#: Deletes results. The store does not know which producer a result belongs to.
+_FORGETTER: Final = f"(~{_RESULTS} +del)"
 #: Revokes and aborts tasks.
 _REVOKER: Final = f"(~{_REVOKED} +zadd)"
 
@@ -86,7 +89,7 @@ _ROLES: Final = (
     ResultRights(
         "scheduler",
         "What a producer may, and the schedule with its lock; tells what waits in the outbox",
-        f"{_SENDER} {_READER} +script|load +script|exists"
+        f"{_CLIENT} {_CHORDS} {_READER} +script|load +script|exists"
         f" (~{_SCHEDULE} +get +set +del +exists +pttl +pexpire +hget +hset +hsetnx +sadd +srem +smembers"
         " +zadd +zrem +zrank +zscore +zrangebyscore +eval +evalsha)"
         f" (~{_OUTBOX} +set)",
@@ -95,7 +98,7 @@ _ROLES: Final = (
     ResultRights(
         "flower",
         "Looks at results, revokes and aborts tasks; reads what metrics are made of",
-        f"{_SENDER} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)",
+        f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)",
         _FIND_MASTER,
     ),
     ResultRights(
@@ -119,13 +122,13 @@ def matrix(cluster: Cluster) -> tuple[ResultRights, ...]:
 
 
 def _producer(producer: Producer) -> ResultRights:
-    may = ["sends groups and chords"]
-    rules = _SENDER
-    if producer.results:
-        may.append("waits for results and forgets them")
-        rules += f" {_READER}"
-    if producer.revoke:
-        may.append("revokes and aborts tasks")
-        rules += f" {_REVOKER}"
-    purpose = f"Producer {producer.name}: {', '.join(may)}; cannot store a result"
+    permissions = (
+        (producer.results or producer.chords, "sends chords", _CHORDS),
+        (producer.results, "reads results", _READER),
+        (producer.forget, "deletes results", _FORGETTER),
+        (producer.revoke, "revokes and aborts tasks", _REVOKER),
+    )
+    may = ", ".join(what for granted, what, _ in permissions if granted) or "has access to no key"
+    rules = " ".join([_CLIENT, *(rule for granted, _, rule in permissions if granted)])
+    purpose = f"Producer {producer.name}: {may}; cannot store a result"
     return ResultRights(producer.user, purpose, rules, _FIND_MASTER)
