@@ -22,7 +22,7 @@ from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.base.counts import counters
-from clusterkit.runtime.worker import revokes
+from clusterkit.runtime.worker import collector, revokes
 from clusterkit.runtime.worker.failures import OverLimit, greenlet_is_ended_by_node, is_ended_by_node
 
 if TYPE_CHECKING:
@@ -163,6 +163,7 @@ class Guard:
                     (failed if isinstance(outcome, ExceptionInfo) else succeeded)(outcome)
             finally:
                 run.ended = True
+                collector.growth.check()
 
         return end
 
