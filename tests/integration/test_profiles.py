@@ -95,7 +95,7 @@ def test_killed_pool_processes_cost_no_more_than_what_they_had_begun(cluster: Lo
     killed = worker(cluster).children()
     for process in killed:
         os.kill(process.pid, signal.SIGKILL)
-    assert run.twice() <= IN_BATCHES
+    assert run.twice() <= PROCESSES
 
 
 def test_a_killed_worker_node_costs_no_more_than_what_its_processes_had_begun(
@@ -133,7 +133,7 @@ def test_a_task_that_kills_its_process_takes_no_other_with_it(cluster: LocalClus
     run = Run(cluster, app)
     crash = app.send_task("tasks.probes.crash", queue="cpu")
     assert "delivered again" in crash.get(timeout=PATIENCE)
-    assert run.twice() <= IN_BATCHES
+    assert run.twice() == 0
 
 
 @pytest.fixture
@@ -156,7 +156,6 @@ def test_nothing_waits_on_a_node_behind_tasks_that_turn_out_long(cluster: LocalC
             queue = broker.queues()["default"]
         return (queue.unacknowledged, queue.ready) == (running, waiting)
 
-    # Until they are done: what a process did before a long one of the same go is acknowledged after it.
     for result in [send(number, 1) for number in range(MANY)]:
         result.get(timeout=PATIENCE)
     long = [send(MANY, HOUR)]
@@ -166,6 +165,7 @@ def test_nothing_waits_on_a_node_behind_tasks_that_turn_out_long(cluster: LocalC
         eventually(lambda: is_left(1, 0), what="only the long one is left", cluster=cluster)
         long += [send(0, HOUR) for _ in range(PROCESSES)]
         others = [send(number, 1) for number in range(100)]
+        # The queue has no other consumer, so the node requeues only after `ahead.MAX_HOLD`.
         eventually(lambda: is_left(PROCESSES, 101), what="others could have what waits", cluster=cluster)
     finally:  # or they would have the slots in all tests that follow
         operator.control.revoke([result.id for result in long], terminate=True)

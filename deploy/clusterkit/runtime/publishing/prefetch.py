@@ -13,7 +13,8 @@ tasks that run go on. Celery 5.7 would connect anew, and run all of them again.
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Any
+import time
+from typing import TYPE_CHECKING, Any, Final
 
 import kombu
 from kombu.log import get_logger
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
     from amqp import Message
 
 logger: logging.Logger = get_logger(__name__)
+
+#: Seconds allowed for the broker to process a cancelled consumer's last acknowledgement.
+_SETTLE_TIME: Final = 0.5
 
 
 class TaskConsumer(kombu.Consumer):
@@ -45,6 +49,8 @@ class TaskConsumer(kombu.Consumer):
         self._live: dict[str, dict[str, int]] = {}
         #: queue -> tags of consumers that were taken away, and may hold messages still.
         self._gone: dict[str, set[str]] = {}
+        #: queue -> when each of its recently cancelled consumers was first seen to hold no message.
+        self._drained: dict[str, list[float]] = {}
         super().__init__(*args, **kwargs)
 
     def _basic_consume(self, queue: Any, *args: Any, **kwargs: Any) -> str:
@@ -94,16 +100,26 @@ class TaskConsumer(kombu.Consumer):
         self.fits = all(queues)
         self.first_prefetch, self._fitted = prefetch, True
 
-    def consumers_of(self, queue: str) -> int:
-        """Return how many of the broker's consumers of ``queue`` are this one's."""
-        return len(self._live[queue]) if queue in self._live else int(queue in self._active_tags)
+    def consumers_of(self, queue: str, held: Mapping[str, int]) -> int:
+        """Return at most how many of the consumers that the broker counts for ``queue`` are this one's.
+
+        RabbitMQ (3.10 and 4.2) counts a cancelled consumer until all its messages are settled. ``held`` is
+        the number of unacknowledged messages by consumer tag.
+        """
+        live = len(self._live[queue]) if queue in self._live else int(queue in self._active_tags)
+        return live + len(self._prune(queue, held)) + len(self._drained[queue])
+
+    def _prune(self, queue: str, held: Mapping[str, int]) -> set[str]:
+        """Return the cancelled consumers that hold messages, or that the broker stopped and may resume."""
+        before, now = self._gone.get(queue, set()), time.monotonic()
+        gone = self._gone[queue] = {tag for tag in before if held.get(tag) or tag in self.channel.callbacks}
+        recent = [since for since in self._drained.get(queue, ()) if now - since < _SETTLE_TIME]
+        self._drained[queue] = recent + [now] * len(before - gone)
+        return gone
 
     def _fit(self, queue: str, prefetch: int, held: Mapping[str, int]) -> bool:
         live = self._live.setdefault(queue, {self._active_tags[queue]: self.first_prefetch})
-        # Those that were taken away and hold nothing are over; one that the broker has stopped may go on.
-        callbacks = self.channel.callbacks
-        gone = {tag for tag in self._gone.get(queue, ()) if held.get(tag) or tag in callbacks}
-        self._gone[queue] = gone  # now: while a consumer is taken away the broker may stop another one
+        gone = self._prune(queue, held)  # now: the broker may stop a consumer while another is cancelled
         left = sum(held.get(tag, 0) for tag in gone)
         while live and sum(live.values()) + left > prefetch:
             tag, _ = live.popitem()  # the newest

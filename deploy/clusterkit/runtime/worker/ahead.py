@@ -3,19 +3,21 @@
 With none in advance a process waits for the broker after each task, for longer than a short task runs. With
 many, tasks wait here behind a long one while other nodes have nothing to do. So the node looks each second
 how long its tasks take, and after a pause as soon as enough have run. What waits behind tasks that turn out
-long all the same goes back to its queue.
+long all the same is requeued if the queue has another consumer. Otherwise it stays, in order.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.base import profiles
+from clusterkit.runtime.base.queues import named
 from clusterkit.runtime.worker import resize
-from clusterkit.runtime.worker.giveback import may_leave, send_back
+from clusterkit.runtime.worker.giveback import consumers_here, may_leave, send_back
 
 if TYPE_CHECKING:
     import logging
@@ -28,6 +30,11 @@ _STEPS: Final = (60, 16, 8, 4, 1)
 _SLACK: Final = 1.5
 #: Tasks for each process in a second, below which there is nothing to gain, and nothing to go by.
 _ENOUGH: Final = 10
+#: Seconds after which even the only consumer of a queue requeues a prefetched message. The broker's consumer
+#: timeout allows 300 s beyond the time limit (`clusterkit.ops.plan.topology.consumer_timeout`).
+MAX_HOLD: Final = 60.0
+#: Seconds between two queries for another consumer.
+_QUERY_INTERVAL: Final = 1.0
 
 
 class Ahead:
@@ -42,10 +49,15 @@ class Ahead:
         #: The tasks that wait at the node, which `Batches` keeps; and how many did at the last look.
         self.waiting: deque[Any] = deque()
         self._waited = 0
+        #: The queues whose consumer count was requested, and the earliest time for the next query.
+        self._queried: set[str | None] = set()
+        self._next_query = 0.0
+        consumer.depths.listeners.append(self._counted)
         consumer.timer.call_repeatedly(resize.INTERVAL, self.look)
 
     def ran(self, tasks: int, seconds: float) -> None:
         """Note that so many ``tasks`` took ``seconds``, one after the other."""
+        self._next_query = 0.0
         self._tasks += tasks
         self._seconds += seconds
         if self._rested and self._tasks >= self._enough():
@@ -81,17 +93,43 @@ class Ahead:
             resize.want(self._consumer, self._consumer.controller.concurrency, multiplier)
 
     def give_back(self) -> None:
-        """Have other nodes run what waits here behind long tasks; what came back often stays."""
+        """Requeue the tasks that wait behind long ones, once the broker has reported another consumer."""
+        leaving, now = self._excess(), time.monotonic()
+        if leaving and now - leaving[0].message.arrived > MAX_HOLD:
+            self._requeue()
+        elif leaving and now >= self._next_query:
+            self._next_query = now + _QUERY_INTERVAL
+            self._queried = {named(each.message.delivery_info) for each in leaving}
+            names = (queue.name for queue in self._consumer.task_consumer.queues)
+            self._consumer.depths.ask(name for name in names if name in self._queried)
+
+    def _excess(self) -> list[Any]:
         leaving = [each for each in self.waiting if may_leave(each)]
-        if not leaving or (self._consumer.prefetch_multiplier == 1 and len(leaving) <= self._fewest()):
+        return leaving if self._consumer.prefetch_multiplier > 1 or len(leaving) > self._fewest() else []
+
+    def _counted(self, queue: str, _ready: int, consumers: int) -> None:
+        if queue in self._queried and self.waiting and consumers > consumers_here(self._consumer, queue):
+            self._consumer.call_soon(self._requeue, queue)  # only the loop may wait for the broker
+        self._queried.discard(queue)
+
+    def _requeue(self, queue: str | None = None) -> None:
+        """Lower the prefetch and requeue the waiting tasks of ``queue``, or of all queues."""
+
+        def leaving() -> set[Any]:
+            return {
+                each
+                for each in self.waiting
+                if may_leave(each) and queue in {None, named(each.message.delivery_info)}
+            }
+
+        if not leaving():
             return
-        self._tasks, self._seconds = 0, 0.0  # the short ones before these say nothing any more
+        self._tasks, self._seconds = 0, 0.0  # the earlier, short tasks no longer predict anything
         self._take(1)
-        # First, or the broker sends them here again.
-        resize.set_prefetch(self._consumer, leaving=leaving)
-        # With those that arrived before the broker had answered: nothing would take them away later.
-        given = send_back(self._consumer, set(filter(may_leave, self.waiting)))
-        logger.info("%d messages went back to their queues: the tasks before them take long", given)
+        resize.set_prefetch(self._consumer, leaving=leaving())  # first, or the broker sends them here again
+        # Including those that arrived before the broker replied: nothing would requeue them later.
+        count = send_back(self._consumer, leaving())
+        logger.info("requeued %d prefetched messages that waited behind long tasks", count)
 
     def _fewest(self) -> int:
         """Return how many may wait here with nothing taken in advance: each may be the next to run."""

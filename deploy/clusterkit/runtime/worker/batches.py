@@ -1,169 +1,199 @@
-"""Several short tasks in one job of a prefork pool.
+"""Run several short tasks in one job of the prefork pool.
 
-Celery sends a pool process one task, hears that it has begun, hears that it has ended, and sends the next
-one: for a task that does nothing this is most of the work. Here the tasks that wait while all processes are
-busy go together, as many as are expected to take no longer than ``SPAN``; one that comes while a process is
-idle goes at once and alone, so nothing waits for company. What Celery does about a task stays as it is:
-each has its own result, stored before its message is acknowledged, its own retries, errors and revokes. Only
-the result store's answers are read when all of a batch have ended: none waits for the answer to another.
+Celery sends a pool process one task at a time and waits for two replies, which is most of the cost of a short
+task. Here, tasks that queue up while all processes are busy are sent together, as many as are expected to
+take ``SPAN``. A task that finds an idle process is sent at once.
 
-A batch has a semaphore with a token for each of its tasks, which its process takes before it begins one. When
-one turns out long, the main process takes the other tokens, and their tasks run elsewhere. When a process
-dies, those that had begun are treated as Celery treats a task whose process died (one whose success is stored
-is done, another comes again); the others are run here.
+Batching must not be observable, so the main process can find out at any time how far a batch has come. Each
+batch has a `Progress` in shared memory. Before the pool process starts the next task, it records the previous
+task's outcome there and takes a token. The main process stops a batch by taking the remaining tokens. It then
+settles the finished tasks, marks the running task as active and queues the rest again: from then on the job
+is an ordinary Celery job with one task. This happens when a task runs long, before every control command, and
+when the job finishes, its process dies, the connection is lost or the worker shuts down.
 """
 
 from __future__ import annotations
 
 import math
+import mmap
+import os
+import pickle
 import time
 from collections import deque
-from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, Final
 
 from billiard.einfo import ExceptionInfo
-from billiard.exceptions import TimeLimitExceeded, WorkerLostError
-from celery import bootsteps, current_app
+from celery import bootsteps
 from celery.app.trace import fast_trace_task
 from celery.utils.log import get_logger
-from celery.worker.state import active_requests, task_ready
 
-from clusterkit.runtime import results
 from clusterkit.runtime.base import profiles
-from clusterkit.runtime.worker import resize
-from clusterkit.runtime.worker.request import exception_of
+from clusterkit.runtime.worker import giveback, replacement, resize
 
 if TYPE_CHECKING:
     import logging
-    from collections.abc import Iterable, Iterator
-    from multiprocessing.synchronize import Semaphore
+    from collections.abc import Callable, Iterator
 
     from clusterkit.runtime.worker.ahead import Ahead
 
 logger: logging.Logger = get_logger(__name__)
 
-#: Seconds that the tasks of a batch take together, as far as can be told before; and after which a process
-#: begins no other task of its batch. Between two batches it waits for about a millisecond: with 0.02 that was
-#: after each task of 10 ms, too much at 90 % load (decision 66).
+#: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
+#: idles for about a millisecond between batches, which was too much at 90 % load with 0.02 (decision 66).
 SPAN: Final = 0.05
-#: Weight of the newest batch in how long a task of some name takes.
+#: Weight of the newest measurement in a task's expected duration.
 _WEIGHT: Final = 0.3
+#: Batches that can run at once. Further processes get one task at a time.
+_MAX_BATCHES: Final = 256
+#: Bytes for the outcomes of one batch. A success takes 0.1 to 1.1 KB; a batch ends early when they run out.
+_JOURNAL_SIZE: Final = 64 * 1024
 
-#: The tokens of batches, by slot: one for each task that has not begun. Pool processes are forked, and share
-#: them.
-_SLOTS: Final = 256
-_tokens: Final[list[Semaphore]] = []
-
-#: Whether a task ended as Celery expects (then what its tracer returned), or what went wrong.
+#: Whether the tracer returned, and its return value or the `ExceptionInfo` of what it raised.
 Outcome = tuple[bool, Any]
+#: A finished task: process id, start and end on the monotonic clock, outcome.
+Record = tuple[int, float, float, Outcome]
 
 
-def run(slot: int, jobs: list[tuple[Any, ...]]) -> tuple[float, list[Outcome]]:
-    """Run ``jobs`` in a pool process; return the seconds it took, and the outcomes of those begun."""
-    begin = time.monotonic()
-    outcomes: list[Outcome] = []
-    backend = current_app.backend
-    with backend.answered_together() if isinstance(backend, results.Backend) else nullcontext():
-        for job in jobs:
-            if not _tokens[slot].acquire(block=False):
-                break
-            try:
-                outcomes.append((True, fast_trace_task(*job)))
-            except Exception:  # noqa: BLE001 - as billiard does: the worker's main process decides about it
-                outcomes.append((False, ExceptionInfo()))
-            if time.monotonic() - begin > SPAN:
-                break
-    return time.monotonic() - begin, outcomes
+class Progress:
+    """The progress of one batch, shared between the main process and the pool processes that it forks.
+
+    There is one token for each task after the first. A record is written before the next token is taken, so
+    the number of missing tokens is the number of complete records, whenever the pool process dies.
+    """
+
+    def __init__(self) -> None:
+        self._tokens = get_context("fork").Semaphore(0)
+        self._journal = mmap.mmap(-1, _JOURNAL_SIZE)
+        self._issued = 0
+
+    def open(self, tasks: int) -> None:
+        """Allow a pool process to run ``tasks`` tasks. Called in the main process."""
+        self._take_tokens()
+        self._issued = tasks - 1
+        for _ in range(self._issued):
+            self._tokens.release()
+
+    def advance(self, record: Record, *, first: bool) -> bool:
+        """Record a finished task and return whether the next one may start. Called in the pool process."""
+        if first:
+            self._journal.seek(0)
+        try:
+            self._journal.write(pickle.dumps(record))
+        except Exception:  # noqa: BLE001 - too large or not picklable: billiard handles it as the job's result
+            return False
+        return self._tokens.acquire(block=False)
+
+    def stop(self) -> list[Record]:
+        """Prevent further tasks from starting; return the records of all started tasks but the last."""
+        finished = self._issued - self._take_tokens()
+        self._journal.seek(0)
+        return [pickle.load(self._journal) for _ in range(finished)]  # noqa: S301 - from our own pool process
+
+    def _take_tokens(self) -> int:
+        taken = 0
+        while self._tokens.acquire(block=False):
+            taken += 1
+        return taken
 
 
-def _give_tokens(slot: int, number: int) -> None:
-    """Let a process begin so many tasks."""
-    _take_tokens(slot)  # of one that ended before it had begun all
-    for _ in range(number):
-        _tokens[slot].release()
+#: Created before the pool forks.
+_progress: Final[list[Progress]] = []
 
 
-def _take_tokens(slot: int) -> int:
-    """Have no other task of a batch begin; return how many had not."""
-    taken = 0
-    while _tokens[slot].acquire(block=False):
-        taken += 1
-    return taken
+def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
+    """Run ``jobs`` in a pool process; return the elapsed seconds and the outcome of the last one that ran.
+
+    ``slot`` is the index of the batch's `Progress`; a single job needs none.
+    """
+    pid = os.getpid()
+    begin = started = time.monotonic()
+    for job in jobs:
+        try:
+            outcome = (True, fast_trace_task(*job))
+        except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
+            outcome = (False, ExceptionInfo())
+        now = time.monotonic()
+        if slot is None or job is jobs[-1] or now - begin > SPAN or replacement.limits.reached():
+            break
+        if not _progress[slot].advance((pid, started, now, outcome), first=job is jobs[0]):
+            break
+        replacement.limits.tasks -= 1
+        started = now
+    return now - begin, outcome
 
 
 @dataclass(eq=False)
 class Batch:
-    """Tasks that a pool process has, or is about to get."""
+    """The tasks of one job of the pool."""
 
-    slot: int
+    slot: int | None
+    """Index of its `Progress`, which the process may write to until the job ends; None for a single task."""
     requests: list[Any]
+    """The tasks that are not settled yet, in order."""
+    settled: list[str] = field(default_factory=list)
+    """The names of the others."""
     since: float = math.inf
-    """When the process took them, by the monotonic clock."""
-
-    def take_back(self) -> list[Any]:
-        """Have the process begin no other of the tasks, and take those out that it had not; return them."""
-        begun = len(self.requests) - _take_tokens(self.slot)
-        others = self.requests[begun:]
-        del self.requests[begun:]
-        return others
+    """When a process accepted the job, on the monotonic clock."""
 
 
 class Batches:
-    """The tasks that a prefork worker's ``consumer`` has taken, on their way into its pool.
+    """Passes the requests of a prefork worker's ``consumer`` to its pool.
 
-    ``most`` is how many tasks go together at most; ``ahead`` decides how many are taken, unless the inventory
-    does. All is done in the main process's only thread, and made before the pool has processes.
+    ``most`` is the maximum batch size. ``ahead`` adapts the prefetch count, unless the inventory fixes it.
+    Must be created before the pool forks, and used from the main thread.
     """
 
     def __init__(self, consumer: Any, most: int, ahead: Ahead | None = None) -> None:
-        if not _tokens:
-            _tokens.extend(get_context("fork").Semaphore(0) for _ in range(_SLOTS))
+        if not _progress:
+            _progress.extend(Progress() for _ in range(_MAX_BATCHES))
         self._consumer = consumer
         self._most = most
         self._most_wait = profiles.most_wait()
         self._ahead = ahead
-        #: The requests that wait for a process, in their order.
+        #: The requests that wait for a process, in order.
         self.waiting: deque[Any] = ahead.waiting if ahead else deque()
-        #: How many slots of the pool were asked for and not yet given.
+        #: Slots of the pool that were requested and not granted yet.
         self._asked = 0
-        #: Slots of tokens that no batch has. The one that was given back first is taken first: a process that
-        #: is killed for its time limit may take one a moment longer.
-        self._free = deque(range(_SLOTS))
-        #: Task's name -> seconds one takes, as measured.
+        #: Unused indexes into `_progress`. The oldest is reused first: a process that exceeded its time
+        #: limit is killed only after its job has ended.
+        self._free = deque(range(_MAX_BATCHES))
+        #: Task name -> expected duration in seconds.
         self._seconds: dict[str, float] = {}
-        #: By the number of its job in the pool.
+        #: Job id -> batch.
         self._running: dict[Any, Batch] = {}
-        #: When a process last got something to do, and whether `_watch` will be called.
+        #: When the last job was sent, and whether a call of `_watch` is scheduled.
         self._sent = time.monotonic()
         self._watches = False
 
     def take(self, request: Any) -> None:
-        """Have ``request`` run as soon as a process is idle."""
+        """Run ``request`` as soon as a process is idle."""
         self.waiting.append(request)
         self._ask()
         if self.waiting:
             self._watch_soon()
 
-    def forget(self) -> None:
-        """Forget what waits: the connection that brought it is lost, and slots are counted anew."""
+    def synchronize(self) -> None:
+        """Stop all batches, so that Celery's worker state shows exactly the tasks that are running."""
+        for batch in tuple(self._running.values()):
+            self._again(self._stop(batch))
+
+    def withdraw(self) -> None:
+        """Stop all batches and drop the tasks that have not started: the broker redelivers them."""
+        for batch in tuple(self._running.values()):
+            self._stop(batch)
         self.waiting.clear()
         self._asked = 0
 
-    def withdraw(self) -> None:
-        """Have processes begin no other task of their batches: the broker gives them to others."""
-        for batch in self._running.values():
-            batch.take_back()
-
     def requests(self) -> Iterator[Any]:
-        """Yield the tasks that wait for a process, and those that have one."""
+        """Yield the requests that wait for a process or were sent to one."""
         yield from self.waiting
         for batch in self._running.values():
             yield from batch.requests
 
     def of(self, job: Any) -> list[Any]:
-        """Return the tasks that the pool's ``job`` consists of; none if it is no batch."""
+        """Return the unsettled requests of the pool's ``job``; empty if it is not a batch."""
         return self._running[job].requests if job in self._running else []
 
     def _ask(self) -> None:
@@ -175,55 +205,53 @@ class Batches:
     def _begin(self) -> None:
         """Send the next batch; the pool has a free slot."""
         self._asked = max(self._asked - 1, 0)
-        if not self._free:
-            self._reclaim()
+        if not self._free:  # the pool forgets unaccepted jobs when the connection is lost
+            for job in self._running.keys() - self._consumer.pool._pool._cache.keys():  # noqa: SLF001
+                self._release(self._running.pop(job))
         batch = self._next_batch()
         if not batch:
             self._consumer.controller.semaphore.release()
         else:
             self._sent = time.monotonic()
-            if self._goes_alone(batch[0]):
+            if self._needs_own_job(batch[0]):
                 self._consumer.controller._process_task(batch[0])  # noqa: SLF001 - what Celery would have called
             else:
                 self._send(batch)
         self._ask()
 
-    def _reclaim(self) -> None:
-        """Take back the slots of batches that the pool forgot, as it does when a connection is lost."""
-        for job in self._running.keys() - self._consumer.pool._pool._cache.keys():  # noqa: SLF001
-            self._free.append(self._running.pop(job).slot)
-
     def _next_batch(self) -> list[Any]:
-        """Take from those that wait what goes into the pool together."""
+        """Remove the next batch from the waiting requests and return it."""
         batch: list[Any] = []
-        # No more than its share: the processes that are busy now may be idle long before this one is.
+        # No more than a fair share: the busy processes may become idle long before this one does.
         share = math.ceil(len(self.waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
-        most = min(self._most, share)
+        most = min(self._most, share) if self._free else 1
         seconds, limit = 0.0, None
         while self.waiting and len(batch) < max(most, 1):
             request = self.waiting[0]
             seconds += self._seconds.get(request.type, math.inf)
-            if batch and (seconds > SPAN or self._goes_alone(request) or self._limit_of(request) != limit):
+            # A redelivered task may have crashed a whole node, and would take its batch along again.
+            alone = request.delivery_info["redelivered"] or self._needs_own_job(request)
+            if batch and (alone or seconds > SPAN or self._limit_of(request) != limit):
                 break
             self.waiting.popleft()
             if request.revoked():
                 continue
             batch.append(request)
             limit = self._limit_of(request)
-            if self._goes_alone(request):
+            if alone:
                 break
         return batch
 
-    def _goes_alone(self, request: Any) -> bool:
-        """Whether ``request`` has limits that count from its begin, is acknowledged then, or is not run now.
-
-        All go alone while no slot is free, which takes more processes than there are slots.
-        """
-        pool = self._consumer.pool._pool  # noqa: SLF001 - billiard's, below Celery's
-        if getattr(request, "goes_alone", False):  # `rates` publishes it again
-            return True
-        limited = any(request.time_limits) or request.task.soft_time_limit or pool.soft_timeout
-        return bool(limited or not request.task.acks_late or not self._free)
+    def _needs_own_job(self, request: Any) -> bool:
+        """Return whether Celery must act when ``request`` starts, or `rates` republishes it instead."""
+        return bool(
+            getattr(request, "goes_alone", False)
+            or any(request.time_limits)
+            or request.task.soft_time_limit
+            or self._consumer.pool._pool.soft_timeout  # noqa: SLF001 - billiard's pool, below Celery's
+            or not request.task.acks_late
+            or request._terminate_on_ack  # noqa: SLF001 - terminated while it waited
+        )
 
     def _limit_of(self, request: Any) -> float | None:
         limit: float | None = request.task.time_limit or self._consumer.pool._pool.timeout  # noqa: SLF001
@@ -231,67 +259,114 @@ class Batches:
 
     def _send(self, requests: list[Any]) -> None:
         job: Any = None
-        batch, begin = Batch(self._free.popleft(), requests), time.monotonic()
-        _give_tokens(batch.slot, len(requests))
+        batch = Batch(self._free.popleft() if len(requests) > 1 else None, requests)
         limit = self._limit_of(requests[0])
+        if batch.slot is not None:
+            _progress[batch.slot].open(len(requests))
 
         def accepted(pid: int, time_accepted: float) -> None:
             batch.since = time.monotonic()
-            for request in requests:
-                self._consumer.guard.logged(request.on_accepted)(pid, time_accepted)
-            if len(requests) > 1:
+            self._start(batch.requests[0], pid, time_accepted)
+            if len(batch.requests) > 1:
                 self._watch_soon()
 
-        def over() -> None:
-            if self._running.pop(job, None):
-                self._free.append(batch.slot)
-            if not self.waiting:  # the broker may be to send more, and a process would wait for the timer
+        def conclude() -> int:
+            self._again(self._stop(batch))
+            return len(batch.settled) + 1
+
+        def finish(outcome: Outcome) -> None:
+            conclude()
+            self._running.pop(job, None)
+            self._release(batch)
+            self._settle(batch.requests[0], outcome)
+            if not self.waiting:  # the prefetch may have to grow, and a process would wait for the timer
                 resize.fit_prefetch(self._consumer)
 
-        def ended(result: tuple[float, list[Outcome]]) -> None:
-            over()
-            self._ended(requests, *result)
+        def returned(result: tuple[float, Outcome]) -> None:
+            finish(result[1])
+            self._measured([*batch.settled, batch.requests[0].type], result[0])
 
-        def died(why: ExceptionInfo) -> None:
-            begun = len(requests) - _take_tokens(batch.slot)
-            over()
-            logger.warning(
-                "%d of %d tasks in a process had begun when it ended after %.3f s: %r",
-                begun,
-                len(requests),
-                time.monotonic() - begin,
-                exception_of(why),
-            )
-            self._died(requests, begun, why)
+        def timed_out(soft: bool, timeout: float) -> None:  # noqa: FBT001, ARG001 - billiard's signature
+            self._notify(batch.requests[0], batch.requests[0].on_timeout, soft, limit)
 
+        # The payload is decoded already, so the process need not decode it again.
+        jobs = [(each.type, each.id, each.request_dict, each._payload, None, None) for each in requests]  # noqa: SLF001
         result = self._consumer.pool.apply_async(
             run,
-            args=(
-                batch.slot,
-                [
-                    (
-                        each.type,
-                        each.id,
-                        each.request_dict,
-                        each._payload,  # noqa: SLF001 - decoded: the process need not do it again
-                        None,
-                        None,
-                    )
-                    for each in requests
-                ],
-            ),
+            args=(batch.slot, jobs),
             accept_callback=accepted,
-            callback=ended,
-            error_callback=died,
-            # No task begins after SPAN, so that the last one has its whole limit.
-            timeout=limit and limit + SPAN,
+            callback=returned,
+            error_callback=lambda why: finish((False, why)),
+            timeout_callback=timed_out,
+            # No task starts after SPAN, so the last one gets its full time limit.
+            timeout=limit + SPAN if limit and len(requests) > 1 else limit,
             correlation_id=requests[0].id,
         )
-        if result is None:  # the pool is closed, and the messages go back with the connection
-            self._free.append(batch.slot)
+        if result is None:  # the pool is closed; the broker requeues the messages when the connection closes
+            self._release(batch)
         else:
             job = result._job  # noqa: SLF001
+            result.conclude = conclude  # for `replacement.Pool.on_job_ready`
             self._running[job] = batch
+
+    def _release(self, batch: Batch) -> None:
+        if batch.slot is not None:
+            self._free.append(batch.slot)
+            batch.slot = None
+
+    def _stop(self, batch: Batch) -> list[Any]:
+        """Reduce ``batch`` to its last started task; settle the earlier tasks and return the later ones."""
+        if batch.slot is None or len(batch.requests) == 1:
+            return []
+        records = _progress[batch.slot].stop()
+        requests, count = batch.requests, len(records)
+        batch.requests = [requests[count]]
+        for request, (pid, started, _, outcome) in zip(requests, records, strict=False):
+            batch.settled.append(request.type)
+            self._start(request, pid, started)
+            self._settle(request, outcome)
+        if records:
+            pid, _, finished, _ = records[-1]
+            self._start(requests[count], pid, finished)
+        return requests[count + 1 :]
+
+    def _start(self, request: Any, pid: int, started: float) -> None:
+        if request.time_start is None:
+            try:
+                request.on_accepted(pid, started)
+            except Exception:
+                logger.exception("cannot report the start of task %s[%s]", request.name, request.id)
+
+    def _settle(self, request: Any, outcome: Outcome) -> None:
+        # Otherwise it was terminated, or cancelled because the broker redelivers its message.
+        if not (request.acknowledged or request._already_cancelled or request._already_revoked):  # noqa: SLF001
+            returned, value = outcome
+            self._notify(request, request.on_success if returned else request.on_failure, value)
+
+    def _notify(self, request: Any, callback: Callable[..., Any], *args: Any) -> None:
+        """Call one of Celery's callbacks for ``request``; an error does not affect the rest of its batch."""
+        try:
+            self._consumer.guard.kept(request, callback)(*args)
+        except self._consumer.guard.connection_trouble as error:  # the read loop sees it too
+            logger.warning("cannot settle task %s[%s]: %r", request.name, request.id, error)
+
+    def _again(self, requests: list[Any]) -> None:
+        """Put ``requests``, which were sent to a process but not started, back at the head of the line."""
+        if self._consumer.blueprint.state != bootsteps.RUN:
+            giveback.requeue(self._consumer, requests)
+        elif requests:
+            self.waiting.extendleft(reversed(requests))
+            self._ask()
+            self._watch_soon()
+
+    def _measured(self, names: list[str], seconds: float) -> None:
+        """Update the expected durations with a batch of tasks that took ``seconds`` in total."""
+        if self._ahead:
+            self._ahead.ran(len(names), seconds)
+        mean = seconds / len(names)
+        for name in names:
+            before = self._seconds.get(name, mean)
+            self._seconds[name] = before + _WEIGHT * (mean - before)
 
     def _watch_soon(self) -> None:
         if not self._watches:
@@ -299,76 +374,20 @@ class Batches:
             self._consumer.timer.call_after(self._most_wait, self._watch)
 
     def _watch(self) -> None:
-        """Have nothing wait for longer than a moment behind tasks that turned out long."""
+        """Move tasks that wait behind an unexpectedly long task to another process or node."""
         self._watches = False
+        if self._consumer.blueprint.state != bootsteps.RUN:  # during shutdown another thread fires timers
+            return
         latest = time.monotonic() - self._most_wait
-        # As they are now: while the worker stops, this is called by a thread beside the one that ends them.
-        for batch in [each for each in tuple(self._running.values()) if each.since < latest]:
-            if others := batch.take_back():
-                self._again(others)
+        for batch in [each for each in self._running.values() if each.since < latest]:
+            self._again(self._stop(batch))
         if self.waiting and self._sent < latest and self._ahead:
-            # Not here: the hub keeps what a timer raises to itself, and a channel that the broker closes
-            # meanwhile would stay without consumers. And what processes reported by now is read before.
+            # In the loop, not in this timer: the hub swallows a timer's errors, so a channel that the broker
+            # closes meanwhile would stay without consumers. The loop also reads pending results first.
             self._consumer.call_soon(self._give_back)
-        if self.waiting or any(len(batch.requests) > 1 for batch in tuple(self._running.values())):
+        if self.waiting or any(len(batch.requests) > 1 for batch in self._running.values()):
             self._watch_soon()
 
     def _give_back(self) -> None:
         if self.waiting and self._sent < time.monotonic() - self._most_wait and self._ahead:
             self._ahead.give_back()
-
-    def _ended(self, batch: list[Any], seconds: float, outcomes: list[Outcome]) -> None:
-        if self._ahead:
-            self._ahead.ran(len(outcomes), seconds)
-        for request in batch[: len(outcomes)]:
-            before = self._seconds.get(request.type)
-            now = seconds / len(outcomes)
-            self._seconds[request.type] = now if before is None else before + _WEIGHT * (now - before)
-        for request, (traced, outcome) in zip(batch, outcomes, strict=False):
-            self._tell(request, outcome, traced=traced)
-        self._again(batch[len(outcomes) :])
-
-    def _died(self, batch: list[Any], begun: int, why: ExceptionInfo) -> None:
-        """Treat the first ``begun`` as lost; all when none had begun, so that no crash repeats for ever."""
-        begun = begun or len(batch)
-        over_limit = isinstance(exception_of(why), TimeLimitExceeded)
-        for number, request in enumerate(batch[:begun], 1):
-            if over_limit and number == begun:
-                self._tell(request, why, traced=False)
-                request.on_timeout(False, self._limit_of(request))  # noqa: FBT003 - Celery's signature
-            else:
-                self._tell(request, _lost(why), traced=False)
-        self._again(batch[begun:])
-
-    def _tell(self, request: Any, outcome: Any, *, traced: bool) -> None:
-        """Let ``request`` do what Celery does at its end; trouble with one keeps no other from it."""
-        if not _is_over(request):
-            end = request.on_success if traced else request.on_failure
-            self._consumer.guard.kept(request, end)(outcome)
-
-    def _again(self, requests: Iterable[Any]) -> None:
-        """Have ``requests`` wait again: their process has not begun them."""
-        for request in reversed([each for each in requests if not _is_over(each)]):
-            active_requests.discard(request)
-            request.time_start = request.worker_pid = None
-            if self._consumer.blueprint.state != bootsteps.RUN:
-                request.reject(requeue=True)
-                task_ready(request)
-            else:
-                self.waiting.appendleft(request)
-        self._ask()
-
-
-def _is_over(request: Any) -> bool:
-    """Whether ``request`` was revoked, or cancelled for its message is delivered again."""
-    return bool(request.acknowledged or request._already_cancelled or request._already_revoked)  # noqa: SLF001
-
-
-def _lost(why: ExceptionInfo) -> ExceptionInfo:
-    """Return ``why`` as the loss of a process, whatever ended it: the task itself was not meant."""
-    if isinstance(exception_of(why), WorkerLostError):
-        return why
-    try:
-        raise WorkerLostError(f"the process was ended: {exception_of(why)!r}")  # noqa: TRY301 - for its traceback
-    except WorkerLostError:
-        return ExceptionInfo()

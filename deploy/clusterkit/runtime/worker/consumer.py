@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import time
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -23,9 +22,8 @@ from celery.utils.threads import bound_open_broker_sockets
 from celery.utils.time import rate
 from celery.worker import state
 
-import clusterkit.runtime.worker.collector
 import clusterkit.runtime.worker.commands
-import clusterkit.runtime.worker.giveback  # noqa: F401 - they register with Celery: a signal, commands
+import clusterkit.runtime.worker.giveback  # noqa: F401 - they register with Celery: control commands
 from clusterkit.runtime.base import apps, profiles, properties
 from clusterkit.runtime.base.no_loss import weakened
 from clusterkit.runtime.base.nodename import pool_of
@@ -45,6 +43,7 @@ from clusterkit.runtime.worker.guard import Guard, held
 from clusterkit.runtime.worker.rates import Limiter, Rate
 from clusterkit.runtime.worker.reporter import Reporter
 from clusterkit.runtime.worker.request import Request
+from clusterkit.runtime.worker.requeues import Requeues
 from clusterkit.runtime.worker.slots import Slots
 from clusterkit.runtime.worker.surplus import Surplus
 from clusterkit.runtime.worker.validation import MalformedTaskError
@@ -123,9 +122,10 @@ class Consumer(celery.worker.consumer.Consumer):
             self.on_task_request = self.slots.take
         self.reporter = Reporter(self)
         self._arrivals = tasklog.Arrivals()
+        self.depths = Depths(self)
+        self.requeues = Requeues(self.app)
         self._run_in_batches(profiles.current())
         self._acknowledge_together()
-        self.depths = Depths(self)
         if self.acks and profiles.may_give_back(self.prefetch_multiplier):  # not `solo`, and with RabbitMQ
             Surplus(self)
         self._trace()
@@ -141,10 +141,7 @@ class Consumer(celery.worker.consumer.Consumer):
         profiles.apply(profile, self.app)
         if self.hub and self.pool.uses_semaphore and profile.batch > 1:
             ahead = Ahead(self) if profile.takes_as_needed("prefork", self.prefetch_multiplier) else None
-            # `max_tasks_per_child` counts batches: a low one shall mean tasks.
-            most_batches = self.controller.max_tasks_per_child or math.inf
-            most = int(min(profile.batch, max(most_batches // profile.batch, 1)))
-            self.batches = Batches(self, most, ahead)
+            self.batches = Batches(self, profile.batch, ahead)
             self.on_task_request = self.batches.take
         if self.hub:
             self.timer.call_repeatedly(timers.INTERVAL, self._sweep_timers)
@@ -239,6 +236,7 @@ class Consumer(celery.worker.consumer.Consumer):
         https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout), however long a task waited here
         before it began: so the first that came to the consumer ``tag`` is late.
         """
+        self.synchronize()
         running = [
             request
             for request in held(state.active_requests)
@@ -278,8 +276,15 @@ class Consumer(celery.worker.consumer.Consumer):
         self._gathers_events = False
         self._flush_events()
 
+    def synchronize(self) -> None:
+        """Bring Celery's worker state up to date with the pool, before it is inspected or acted on."""
+        if self.batches:
+            self.batches.synchronize()
+
     def withdraw(self) -> list[Any]:
-        """Return the requests that wait for a free greenlet or thread; none of them will run."""
+        """Prevent all waiting requests from starting; return those that waited for a greenlet or thread."""
+        if self.batches:
+            self.batches.withdraw()
         return self.slots.withdraw() if self.slots else self.guard.withdraw()
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
@@ -297,9 +302,6 @@ class Consumer(celery.worker.consumer.Consumer):
         # the flush that events wait for may have been that.
         self._gathers_events = False
         if not self._drain:
-            if self.batches:
-                self.batches.withdraw()
-                self.batches.forget()
             self.withdraw()
             super().on_close()
 

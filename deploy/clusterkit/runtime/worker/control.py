@@ -65,6 +65,7 @@ class Node(kombu.pidbox.Node):
                 logger.warning("control command %r refused: its sender may only revoke", body["method"])
                 return None
             body = {name: body[name] for name in ("method", "arguments", "destination")}
+        self.state.consumer.synchronize()
         return super().handle_message(body, message)
 
 

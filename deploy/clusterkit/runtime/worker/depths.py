@@ -24,7 +24,7 @@ class Depths:
         #: Queue -> tasks that wait in it, as the broker said last.
         self.ready: dict[str, int] = {}
         #: Called with each answer: the queue, the tasks that wait in it, its consumers.
-        self.on_told: Callable[[str, int, int], None] = lambda *_: None
+        self.listeners: list[Callable[[str, int, int], None]] = []
 
     def ask(self, queues: Iterable[str]) -> None:
         """Ask about ``queues``, and return at once."""
@@ -41,4 +41,5 @@ class Depths:
 
     def _told(self, queue: str, messages: int, consumers: int) -> None:
         self.ready[queue] = messages
-        self.on_told(queue, messages, consumers)
+        for listener in self.listeners:
+            listener(queue, messages, consumers)

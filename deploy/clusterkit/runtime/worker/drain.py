@@ -50,7 +50,8 @@ class Drain:
             return
         # amqp's: kombu makes a connection that it finds dead anew, and that one would look well.
         self._connection = consumer.task_consumer.channel.connection
-        waiting = tuple(_not_begun(consumer))
+        waiting = sorted(_not_begun(consumer), key=lambda request: request.message.delivery_tag)
+        consumer.requeues.record(waiting)
         for request in waiting:
             self._give_back(request)
         logger.info("stopping: %d messages given back, %d tasks run", len(waiting), len(active_requests))
@@ -113,8 +114,6 @@ def _not_begun(consumer: Any) -> Iterator[Any]:
     semaphore._waiting.clear()  # noqa: SLF001
     pool.outbound_buffer.clear()
     batches = consumer.batches
-    if batches:
-        batches.forget()
     written = set()
     for job in tuple(pool._cache.values()):  # noqa: SLF001
         if job._write_to:  # noqa: SLF001

@@ -29,7 +29,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime.base import publishes
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.worker import duplicates, revokes
+from clusterkit.runtime.worker import duplicates, requeues, revokes
 from clusterkit.runtime.worker.request import exception_of
 
 if TYPE_CHECKING:
@@ -122,6 +122,7 @@ def _contained(task: Any, tracer: Any) -> Callable[..., Any]:
         try:
             if revokes.is_revoked(task.app, uuid, request or {}):
                 return revokes.outcome()
+            requeues.clear_flag_if_unstarted(task.app, request or {})
             if duplicates.skip(task, uuid, request or {}):
                 return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
             outcome = tracer(uuid, args, kwargs, request)

@@ -6,15 +6,18 @@ would first work off a backlog that others could have.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 from celery.worker.control import control_command
-from celery.worker.state import task_ready
+from celery.worker.state import reserved_requests, task_ready
+
+from clusterkit.runtime.worker.guard import held
 
 if TYPE_CHECKING:
     import logging
-    from collections.abc import Container
+    from collections.abc import Container, Sequence
 
 logger: logging.Logger = get_logger(__name__)
 
@@ -56,10 +59,24 @@ def send_back(consumer: Any, requests: Container[Any]) -> int:
         if (request := entry[1][0]) in requests:
             consumer.controller.semaphore._waiting.remove(entry)  # noqa: SLF001 - no other way
             given.append(request)
-    for request in given:  # only now: a greenlet that writes lets others run
+    requeue(consumer, given)  # only now: a greenlet that writes lets others run
+    return len(given)
+
+
+def requeue(consumer: Any, requests: Sequence[Any]) -> None:
+    """Requeue the messages of ``requests``, none of which has started."""
+    consumer.requeues.record(requests)
+    for request in requests:
         request.reject(requeue=True)
         task_ready(request)
-    return len(given)
+
+
+def consumers_here(consumer: Any, queue: str) -> int:
+    """Return how many of the consumers that the broker counts for ``queue`` belong to this node."""
+    unacknowledged = Counter(
+        each.message.delivery_info.get("consumer_tag") for each in held(reserved_requests)
+    )
+    return int(consumer.task_consumer.consumers_of(queue, unacknowledged))
 
 
 def _lines(consumer: Any) -> list[Any]:

@@ -7,8 +7,11 @@ while another one is idle (celery #9588). And of memory they judge the most that
 
 from __future__ import annotations
 
+import math
+import os
 import weakref
 from collections import Counter
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from billiard.pool import RUN
@@ -21,6 +24,7 @@ from clusterkit.runtime.worker.resize import end
 
 if TYPE_CHECKING:
     import logging
+    from collections.abc import Callable
 
 logger: logging.Logger = get_logger(__name__)
 
@@ -30,6 +34,29 @@ STATS: Final = "clusterkit_replaced"
 _KIB: Final = 1024
 #: Seconds between two looks whether a process that is ending has ended.
 _LOOK: Final = 0.1
+
+
+@dataclass
+class Limits:
+    """When a pool process is due for replacement; a batch checks this between its tasks."""
+
+    tasks: float = math.inf
+    """Tasks that the process may still start."""
+    memory: int | None = None
+    """`max_memory_per_child` in KiB."""
+
+    def reached(self) -> bool:
+        """Return whether this process must not start another task."""
+        return self.tasks <= 0 or bool(self.memory and resident(os.getpid()) > self.memory)
+
+
+#: Set before the pool forks, so each process counts down its own copy.
+limits: Final = Limits()
+
+
+def _counted(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    limits.tasks -= 1
+    return function(*args, **kwargs)
 
 
 class ReplacementStep(bootsteps.StartStopStep):
@@ -62,15 +89,26 @@ class Pool(AsynPool):
         self.most_tasks, self._most_memory = maxtasksperchild, max_memory_per_child
         self.replaced: Counter[str] = Counter(tasks=0, memory=0, died=0)
         self._done: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        limits.tasks, limits.memory = maxtasksperchild or math.inf, max_memory_per_child
         super().__init__(*args, **options)
 
+    def apply_async(self, func: Callable[..., Any], args: Any = (), *more: Any, **options: Any) -> Any:
+        """Submit a job, which counts as one task of the process that runs it."""
+        if self.most_tasks:
+            func, args = _counted, (func, *args)
+        return super().apply_async(func, args, *more, **options)
+
     def on_job_ready(self, job: Any, i: Any, obj: Any, inqW_fd: int) -> None:  # noqa: N803 - billiard's names
-        """Have a process that has had its share end, before it can be given another task."""
+        """Replace a process that has reached a limit, before it can be given another task."""
         super().on_job_ready(job, i, obj, inqW_fd)
+        # billiard frees the job's slot before it calls the job's callback. A batch must return its unstarted
+        # tasks before that, or later tasks would overtake them.
+        conclude = getattr(self._cache.get(job), "conclude", None)
+        tasks = conclude() if conclude else 1
         process = self._fileno_to_inq.get(inqW_fd)
         if process is None or inqW_fd not in self._all_inqueues or self._state != RUN:
             return
-        done = self._done[process] = self._done.get(process, 0) + 1
+        done = self._done[process] = self._done.get(process, 0) + tasks
         memory = resident(process.pid) if self._most_memory else 0
         if self._most_memory and memory > self._most_memory:
             logger.warning(

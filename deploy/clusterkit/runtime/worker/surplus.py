@@ -35,7 +35,7 @@ class Surplus:
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
         self._most_wait = profiles.most_wait()
-        consumer.depths.on_told = self._told
+        consumer.depths.listeners.append(self._told)
         consumer.timer.call_repeatedly(LONG, self.look)
 
     def look(self) -> None:
@@ -58,7 +58,7 @@ class Surplus:
 
     def _told(self, queue: str, ready: int, consumers: int) -> None:
         # While tasks wait at the broker, too, no node is idle: ours would only come back.
-        if self._consumes() and not ready and consumers > self._consumer.task_consumer.consumers_of(queue):
+        if self._consumes() and not ready and consumers > giveback.consumers_here(self._consumer, queue):
             self._consumer.call_soon(self._leave, queue)  # only the loop may wait for the broker
 
     def _leave(self, queue: str) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from kombu import Queue
 
+from clusterkit.runtime.publishing import prefetch
 from clusterkit.runtime.publishing.prefetch import TaskConsumer
 
 
@@ -42,7 +43,7 @@ class Tasks(TaskConsumer):
         self.channel = broker
         self.no_ack = False
         self._live, self._gone, self.fits, self.first_prefetch = {}, {}, True, prefetch
-        self._fitted, self.paused = False, set()
+        self._fitted, self.paused, self._drained = False, set(), {}
         self.tag_prefix, self._tags = "", iter("abcdefgh")
         broker.consumers["first"] = prefetch
         self.on_stopped = lambda _: None
@@ -69,13 +70,25 @@ def broker() -> Broker:
 
 def test_a_paused_queue_has_no_consumer_until_it_is_taken_from_again(broker: Broker) -> None:
     tasks = Tasks(broker, 2)
-    assert tasks.consumers_of("cpu") == 1
+    assert tasks.consumers_of("cpu", {}) == 1
     tasks.paused.add("cpu")
     tasks.fit(2, {"first": 2})
-    assert (broker.consumers, tasks.consumers_of("cpu"), tasks.fits) == ({}, 0, True)
+    assert (broker.consumers, tasks.fits) == ({}, True)
     tasks.paused.clear()
     tasks.fit(2, {})
-    assert (list(broker.consumers.values()), tasks.consumers_of("cpu")) == ([2], 1)
+    assert list(broker.consumers.values()) == [2]
+
+
+def test_a_cancelled_consumer_counts_until_the_broker_has_its_last_acknowledgement(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefetch, "_SETTLE_TIME", 3_600)
+    tasks = Tasks(broker, 2)
+    tasks.fit(8, {})
+    tasks.fit(2, {})
+    assert [tasks.consumers_of("cpu", held) for held in ({"a": 1}, {"a": 0})] == [2, 2]
+    monkeypatch.setattr(prefetch, "_SETTLE_TIME", 0)
+    assert tasks.consumers_of("cpu", {}) == 1
 
 
 def test_more_is_one_more_consumer_and_less_is_one_less(broker: Broker) -> None:

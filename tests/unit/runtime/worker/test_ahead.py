@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,7 +12,7 @@ from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
 from clusterkit.runtime.base import profiles
 from clusterkit.runtime.worker import resize
-from clusterkit.runtime.worker.ahead import Ahead
+from clusterkit.runtime.worker.ahead import MAX_HOLD, Ahead
 
 
 class Node:
@@ -20,17 +22,25 @@ class Node:
         self.prefetch_multiplier, self.initial_prefetch_count = multiplier, 2 * multiplier
         self.controller = SimpleNamespace(concurrency=2, semaphore=LaxBoundedSemaphore(2))
         self.timer = SimpleNamespace(call_repeatedly=lambda *_: None)
-        self.connection, self.task_consumer = None, SimpleNamespace(queues=["cpu"])
+        self.connection, self.task_consumer = None, SimpleNamespace(queues=[SimpleNamespace(name="cpu")])
+        self.task_consumer.consumers_of = lambda *_: 1
+        self.asked: list[str] = []
+        self.depths = SimpleNamespace(ask=self.asked.extend, listeners=[])
+        self.requeues = SimpleNamespace(record=lambda _: None)
         self.soon: list[Any] = []
-        self.call_soon = self.soon.append
+        self.call_soon = lambda call, *args: self.soon.append(partial(call, *args) if args else call)
         self.ahead = Ahead(self)
         self.slots, self.batches = None, SimpleNamespace(waiting=self.ahead.waiting)
         self.guard = SimpleNamespace(withdraw=lambda _: [])
 
-    def give_back(self, *waiting: Request) -> list[Request]:
+    def give_back(self, *waiting: Request, consumers: int = 2) -> list[Request]:
         """Have so many tasks wait behind long ones; return those that stay."""
         self.ahead.waiting.extend(waiting)
         self.ahead.give_back()
+        while self.asked:
+            self.depths.listeners[0](self.asked.pop(), 0, consumers)
+        while self.soon:
+            self.soon.pop()()
         return list(self.ahead.waiting)
 
     def second(self, tasks: int, each: float) -> int:
@@ -44,9 +54,11 @@ class Node:
 class Request:
     """A task that waits at the node, and was delivered before so often."""
 
-    def __init__(self, deliveries: int | None) -> None:
+    def __init__(self, deliveries: int | None, waited: float = 0.0) -> None:
         headers = {} if deliveries is None else {"x-delivery-count": deliveries}
-        self.message = SimpleNamespace(headers=headers)
+        self.message = SimpleNamespace(
+            headers=headers, arrived=time.monotonic() - waited, delivery_info={"routing_key": "cpu"}
+        )
         self.id, self.given_back = "1", False
 
     def reject(self, requeue: bool) -> None:
@@ -100,6 +112,16 @@ def test_what_waits_behind_long_tasks_goes_back_once() -> None:
     assert node.prefetch_multiplier == 1
     other = Request(None)
     assert node.give_back(other) == [other]
+
+
+def test_the_only_consumer_keeps_its_prefetched_tasks() -> None:
+    node, waiting = Node(16), [Request(None), Request(None)]
+    assert node.give_back(*waiting, consumers=1) == waiting
+    assert node.prefetch_multiplier == 16
+
+
+def test_the_only_consumer_requeues_before_the_consumer_timeout() -> None:
+    assert Node(16).give_back(Request(None, waited=MAX_HOLD + 1), Request(None), consumers=1) == []
 
 
 def test_what_was_taken_before_the_tasks_got_longer_goes_back_too() -> None:

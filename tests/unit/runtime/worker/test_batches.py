@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,9 +14,11 @@ from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
 from clusterkit.runtime.base.profiles import MOST_WAIT, WAIT_VARIABLE
 from clusterkit.runtime.worker import batches
-from clusterkit.runtime.worker.batches import Batches
+from clusterkit.runtime.worker.batches import Batches, Progress
 from clusterkit.runtime.worker.guard import Guard
 from clusterkit.runtime.worker.request import exception_of
+
+SUCCESS = (0, "", 0.001)
 
 
 class Pool:
@@ -53,13 +56,15 @@ class Request:
         self.acknowledged = self._already_cancelled = self._already_revoked = False
         self.is_revoked = False
         self.told: list[Any] = []
-        self.message = None
+        self.message = self.time_start = self._terminate_on_ack = None
+        self.delivery_info = {"redelivered": False}
         self.__dict__.update(more)
 
     def revoked(self) -> bool:
         return self.is_revoked
 
     def on_accepted(self, pid: int, when: float) -> None:
+        self.time_start = when
         self.told.append("accepted")
 
     def on_success(self, outcome: Any) -> None:
@@ -97,6 +102,7 @@ class Worker:
         self.soon: list[Any] = []
         self.call_soon = self.soon.append
         self.task_consumer = None
+        self.requeues = SimpleNamespace(record=lambda _: None)
         self.on_task_request = None
         self.noted: list[str] = []
         notes: Any = SimpleNamespace(write=lambda message, why: self.noted.append(type(why).__name__))
@@ -133,10 +139,16 @@ def error(exception: Exception) -> ExceptionInfo:
         return ExceptionInfo()
 
 
-def begun(job: SimpleNamespace, number: int) -> None:
-    """Have the process of ``job`` begin so many of its tasks."""
-    for _ in range(number):
-        assert batches._tokens[job.slot].acquire(block=False)
+def advance(job: SimpleNamespace, finished: int) -> bool:
+    """Finish the first tasks of ``job`` as its process would; return whether the next one may start."""
+    progress = batches._progress[job.slot]
+    return all(progress.advance((1, 0.0, 0.0, (True, SUCCESS)), first=not n) for n in range(finished))
+
+
+def done(job: SimpleNamespace) -> None:
+    if job.slot is not None:
+        advance(job, len(job.ids) - 1)
+    job.callback((0.001, (True, SUCCESS)))
 
 
 def test_a_task_goes_at_once_and_alone_while_a_process_is_idle() -> None:
@@ -149,7 +161,7 @@ def test_how_long_tasks_take_is_learnt_from_the_first() -> None:
     worker = Worker()
     worker.take(*(Request(each, name="new") for each in "abcd"))
     assert worker.pool.jobs[-1].ids == ["a"]
-    worker.pool.jobs[-1].callback((0.001, [(True, (0, "", 0.001))]))
+    done(worker.pool.jobs[-1])
     worker.next_slot()
     assert worker.pool.jobs[-1].ids == ["b", "c", "d"]
 
@@ -184,8 +196,19 @@ def test_no_more_go_together_than_the_profile_says() -> None:
         Request("other", task=task(soft_time_limit=5)),
         Request("other", task=task(time_limit=5)),
         Request("other", task=task(acks_late=False)),
+        Request("other", delivery_info={"redelivered": True}),
+        Request("other", _terminate_on_ack=(None, 15)),
     ],
-    ids=["long", "unknown", "own limit", "soft limit", "another limit", "acknowledged early"],
+    ids=[
+        "long",
+        "unknown",
+        "own limit",
+        "soft limit",
+        "other limit",
+        "early ack",
+        "redelivered",
+        "terminated",
+    ],
 )
 def test_a_task_that_is_different_goes_with_nobody(other: Request) -> None:
     worker = Worker()
@@ -212,58 +235,52 @@ def test_a_revoked_task_is_left_out() -> None:
 
 def test_each_task_is_told_its_own_outcome() -> None:
     worker, a, b = Worker(), Request("a"), Request("b")
-    worker.batch_of(a, b).callback((0.002, [(True, (0, "1", 0.1)), (False, error(ValueError()))]))
-    assert (a.told, b.told) == ([(0, "1", 0.1)], [ValueError])
+    job = worker.batch_of(a, b)
+    advance(job, 1)
+    job.callback((0.002, (False, error(ValueError()))))
+    assert (a.told, b.told) == (["accepted", SUCCESS], ["accepted", ValueError])
 
 
 def test_what_its_process_did_not_begin_for_want_of_time_waits_again_in_front() -> None:
     worker, a, b = Worker(), Request("a"), Request("b")
     job = worker.batch_of(a, b)
     worker.take(Request("c"))
-    job.callback((1.0, [(True, (0, "", 1.0))]))
+    job.callback((1.0, (True, SUCCESS)))
     worker.next_slot()
     assert worker.pool.jobs[-1].ids == ["b"]  # tasks of its name are now taken for long ones
 
 
-def test_what_waits_in_a_process_behind_a_long_task_runs_in_another() -> None:
-    worker, requests = Worker(), [Request(each) for each in "abc"]
+def test_a_long_task_delays_neither_earlier_nor_later_tasks_of_its_batch() -> None:
+    worker, requests = Worker(), [Request(each) for each in "abcd"]
     job = worker.batch_of(*requests)
     job.accept_callback(1, 0.0)
-    begun(job, 1)
+    advance(job, 1)
     worker.a_moment_later()
+    assert [request.told for request in requests] == [["accepted", SUCCESS], ["accepted"], [], []]
+    assert not advance(job, 1), "the first process starts no further task"
     worker.next_slot()  # of another process
-    assert worker.pool.jobs[-1].ids == ["b", "c"]
-    assert batches.run(job.slot, [("b",), ("c",)])[1] == []  # its own begins none of them
-    job.callback((9.0, [(True, (0, "", 9.0))]))
-    assert [request.told for request in requests] == [["accepted", (0, "", 9.0)], ["accepted"], ["accepted"]]
+    assert worker.pool.jobs[-1].ids == ["c", "d"]
 
 
-def test_a_batch_that_ends_meanwhile_keeps_no_other_from_being_looked_at() -> None:
-    """While a worker stops Celery has a thread fire its timers."""
-    worker = Worker(processes=2)
-    worker.take(Request("a"), Request("b"))
-
-    class Ends(float):
-        def __lt__(self, other: float) -> bool:
-            worker.batches._running.pop(0, None)
-            return False
-
-    for batch in worker.batches._running.values():
-        batch.since = Ends()
-    worker.batches._watch()
-    assert list(worker.batches._running) == [1]
+def test_the_timer_leaves_batches_alone_during_shutdown() -> None:
+    """Celery fires timers from another thread then."""
+    worker, requests = Worker(), [Request(each) for each in "ab"]
+    job = worker.batch_of(*requests)
+    job.accept_callback(1, 0.0)
+    worker.blueprint.state = bootsteps.CLOSE
+    worker.a_moment_later()
+    assert [request.told for request in requests] == [["accepted"], []]
 
 
-def test_what_a_process_did_not_begin_before_the_connection_was_lost_runs_elsewhere_alone() -> None:
+def test_unstarted_tasks_are_dropped_when_the_connection_is_lost() -> None:
     worker, requests = Worker(), [Request(each) for each in "abc"]
     job = worker.batch_of(*requests)
-    begun(job, 1)
     worker.batches.withdraw()
-    assert batches.run(job.slot, [("b",), ("c",)])[1] == []
-    job.callback((0.001, [(True, (0, "", 0.001))]))
+    assert not advance(job, 1)
+    job.callback((0.001, (True, SUCCESS)))
     worker.next_slot()
     assert worker.pool.jobs[-1] is job
-    assert [request.told for request in requests] == [[(0, "", 0.001)], [], []]
+    assert [request.told for request in requests] == [[SUCCESS], [], []]
 
 
 def test_what_waits_at_the_node_goes_back_by_the_loop_which_hears_of_a_closed_channel() -> None:
@@ -301,114 +318,119 @@ def test_nothing_goes_back_when_a_process_had_ended_its_task_and_the_node_was_la
     assert not given
 
 
-def test_of_a_process_that_died_only_what_had_begun_counts_as_lost() -> None:
+def test_only_the_running_task_is_lost_with_its_process() -> None:
     worker, requests = Worker(), [Request(each) for each in "abcd"]
     job = worker.batch_of(*requests)
-    begun(job, 2)
+    advance(job, 1)
     job.error_callback(error(WorkerLostError()))
     worker.next_slot()
-    assert [request.told for request in requests] == [[WorkerLostError], [WorkerLostError], [], []]
+    assert [each.told for each in requests] == [["accepted", SUCCESS], ["accepted", WorkerLostError], [], []]
     assert worker.pool.jobs[-1].ids == ["c", "d"]
 
 
-def test_a_batch_that_kills_its_process_before_it_begins_is_lost_as_a_whole() -> None:
+def test_the_first_task_is_lost_if_its_process_dies_at_once() -> None:
+    """Some message must be charged a delivery, or a crash would repeat for ever."""
     worker, requests = Worker(), [Request(each) for each in "ab"]
     worker.batch_of(*requests).error_callback(error(WorkerLostError()))
-    assert [request.told for request in requests] == [[WorkerLostError], [WorkerLostError]]
+    assert [request.told for request in requests] == [[WorkerLostError], []]
 
 
-def test_only_the_task_over_its_limit_is_told_so() -> None:
+def test_only_the_running_task_exceeds_the_time_limit() -> None:
     worker, requests = Worker(), [Request(each) for each in "abc"]
     job = worker.batch_of(*requests)
-    begun(job, 2)
+    advance(job, 1)
     job.error_callback(error(TimeLimitExceeded(60)))
-    assert requests[0].told == [WorkerLostError]
-    assert requests[1].told == [TimeLimitExceeded, ("timeout", False, 60)]
+    job.timeout_callback(soft=False, timeout=job.timeout)
+    assert requests[0].told == ["accepted", SUCCESS]
+    assert requests[1].told == ["accepted", TimeLimitExceeded, ("timeout", False, 60)]
     assert requests[2].told == []
     assert job.timeout == 60 + batches.SPAN
 
 
-@pytest.fixture
-def few_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let two batches count at a time."""
-    monkeypatch.setattr(batches, "_SLOTS", 2)
-
-
-def done(job: SimpleNamespace) -> None:
-    job.callback((0.001, [(True, (0, "", 0.001))] * len(job.ids)))
-
-
-@pytest.mark.usefixtures("few_slots")
-def test_no_batch_counts_where_an_older_one_still_does() -> None:
-    worker = Worker(processes=2)
-    worker.take(Request("slow"))
-    slow = worker.pool.jobs[0]
-    for number in range(10):
-        worker.take(Request(str(number)))
-        assert worker.pool.jobs[-1].slot != slow.slot
-        done(worker.pool.jobs[-1])
-        worker.next_slot()
-
-
-@pytest.mark.usefixtures("few_slots")
 @pytest.mark.parametrize("end", [done, lambda job: job.error_callback(error(WorkerLostError()))])
-def test_a_batch_gives_its_count_back_once_however_it_ends(end: Any) -> None:
+def test_a_batch_frees_its_shared_memory_once_however_it_ends(end: Any) -> None:
     worker = Worker()
-    for number in range(10):
-        worker.take(Request(str(number)))
-        end(worker.pool.jobs[-1])
-        end(worker.pool.jobs[-1])
-        worker.next_slot()
-    assert len(worker.pool.jobs) == 10
-    assert sorted(worker.batches._free) == [0, 1]
+    job = worker.batch_of(Request("a"), Request("b"))
+    assert job.slot not in worker.batches._free
+    end(job)
+    end(job)
+    assert sorted(worker.batches._free) == list(range(batches._MAX_BATCHES))
 
 
-@pytest.mark.usefixtures("few_slots")
-def test_a_pool_that_takes_no_job_takes_no_count() -> None:
+def test_a_stopped_batch_keeps_its_shared_memory_until_the_pool_forgets_its_job() -> None:
+    """Its process still writes a record when the running task finishes."""
     worker = Worker()
+    job = worker.batch_of(Request("a"), Request("b"))
+    worker.batches.synchronize()
+    assert job.slot not in worker.batches._free
+    worker.batches._free.clear()
+    worker.pool._pool._cache.clear()
+    worker.next_slot()
+    assert list(worker.batches._free) == [job.slot]
+
+
+def test_a_closed_pool_keeps_no_shared_memory() -> None:
+    worker = Worker()
+    worker.take(Request("first"), Request("a"), Request("b"))
     worker.pool.closed = True
-    worker.take(Request("a"))
-    assert sorted(worker.batches._free) == [0, 1]
+    worker.next_slot()
+    assert len(worker.batches._free) == batches._MAX_BATCHES
 
 
-@pytest.mark.usefixtures("few_slots")
-def test_tasks_go_alone_while_each_count_is_taken_and_what_the_pool_forgot_gives_its_own_back() -> None:
-    worker = Worker(processes=4)
-    worker.take(Request("a"), Request("b"), Request("c"))
-    assert worker.alone == ["c"]
-    worker.pool._pool._cache.clear()  # as Celery's does when the connection is lost
-    worker.take(Request("d"))
-    assert worker.pool.jobs[-1].ids == ["d"]
+def test_tasks_are_sent_one_by_one_while_all_shared_memory_is_in_use() -> None:
+    worker = Worker()
+    worker.batches._free.clear()
+    assert worker.batch_of(Request("a"), Request("b")).ids == ["a"]
 
 
-def test_a_task_that_is_terminated_takes_none_of_its_batch_with_it() -> None:
+def test_a_terminated_task_is_not_settled_again() -> None:
     worker, a, b = Worker(), Request("a"), Request("b")
     job = worker.batch_of(a, b)
-    begun(job, 2)
-    a._already_revoked = True
+    advance(job, 1)
+    worker.batches.synchronize()
+    b._already_revoked = True
     job.error_callback(error(RuntimeError("terminated")))
-    assert (a.told, b.told) == ([], [WorkerLostError])
+    assert (a.told, b.told) == (["accepted", SUCCESS], ["accepted"])
 
 
 def test_a_worker_that_stops_gives_back_what_its_process_did_not_begin() -> None:
     worker, a, b = Worker(), Request("a"), Request("b")
     job = worker.batch_of(a, b)
     worker.blueprint.state = bootsteps.CLOSE
-    job.callback((1.0, [(True, (0, "", 1.0))]))
+    job.callback((1.0, (True, SUCCESS)))
     assert b.told == ["given back"]
 
 
 def test_trouble_with_the_end_of_one_task_is_its_own_and_settles_it() -> None:
     worker, a, b = Worker(), Request("a"), Request("b")
     a.on_success = lambda _: 1 / 0  # type: ignore[assignment, method-assign]
-    worker.batch_of(a, b).callback((0.002, [(True, (0, "", 0.1)), (True, (0, "", 0.1))]))
-    assert b.told == [(0, "", 0.1)]
-    assert (a.told, worker.noted) == (["rejected"], ["ZeroDivisionError"])
+    done(worker.batch_of(a, b))
+    assert b.told == ["accepted", SUCCESS]
+    assert (a.told, worker.noted) == (["accepted", "rejected"], ["ZeroDivisionError"])
 
 
 def test_a_pool_process_runs_no_task_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "fast_trace_task", lambda name, *_: (0, name, 0.0))
-    monkeypatch.setattr(batches, "SPAN", -1.0)
     job = Worker().batch_of(Request("a"), Request("b"), Request("c"))
-    _, outcomes = batches.run(job.slot, [("a",), ("b",), ("c",)])
-    assert outcomes == [(True, (0, "a", 0.0))]
+    monkeypatch.setattr(batches, "SPAN", -1.0)
+    assert batches.run(job.slot, [("a",), ("b",), ("c",)])[1] == (True, (0, "a", 0.0))
+    assert batches._progress[job.slot].stop() == []
+
+
+@pytest.mark.parametrize("result", ["x" * batches._JOURNAL_SIZE, lambda: None], ids=["large", "unpicklable"])
+def test_an_outcome_that_cannot_be_recorded_ends_the_batch(result: Any) -> None:
+    progress = Progress()
+    progress.open(3)
+    assert not progress.advance((1, 0.0, 0.0, (True, result)), first=True)
+    assert progress.stop() == []
+
+
+def test_records_survive_the_process_that_wrote_them() -> None:
+    progress, records = Progress(), [(1, 0.0, 0.0, (True, number)) for number in range(2)]
+    progress.open(4)
+    if not (pid := os.fork()):
+        for record in records:
+            progress.advance(record, first=record is records[0])
+        os._exit(1)
+    os.waitpid(pid, 0)
+    assert progress.stop() == records

@@ -190,6 +190,6 @@ def test_of_a_stopped_consumers_tasks_those_end_whose_messages_came_first(
     ]
     monkeypatch.setattr(consumer_module, "held", lambda _: requests)
     consumer: Any = looping()
-    consumer.pool = None
+    consumer.pool = consumer.batches = None
     consumer._end_late("1")
     assert ended == ["late", "came with it and began later"]

@@ -30,7 +30,8 @@ def test_the_queue_of_answers_is_declared_before_each_command() -> None:
 def test_who_may_only_revoke_gives_no_other_command_and_gets_no_answer() -> None:
     done: list[str] = []
     handlers = {name: lambda _, name=name: done.append(name) for name in ("revoke", "cancel_consumer")}
-    node = configure(Celery("test")).control.mailbox.Node("cpu@h1", handlers=handlers)
+    state = SimpleNamespace(consumer=SimpleNamespace(synchronize=lambda: None))
+    node = configure(Celery("test")).control.mailbox.Node("cpu@h1", state, handlers=handlers)
 
     def arrives(exchange: str, method: str, **more: Any) -> list[str]:
         message = SimpleNamespace(headers={}, delivery_info={"exchange": exchange})

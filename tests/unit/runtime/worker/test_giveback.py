@@ -34,7 +34,9 @@ class Worker:
 
 def state_of(worker: Worker) -> SimpleNamespace:
     guard = SimpleNamespace(waiting=list, withdraw=lambda _: [])
-    return SimpleNamespace(consumer=SimpleNamespace(controller=worker, guard=guard, slots=None, batches=None))
+    consumer = SimpleNamespace(controller=worker, guard=guard, slots=None, batches=None)
+    consumer.requeues = SimpleNamespace(record=lambda _: None)
+    return SimpleNamespace(consumer=consumer)
 
 
 def test_each_waiting_message_is_requeued_once_and_counted() -> None:

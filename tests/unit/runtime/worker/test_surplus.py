@@ -41,13 +41,14 @@ class Node:
         self.slots, self.batches = SimpleNamespace(waiting=deque()), None
         self.guard = SimpleNamespace(waiting=list, withdraw=lambda _: [])
         names = [SimpleNamespace(name=name) for name in queues]
-        self.task_consumer = SimpleNamespace(queues=names, paused=set(), consumers_of=lambda _: 1)
+        self.task_consumer = SimpleNamespace(queues=names, paused=set(), consumers_of=lambda *_: 1)
         self.later: list[Any] = []
         self.timer = SimpleNamespace(
             call_repeatedly=lambda *_: None, call_after=lambda _, *call: self.later.append(call)
         )
         self.asked: list[str] = []
-        self.depths = SimpleNamespace(ask=self.asked.extend)
+        self.depths = SimpleNamespace(ask=self.asked.extend, listeners=[])
+        self.requeues = SimpleNamespace(record=lambda _: None)
         self.running = Request("io")
         active_requests.add(self.running)
         self.surplus = Surplus(self)
@@ -60,7 +61,7 @@ class Node:
         self.slots.waiting.extend(waiting)
         self.surplus.look()
         for queue in tuple(self.asked):
-            self.depths.on_told(queue, ready, consumers)
+            self.depths.listeners[0](queue, ready, consumers)
         assert list(self.slots.waiting) == [each for each in waiting if not each.given_back]
         return [each.given_back for each in waiting]
 

@@ -1,0 +1,213 @@
+"""Batching and adaptive prefetch are invisible: a task behaves as on stock Celery with late acknowledgement.
+
+Each test stops the cluster's node for the queue `cpu` and runs its own workers, with one slot each.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from celery import Celery
+from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+
+from clusterkit.ops.live.session import operator_app
+from clusterkit.ops.queues import transport
+from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE
+from clusterkit.runtime.base.profiles import PROFILE_VARIABLE
+
+QUEUE = "cpu"
+#: Enough short tasks for a node to raise its prefetch and to fill its batches.
+WARM = 150
+KIB = 1024
+
+
+class Workers:
+    """Workers of `batchapp`, and the runs that their tasks recorded."""
+
+    def __init__(self, cluster: LocalCluster, app: Celery, config: str, folder: Path) -> None:
+        self.cluster, self._app, self._config, self._folder = cluster, app, config, folder
+        self.control = operator_app(cluster.model).control
+        self.ids: list[str] = []
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        (folder / "runs").touch()
+
+    def send(self, count: int, actions: Mapping[int, str] | None = None) -> None:
+        """Publish tasks 0 to ``count`` - 1; ``actions`` maps a task's number to what it does."""
+        for number in range(count):
+            arguments = [number, (actions or {}).get(number, "")]
+            self.ids.append(self._app.send_task("step", arguments, queue=QUEUE, ignore_result=True).id)
+
+    def start(self, *options: str, profile: str = "latency") -> str:
+        """Start a worker and return its node name."""
+        # The broker allows control queues only for the inventory's nodes and their handover slots.
+        name = f"cpu.{'zy'[len(self._processes)]}@localhost"
+        command = [BIN / "celery", "--app", "batchapp", "worker", "--hostname", name, "--queues", QUEUE]
+        command += ["--concurrency", "1", "--without-gossip", "--without-mingle", "--loglevel", "INFO"]
+        command += ["--prefetch-multiplier", "60" if profile == "throughput" else "1", *options]
+        variables = {
+            CONFIG_VARIABLE: self._config,
+            PROFILE_VARIABLE: profile,
+            "RUNS": str(self._folder / "runs"),
+            "PYTHONPATH": str(ROOT / "tests" / "support"),
+        }
+        self._processes[name] = subprocess.Popen(
+            command, env=ENVIRONMENT | variables, cwd=self._folder, start_new_session=True
+        )
+        return name
+
+    def stop(self, name: str) -> None:
+        """Begin a warm shutdown."""
+        self._processes[name].terminate()
+
+    def close(self) -> None:
+        """Kill all workers, and remove their control queues and the remaining tasks."""
+        for process in self._processes.values():
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        with transport.connected(self.cluster.model) as connection, connection.channel() as channel:
+            eventually(
+                lambda: not channel.queue_declare(QUEUE, passive=True).consumer_count,
+                what="the broker has noticed that the workers are gone",
+            )
+            channel.queue_purge(QUEUE)
+            for name in self._processes:
+                channel.queue_delete(f"{name}.celery.pidbox")
+
+    def runs(self) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in (self._folder / "runs").read_text().split("\n")[:-1]]
+
+    def wait_for(self, *numbers: int) -> list[dict[str, Any]]:
+        """Wait until these tasks have started; return all runs."""
+        eventually(lambda: {run["number"] for run in self.runs()} >= set(numbers), what="the tasks started")
+        return self.runs()
+
+    def repeated(self, count: int) -> dict[int, int]:
+        """Wait until tasks 0 to ``count`` - 1 are done; return the runs of each that ran more than once."""
+        self.wait_for(*range(count))
+        eventually(lambda: not self.cluster.waiting(QUEUE), what="the queue is empty")
+        # A requeued task is delivered before this one.
+        self._app.send_task("step", [count], queue=QUEUE, ignore_result=True)
+        runs = Counter(run["number"] for run in self.wait_for(count))
+        return {number: times for number, times in runs.items() if times > 1}
+
+    def release(self, number: int) -> None:
+        """Let a task with the action `block` finish."""
+        (self._folder / f"release-{number}").touch()
+
+    def inspect(self, name: str, command: str) -> Any:
+        return getattr(self.control.inspect([name], timeout=PATIENCE, limit=1), command)()[name]
+
+
+@pytest.fixture(scope="module")
+def config(cluster: LocalCluster) -> Iterator[str]:
+    """The workers' cluster file; the cluster's own node for the queue is stopped meanwhile."""
+    path = psutil.Process(cluster.pid_of("worker-cpu")).environ()[CONFIG_VARIABLE]
+    with cluster.without(cluster.running_slot("worker-cpu")):
+        yield path
+    cluster.healthy()
+
+
+@pytest.fixture
+def workers(cluster: LocalCluster, app: Celery, config: str, tmp_path: Path) -> Iterator[Workers]:
+    with contextlib.closing(Workers(cluster, app, config, tmp_path)) as made:
+        yield made
+
+
+def test_only_the_running_task_is_active_and_each_task_counts_once(workers: Workers) -> None:
+    workers.send(WARM + 20, {WARM: "block"})
+    node = workers.start(profile="throughput")
+    workers.wait_for(WARM)
+    assert [task["id"] for task in workers.inspect(node, "active")] == [workers.ids[WARM]]
+    assert {task["id"] for task in workers.inspect(node, "reserved")} <= set(workers.ids[WARM + 1 :])
+    assert workers.inspect(node, "stats")["total"] == {"step": WARM + 1}
+
+
+def test_terminating_a_finished_task_does_not_signal_the_next(workers: Workers) -> None:
+    workers.send(WARM + 20, {WARM: "block"})
+    node = workers.start(profile="throughput")
+    workers.wait_for(WARM)
+    workers.control.revoke(
+        workers.ids[WARM - 1], [node], terminate=True, reply=True, timeout=PATIENCE, limit=1
+    )
+    workers.release(WARM)
+    assert workers.repeated(WARM + 20) == {}
+    assert len({run["pid"] for run in workers.runs()}) == 1
+
+
+def test_terminating_a_task_reruns_no_other(workers: Workers) -> None:
+    workers.send(WARM + 20, {WARM - 1: "fail", WARM: "block"})
+    workers.start(profile="throughput")
+    workers.wait_for(WARM)
+    workers.control.revoke(workers.ids[WARM], terminate=True)
+    assert workers.repeated(WARM + 20) == {}
+
+
+def test_a_task_that_kills_its_process_reruns_no_other(workers: Workers) -> None:
+    workers.send(WARM + 100, {WARM - 1: "fail", WARM: "crash"})
+    workers.start(profile="throughput")
+    eventually(lambda: sum(run["number"] == WARM for run in workers.runs()) == 2, what="the task ran again")
+    assert workers.repeated(WARM + 100) == {WARM: 2}
+    assert [run["number"] for run in workers.runs() if run["redelivered"]] == [WARM]
+
+
+def test_max_tasks_per_child_counts_tasks(workers: Workers) -> None:
+    workers.send(700)
+    workers.start("--max-tasks-per-child", "300", profile="throughput")
+    runs = workers.wait_for(*range(700))
+    assert list(Counter(run["pid"] for run in runs).values()) == [300, 300, 100]
+
+
+def test_max_memory_per_child_applies_after_each_task(workers: Workers) -> None:
+    limit = 150 * KIB
+    workers.send(WARM + 60, dict.fromkeys(range(WARM, WARM + 60), "leak"))
+    workers.start("--max-memory-per-child", str(limit), profile="throughput")
+    runs = workers.wait_for(*range(WARM + 60))
+    assert len({run["pid"] for run in runs}) > 1
+    assert max(run["kib"] for run in runs) <= limit + KIB, "no task starts in a process above the limit"
+
+
+def test_the_only_consumer_runs_tasks_in_order(workers: Workers) -> None:
+    workers.send(600, dict.fromkeys(range(59, 600, 60), "sleep"))
+    workers.start()
+    runs = workers.wait_for(*range(600))
+    assert [run["number"] for run in runs] == list(range(600))
+    assert not any(run["redelivered"] for run in runs)
+
+
+def test_a_node_that_joins_later_gets_the_prefetched_tasks_as_first_deliveries(workers: Workers) -> None:
+    workers.send(WARM + 100, {WARM: "block"})
+    workers.start()
+    workers.wait_for(WARM)
+    other = workers.start()
+    runs = workers.wait_for(*range(WARM + 100))
+    assert {run["node"] for run in runs if run["number"] > WARM} == {other}
+    assert not any(run["redelivered"] for run in runs)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_tasks_requeued_by_a_warm_shutdown_are_first_deliveries(workers: Workers, pool: str) -> None:
+    workers.send(40, {10: "block"})
+    first = workers.start("--pool", pool, profile="throughput")
+    workers.wait_for(10)
+    workers.stop(first)
+    workers.start()
+    assert not any(run["redelivered"] for run in workers.wait_for(*range(40)))
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent", "solo"])
+def test_reference_cycles_of_tasks_are_collected_before_memory_grows_far(workers: Workers, pool: str) -> None:
+    workers.send(300, dict.fromkeys(range(300), "cycle"))  # 1,200 MiB in all
+    workers.start("--pool", pool)
+    sizes = [run["kib"] for run in workers.wait_for(*range(300))]
+    assert max(sizes) - sizes[0] < 200 * KIB

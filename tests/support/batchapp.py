@@ -1,0 +1,51 @@
+"""An app whose only task appends each of its runs to the file `$RUNS`, one JSON object per line."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+from celery import Celery
+
+from clusterkit.runtime import configure
+from clusterkit.runtime.base.memory import resident
+
+app = configure(Celery("batchapp"))
+MEBIBYTE = 2**20
+leaked: list[bytes] = []
+
+
+@app.task(bind=True, ignore_result=True, name="step")
+def step(task: Any, number: int, action: str = "") -> int:
+    """Record this run, perform ``action`` and return ``number``."""
+    runs = Path(os.environ["RUNS"])
+    run = {
+        "number": number,
+        "pid": os.getpid(),
+        "node": task.request.hostname,
+        "redelivered": task.request.delivery_info["redelivered"],
+        "kib": resident(os.getpid()),
+    }
+    with runs.open("a", encoding="utf-8") as file:
+        file.write(json.dumps(run) + "\n")
+    released = runs.with_name(f"release-{number}")
+    if action == "block":
+        while not released.exists():
+            time.sleep(0.02)
+    elif action == "crash" and not released.exists():
+        released.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    elif action == "fail":
+        raise ValueError(number)
+    elif action == "sleep":
+        time.sleep(0.4)
+    elif action == "leak":
+        leaked.append(b"x" * 4 * MEBIBYTE)
+    elif action == "cycle":
+        cycle: list[Any] = [b"x" * 4 * MEBIBYTE]
+        cycle.append(cycle)
+    return number
