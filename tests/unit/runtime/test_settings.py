@@ -280,6 +280,6 @@ def test_a_cluster_file_s_passwords_are_not_in_its_repr(file: Path) -> None:
 def test_a_missing_or_broken_cluster_file_is_told_by_its_path(tmp_path: Path) -> None:
     with pytest.raises(NoClusterError, match=r"client\.json"):
         ClusterFile.load(tmp_path / "client.json")
-    (tmp_path / "client.json").write_text('{"cluster": "x", "colour": "red", "queues": []}')
-    with pytest.raises(BadInputError, match="colour"):
+    (tmp_path / "client.json").write_text('{"cluster": "x", "queues": []}')
+    with pytest.raises(BadInputError, match=r"client\.json.*broker_url"):
         ClusterFile.load(tmp_path / "client.json")
