@@ -12,7 +12,6 @@ import contextlib
 import json
 import re
 import socket
-import threading
 import time
 from dataclasses import dataclass
 from functools import cached_property
@@ -69,9 +68,6 @@ _MOST_CONNECTIONS = 10_000
 _SENTINEL_TIMEOUT = 1.5
 #: Milliseconds within which a replica has to confirm what was stored.
 _CONFIRM_TIMEOUT = 2_000
-#: Characters of a result that is sent without waiting for the answer to the one before it: those that were
-#: are kept until then.
-_MOST_UNANSWERED = 2**16
 #: Seconds after which a client that waits looks for its results itself, should a message have been lost.
 _LOOK_INTERVAL = 10.0
 
@@ -490,47 +486,6 @@ def _tasks_of(result: Any) -> Iterator[Any]:
         yield from _tasks_of(one) if isinstance(one, ResultSet) else [one]
 
 
-class Unanswered:
-    """Results that ``backend`` has sent to the store, whose answers nobody has read yet."""
-
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-        self._connection: Any = None
-        #: The commands of each.
-        self._sent: list[list[tuple[Any, ...]]] = []
-        #: A task's own threads may ask for results meanwhile.
-        self._lock = threading.RLock()
-
-    def send(self, commands: list[tuple[Any, ...]]) -> None:
-        """Send the ``commands`` that store a result: who waits for it gets it now."""
-        with self._lock:
-            self._sent.append(commands)
-            try:
-                if self._connection is None:
-                    self._connection = self._backend.client.connection_pool.get_connection()
-                self._connection.send_packed_command(self._connection.pack_commands(commands))
-            except _AWAY:
-                self.read()
-
-    def read(self) -> None:
-        """Wait until the store has all of them; what it does not answer for is stored anew."""
-        with self._lock:
-            sent, self._sent = self._sent, []
-            connection, self._connection = self._connection, None
-            answered = 0
-            if connection:
-                try:
-                    for commands in sent:
-                        self._backend.check([connection.read_response() for _ in commands])
-                        answered += 1
-                except Exception:  # noqa: BLE001 - of a connection that it has closed, redis-py reads an AttributeError
-                    connection.disconnect()
-                finally:
-                    self._backend.client.connection_pool.release(connection)
-            for commands in sent[answered:]:
-                self._backend.ensure(self._backend.execute, (commands,))
-
-
 class Backend(celery_redis.SentinelBackend):
     """Celery's result backend on the cluster's result store.
 
@@ -539,7 +494,6 @@ class Backend(celery_redis.SentinelBackend):
     """
 
     ResultConsumer = ResultConsumer
-    _unanswered: Unanswered | None = None
 
     @cached_property
     def _cluster(self) -> ClusterFile:
@@ -623,12 +577,7 @@ class Backend(celery_redis.SentinelBackend):
         stored = self.encode(meta)
         if len(stored) > sizes.LARGEST_MESSAGE:  # with the task's arguments, and the ids of those it called
             sizes.check_result(self.encode(result))
-        key = self.get_key_for_task(task_id)
-        is_counted = request and request.chord  # by the next command, which must not be earlier
-        if self._unanswered and state == states.SUCCESS and not is_counted and len(stored) < _MOST_UNANSWERED:
-            self._unanswered.send(self._commands(key, stored))
-        else:
-            self._set_with_state(key, stored, state)
+        self._set_with_state(self.get_key_for_task(task_id), stored, state)
         return result
 
     def _get_result_meta(
@@ -643,20 +592,6 @@ class Backend(celery_redis.SentinelBackend):
                     meta[field] = text
         return meta
 
-    @contextlib.contextmanager
-    def answered_together(self) -> Iterator[None]:
-        """Have no task that succeeds meanwhile wait for the store's answer; all are there at the end.
-
-        Raises:
-            redis.exceptions.RedisError: the store refuses one.
-        """
-        unanswered = self._unanswered = Unanswered(self)
-        try:
-            yield
-        finally:
-            self._unanswered = None
-            unanswered.read()
-
     def prepare_exception(self, exc: Any, serializer: str | None = None) -> Any:
         """Return an exception as it is stored, none of its texts too long."""
         prepared = super().prepare_exception(exc, serializer)
@@ -666,8 +601,6 @@ class Backend(celery_redis.SentinelBackend):
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         """Return what is stored of a task, or that it was revoked or shall end."""
-        if self._unanswered:
-            self._unanswered.read()
         task_id = bytes_to_str(task_id)
         with self.client.pipeline(transaction=False) as commands:
             commands.get(self.get_key_for_task(task_id))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -190,40 +189,8 @@ def test_a_small_result_of_large_arguments_is_stored(store: Store) -> None:
     assert backend.get_result("small") == 1
 
 
-def test_a_result_is_there_before_its_answer_was_read(store: Store) -> None:
-    backend, caller = store.app("worker").backend, store.app("producer").backend
-    with backend.answered_together():
-        for number in range(100):
-            backend.mark_as_done(f"early-{number}", number, Context(task="add"))
-        wait_until("the last result is there", lambda: caller.get_result("early-99") == 99)
-        assert backend.get_result("early-50") == 50, "the task itself may ask"
-    assert [caller.get_result(f"early-{number}") for number in range(100)] == list(range(100))
-
-
-def test_what_the_store_did_not_answer_for_is_stored_anew(store: Store) -> None:
-    backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
-    with backend.answered_together():
-        backend.mark_as_done("first", 1, Context(task="add"))
-        admin.client_pause(60_000, all=False)
-        backend.mark_as_done("second", 2, Context(task="add"))
-        admin.client_kill_filter(user="worker")
-        admin.client_unpause()
-    assert [backend.get_result(one) for one in ("first", "second")] == [1, 2]
-
-
-def test_results_are_stored_though_their_connection_is_closed_between_two(store: Store) -> None:
-    backend = store.app("worker").backend
-    with backend.answered_together():
-        backend.mark_as_done("third", 3, Context(task="add"))
-        backend._unanswered._connection._sock.shutdown(socket.SHUT_RDWR)
-        for _ in range(2):  # the first may still be taken by the system
-            backend.mark_as_done("fourth", 4, Context(task="add"))
-    assert [backend.get_result(one) for one in ("third", "fourth")] == [3, 4]
-
-
-def _in_a_batch(backend: Any, key: str) -> None:
-    with backend.answered_together():
-        backend.mark_as_done(key.removeprefix("celery-task-meta-"), 1, Context(task="add"))
+def _result(backend: Any, key: str) -> None:
+    backend.mark_as_done(key.removeprefix("celery-task-meta-"), 1, Context(task="add"))
 
 
 WRITES: dict[str, Callable[[Any, str], Any]] = {
@@ -231,7 +198,7 @@ WRITES: dict[str, Callable[[Any, str], Any]] = {
     "pipeline": lambda backend, key: backend.client.pipeline(transaction=False).set(key, "NOPERM").execute(),
     "transaction": lambda backend, key: backend.client.pipeline(transaction=True).set(key, 1).execute(),
     "script": lambda backend, key: backend.client.register_script("redis.call('SET', KEYS[1], 1)")([key]),
-    "batch": _in_a_batch,
+    "result": _result,
 }
 
 
