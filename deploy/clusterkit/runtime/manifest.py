@@ -8,6 +8,7 @@ and the release gate read the names.
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import sys
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.app.defaults import DEFAULTS
+from celery.app.trace import task_has_custom
 from celery.app.utils import find_app
 
 import clusterkit.runtime
@@ -50,11 +52,13 @@ def manifest(app: Celery) -> dict[str, Any]:
     processes have about that much before they run anything.
 
     Raises:
-        BadInputError: it has no task of its own, or nobody called `configure`.
+        BadInputError: it has no task of its own, nobody called `configure`, or a task is an `async def` or a
+            generator function.
     """
     app.loader.import_default_modules()
     app.finalize()
     _check(app)
+    _check_bodies_run(app)
     default = app.conf.task_default_queue
     if default in {DEFAULT, DEFAULTS["task_default_queue"]}:  # the second with `celery_settings: stock`
         default = None
@@ -85,6 +89,39 @@ def _check(app: Celery) -> None:
             f"the app {app.main} has no task of its own",
             next_step="name the modules with its tasks: Celery(..., include=[...]) or autodiscover_tasks()",
         )
+
+
+def _check_bodies_run(app: Celery) -> None:
+    """Refuse tasks whose call only creates a coroutine or a generator: Celery never runs their bodies."""
+    kinds = {
+        "async def": inspect.iscoroutinefunction,
+        "async generator": inspect.isasyncgenfunction,
+        "generator": inspect.isgeneratorfunction,
+    }
+    found = [
+        f"{name}: {kind}"
+        for name, task in sorted(app.tasks.items())
+        for kind, matches in kinds.items()
+        if matches(_called(task))
+    ]
+    if found:
+        raise BadInputError(
+            "\n  ".join(["Celery would never run the body of these tasks:", *found]),
+            next_step="make each a plain function: call asyncio.run(...) in it, or return a list",
+        )
+
+
+def _called(task: Any) -> Any:
+    """Return the app's outermost function that a worker calls to run ``task``.
+
+    Only Celery's own wrappers (`autoretry_for`, `pydantic`) are skipped. A wrapper or a `__call__` of the app
+    may run the coroutine; if it does not, the task fails in the worker (`worker.failures`).
+    """
+    function = task.__call__ if task_has_custom(task, "__call__") else task.run
+    return inspect.unwrap(
+        function,
+        stop=lambda one: not getattr(one, "__globals__", {}).get("__name__", "").startswith("celery."),
+    )
 
 
 def _queue(app: Celery, name: str) -> str | None:

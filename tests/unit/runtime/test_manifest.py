@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import json
 import subprocess
 import sys
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Celery
+from asgiref.sync import async_to_sync
+from celery import Celery, Task
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.base.no_loss import NO_LOSS
+from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.manifest import DEFAULT, manifest
 
 
@@ -181,3 +186,49 @@ def test_an_app_that_no_worker_could_run_is_refused(
     done = look(tmp_path, TALKS.replace(was, becomes))
     assert (done.returncode, done.stdout) == (2, "")
     assert said in done.stderr
+
+
+async def fetch(_: int = 0) -> None:
+    pass
+
+
+def pages(_: int = 0) -> Iterator[None]:
+    yield
+
+
+async def stream(_: int = 0) -> AsyncIterator[None]:
+    yield
+
+
+@pytest.mark.parametrize(
+    ("function", "kind"), [(fetch, "async def"), (pages, "generator"), (stream, "async generator")]
+)
+def test_tasks_whose_body_would_never_run_are_refused_by_name(app: Celery, function: Any, kind: str) -> None:
+    retry = {"autoretry_for": (OSError,)}
+    variants: dict[str, dict[str, Any]] = {
+        "plain": {},
+        "bound": {"bind": True},
+        "retried": retry,
+        "validated": {"pydantic": True},
+        "all": {"bind": True, "pydantic": True, **retry},
+    }
+    for name, options in variants.items():
+        app.task(name=name, shared=False, **options)(function)
+    app.register_task(type("Own", (Task,), {"name": "class", "run": function, **retry}))
+    app.register_task(type("Own", (Task,), {"name": "call", "run": work, "__call__": function}))
+    with pytest.raises(BadInputError) as refused:
+        manifest(app)
+    named = str(refused.value).split("\n  ")[1:]
+    assert named == [f"{name}: {kind}" for name in sorted([*variants, "class", "call"])]
+
+
+def test_wrappers_that_run_the_coroutine_are_accepted(app: Celery) -> None:
+    @functools.wraps(fetch)
+    def wrapper() -> None:
+        asyncio.run(fetch())
+
+    base = type("Own", (Task,), {"__call__": lambda task: asyncio.run(task.run())})
+    app.task(name="wrapper", shared=False, autoretry_for=(OSError,))(wrapper)
+    app.task(name="asgiref", shared=False)(functools.wraps(fetch)(async_to_sync(fetch)))
+    app.task(name="base", shared=False, base=base)(fetch)
+    assert manifest(app)["tasks"].keys() >= {"wrapper", "asgiref", "base"}

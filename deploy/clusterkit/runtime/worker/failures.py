@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 
 from billiard.common import terminate_handler_fired
@@ -43,6 +44,8 @@ _WORK: Final = ("fun", "task_before_start")
 _HANDLERS: Final = ("task_on_success", "task_after_return")
 #: Handlers that Celery looks up at the task when it needs them.
 _HANDLERS_OF_TASK: Final = ("on_failure", "on_retry")
+#: What a call returns that has not run the function's body.
+_LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
 
 
 class TaskExitedError(RuntimeError):
@@ -165,15 +168,24 @@ def _cells(task: Any, tracer: Any) -> dict[str, Any]:
 
 
 def _failing(work: Callable[..., Any]) -> Callable[..., Any]:
-    """Return ``work``, which raises nothing but an ``Exception`` unless the node ends it."""
+    """Return ``work``, which raises nothing but an ``Exception`` unless the node ends it.
+
+    Returning a coroutine or a generator is a ``TypeError``: with `ignore_result`, Celery reports a success.
+    """
 
     def call(*args: Any, **kwargs: Any) -> Any:
         try:
-            return work(*args, **kwargs)
+            result = work(*args, **kwargs)
         except BaseException as error:
             if isinstance(error, Exception) or is_ended_by_node(error):
                 raise
             raise TaskExitedError(f"the task raised {safe_repr(error)}") from error
+        if type(result) in _LAZY:
+            raise TypeError(
+                f"the task returned {result!r}, which Celery does not run;"
+                " call asyncio.run(...) in the task, or return a list"
+            )
+        return result
 
     return call
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import uuid
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,7 @@ from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.worker.consumer import Consumer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator
 
 
 class OwnError(BaseException):
@@ -205,3 +206,30 @@ def test_a_greenlet_that_the_node_ends_has_neither_failed_nor_succeeded(node: No
     with pytest.raises(KeyboardInterrupt):  # GreenletExit would only be returned
         running.throw(KeyboardInterrupt())
     assert not node.app.AsyncResult("ended").ready()
+
+
+async def coroutine() -> None:
+    pass
+
+
+def generator() -> Iterator[None]:
+    yield
+
+
+async def async_generator() -> AsyncIterator[None]:
+    yield
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("base", [celery.Task, Plain], ids=["usual class", "own class"])
+@pytest.mark.parametrize("body", [coroutine, generator, async_generator])
+def test_a_task_that_returns_a_body_that_never_ran_fails(
+    node: Node, body: Callable[[], Any], base: Any
+) -> None:
+    def wrapper() -> Any:
+        return body()
+
+    _, result = run(node, wrapper, base=base, ignore_result=True, store_errors_even_if_ignored=True)
+    assert result.state == "FAILURE"
+    assert f"object {body.__name__}" in str(result.result)
+    gc.collect()  # the coroutine warns when it is collected
