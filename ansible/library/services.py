@@ -79,9 +79,14 @@ pending:
   returned: always
 joining:
   description: The services that run beside the one that they shall replace, as C(name) and C(replaces).
-    They have to be promoted or discarded.
+    They have to be promoted or discarded. With O(keep_serving), C(replaces) is empty for a new service.
   type: list
   elements: dict
+  returned: always
+leaving:
+  description: Names of the services that are no longer listed, and that O(keep_serving) left running.
+  type: list
+  elements: str
   returned: always
 pids:
   description: The main process of each service in RV(joining), by its name.

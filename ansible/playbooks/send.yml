@@ -1,6 +1,7 @@
 ---
 # Brings a release to every host that runs some of it, and imports it there. No service is touched.
 #   cluster_release_sent   true: nothing points at it yet
+#   cluster_required_tasks task names without which the release is refused
 - name: The packages, without which the app may not be importable
   ansible.builtin.import_playbook: packages.yml
 
@@ -22,6 +23,7 @@
           'queues': cluster_files.worker.queues + ['(default)'],
           'default_queue': '(default)'}) }}
       release_app_environment: "{{ cluster_app_environments.scheduler }}"
+      release_required_tasks: "{{ cluster_required_tasks | default([]) }}"
       release_outbox: "{{ cluster.outbox }}"
       release_directory: "{{ cluster.home }}/releases"
       # The app is imported once to see whether it can be: not as root.

@@ -33,6 +33,19 @@ def test_a_second_up_changes_nothing(compose: Any) -> None:
     assert starts(compose) == before
 
 
+def test_up_refuses_a_release_that_lacks_a_task(compose: Any) -> None:
+    before, record = starts(compose), compose.home / "releases.json"
+    content = record.read_text()
+    entries = json.loads(content)
+    entries[-1]["tasks"]["tasks.gone"] = "cpu"  # as if the running release had it; saves building an image
+    record.write_text(json.dumps(entries))
+    try:
+        assert "tasks.gone: queue cpu holds" in compose.command("up", code=8).stderr
+    finally:
+        record.write_text(content)
+    assert starts(compose) == before
+
+
 def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
     status = compose.status()
     assert status["healthy"], status["problems"]

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import ENVIRONMENT, ROOT, LocalCluster, eventually
+from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 from load import SOURCE, Load, began, new_version
 
 APP: dict[str, Any] = {
@@ -27,7 +27,9 @@ LONG = 20
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source of the app that the cluster runs."""
-    return Path(shutil.copytree(SOURCE, tmp_path_factory.mktemp("ledger") / "source"))
+    folder = Path(shutil.copytree(SOURCE, tmp_path_factory.mktemp("ledger") / "source"))
+    new_version(folder, "one")
+    return folder
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +90,7 @@ def test_a_retry_that_waits_outlives_a_restart_of_the_broker(cluster: LocalClust
         # Later than a service has to stay up to count as started.
         (
             ("import sys", 'if "worker" in sys.argv: time.sleep(6); raise RuntimeError("no licence")'),
-            "ended, so what was before goes on",
+            "exited during start-up; no running node was stopped",
         ),
     ],
     ids=["cannot be imported", "lacks a task", "has a task without a queue", "has workers that end"],
@@ -117,6 +119,68 @@ def test_a_release_to_a_queue_that_was_never_declared_is_refused(cluster: LocalC
         runs_as(cluster, before)
     finally:
         cluster.settings(**settings)
+
+
+def running_version(cluster: LocalCluster) -> str:
+    return str(cluster.producer().send_task("ledger.app.spare").get(timeout=PATIENCE))
+
+
+@pytest.fixture
+def settings(cluster: LocalCluster, source: Path) -> Iterator[dict[str, Any]]:
+    """The settings of the running cluster, with the source of its release; a test may write others."""
+    new_version(source, running_version(cluster))
+    settings = {**APP, "app_source": str(source)}
+    yield settings
+    cluster.settings(**settings)
+
+
+def test_up_imports_an_installed_release_again_when_celery_app_changes(
+    cluster: LocalCluster, settings: dict[str, Any]
+) -> None:
+    before = cluster.running()
+    nodes = [{"name": "other", "queues": ["default"], "concurrency": 1}]
+    cluster.settings(**{**settings, "celery_app": "ledger.typo:app", "worker_nodes": nodes})
+    refused = cluster.make("cluster-up", code=8).stderr
+    assert "No module named 'ledger.typo'" in refused
+    assert cluster.running() == before
+
+
+def test_up_refuses_a_release_that_lacks_a_task(
+    cluster: LocalCluster, source: Path, settings: dict[str, Any]
+) -> None:
+    before = cluster.running()
+    new_version(source, "broken", 'app.tasks.unregister("ledger.app.spare")')
+    refused = cluster.make("cluster-up", code=8).stderr
+    assert "ledger.app.spare: queue default holds" in refused
+    assert "ALLOW_MISSING=1" in refused
+    assert cluster.running() == before
+
+
+def test_up_refuses_async_and_generator_tasks(
+    cluster: LocalCluster, source: Path, settings: dict[str, Any]
+) -> None:
+    before = cluster.running()
+    tasks = ("async def fetch(): pass", "def pages(): yield")
+    new_version(source, "broken", *(f"@app.task(ignore_result=True)\n{task}" for task in tasks))
+    refused = cluster.make("cluster-up", code=8).stderr
+    assert "ledger.app.fetch: async def" in refused
+    assert "ledger.app.pages: generator" in refused
+    assert cluster.running() == before
+
+
+def test_up_keeps_a_removed_node_until_its_replacement_serves(
+    cluster: LocalCluster, source: Path, settings: dict[str, Any]
+) -> None:
+    before = cluster.running()
+    # Later than a service has to stay up to count as started, and before it consumes.
+    exits = 'if "worker" in sys.argv: time.sleep(6); raise RuntimeError("no licence")'
+    new_version(source, "broken", "import sys", exits)
+    nodes = [{"name": "other", "queues": ["default"], "concurrency": 1}]
+    cluster.settings(**{**settings, "worker_nodes": nodes})
+    refused = cluster.make("cluster-up", code=5).stderr
+    assert "no licence" in refused
+    runs_as(cluster, before)
+    assert running_version(cluster) != "broken"
 
 
 def test_a_rollback_goes_back_and_an_up_leaves_it_there(cluster: LocalCluster) -> None:

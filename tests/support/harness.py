@@ -98,7 +98,8 @@ class LocalCluster:
         return done
 
     def up(self) -> dict[str, Any]:
-        result: dict[str, Any] = json.loads(self.make("cluster-up", "JSON=1").stdout)
+        """Deploy the inventory; its app may be another one than the running app."""
+        result: dict[str, Any] = json.loads(self.make("cluster-up", "JSON=1", "ALLOW_MISSING=1").stdout)
         self.deployed = self.variables.read_text()
         return result
 

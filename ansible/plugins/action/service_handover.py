@@ -49,7 +49,10 @@ class ActionModule(ActionBase):
                 except subprocess.TimeoutExpired:
                     if ended := self._ended(task_vars):
                         command.kill()
-                        return f"{', '.join(ended)} ended, so what was before goes on", ended
+                        return (
+                            f"{', '.join(ended)} exited during start-up; no running node was stopped",
+                            ended,
+                        )
                 else:
                     failure = said.strip() or f"exit status {command.returncode}"
                     return (failure if command.returncode else ""), output.split()

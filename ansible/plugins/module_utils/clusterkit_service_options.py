@@ -129,6 +129,12 @@ SERVICES: dict[str, dict[str, Any]] = {
         "Whether services that run and have changed are restarted. If not, they are returned as"
         " RV(pending), also by later runs, until something restarts them.",
     ),
+    "keep_serving": _default(
+        False,  # noqa: FBT003 - the default is what it says
+        "Whether services with O(services[].handover) that run and are no longer listed keep running, as"
+        " RV(leaving), until a run without this option. A service that was not in the set is then returned in"
+        " RV(joining), too.",
+    ),
     "supervisor_bin": _default(
         "",
         "Directory that holds the C(supervisord) command, of an environment that has the kit. Needed with"

@@ -29,17 +29,19 @@ class Changes:
     removed: set[str] = field(default_factory=set)
     # These run on as they were started, although they changed since.
     pending: set[str] = field(default_factory=set)
-    # These run beside the one that they shall replace: new name -> old name.
+    # These run beside the one that they shall replace: new name -> old name, empty if there is none.
     joining: dict[str, str] = field(default_factory=dict)
     # Of these: new name -> its process, and how far its log had come before.
     pids: dict[str, int] = field(default_factory=dict)
     log_starts: dict[str, float] = field(default_factory=dict)
     # These were asked to end, and are not waited for.
     retired: set[str] = field(default_factory=set)
+    # These are no longer listed, and keep running until the listed ones serve.
+    leaving: set[str] = field(default_factory=set)
 
     def result(self) -> dict[str, Any]:
         """Return what the module returns of it."""
-        names = ("started", "restarted", "removed", "pending", "retired")
+        names = ("started", "restarted", "removed", "pending", "retired", "leaving")
         return {
             **{name: sorted(getattr(self, name)) for name in names},
             "joining": [{"name": new, "replaces": old} for new, old in sorted(self.joining.items())],
@@ -133,9 +135,10 @@ class Run:
             self._member(one, service) for one in self._own.values() if base(one.name) == service["name"]
         ]
         name, replaces = decide(service["name"], members)
-        if replaces:
+        unproved = self._options["keep_serving"] and all(member.mark != ACTIVE for member in members)
+        if replaces or unproved:
             self.changes.joining[name] = replaces
-        return self._described(service, slot(name), NEW if replaces else ACTIVE)
+        return self._described(service, slot(name), NEW if name in self.changes.joining else ACTIVE)
 
     def _member(self, one: Installed, service: Mapping[str, Any]) -> Member:
         state = self._states[one.name]
@@ -156,6 +159,13 @@ class Run:
             state, mark = self._states[name], self._own[name].mark
             if not state.there or not (mark or base(name) in with_slots):
                 self.changes.removed.add(name)
+            elif (
+                self._options["keep_serving"]
+                and mark == ACTIVE
+                and state.runs
+                and base(name) not in with_slots
+            ):
+                self.changes.leaving.add(name)
             elif mark != RETIRED or not state.ends:
                 # Asked again: the run that marked it may have been interrupted before it asked.
                 self.changes.retired.add(name)

@@ -46,6 +46,7 @@ def plan(found: Found, *names: str, handover: bool = True) -> dict[str, Any]:
         "environment": {},
         "directories": [],
         "restart": True,
+        "keep_serving": False,
         "timeout": 1,
     }
     result = Run(found, {**common, "services": services}).changes.result()

@@ -387,6 +387,19 @@ def test_a_new_one_that_is_discarded_leaves_nothing_behind(supervised: Call, cal
     assert supervised([handed_over("a")])["changed"] is False
 
 
+def test_a_removed_service_keeps_serving_until_a_later_run_ends_it(
+    supervised: Call, call: Call, home: Path
+) -> None:
+    supervised([handed_over("a")])
+    pid = states(call, home)["a"]["pid"]
+    for _ in range(2):  # the second run follows an interrupted one
+        result = supervised([handed_over("b")], keep_serving=True)
+        assert (result["leaving"], result["joining"]) == (["a"], [{"name": "b", "replaces": ""}])
+    promote(call, home, "b")
+    assert states(call, home)["a"]["pid"] == pid
+    assert supervised([handed_over("b")])["retired"] == ["a"]
+
+
 def test_a_service_with_slots_that_left_the_set_ends_in_its_own_time(
     supervised: Call, call: Call, home: Path
 ) -> None:

@@ -14,8 +14,10 @@ ANSIBLE = Path(__file__).parents[3] / "ansible"
 #: What joins; what did not start does not.
 JOINING = (
     "{{ [] if failing == 'started' and inventory_hostname == 'h2'"
-    " else [{'name': 'worker-cpu.b', 'replaces': 'worker-cpu'}] }}"
+    " else [{'name': 'worker-cpu.b', 'replaces': '' if moved else 'worker-cpu'}] }}"
 )
+#: With `moved` no node replaces one of its name; h1 has a node that left the inventory.
+LEAVING = "{{ ['worker-old'] if moved and inventory_hostname == 'h1' else [] }}"
 LOGGED = "{{ ['boom on ' ~ inventory_hostname] if service_log_starts else [] }}"
 PLAY = {
     "hosts": "all",
@@ -61,10 +63,16 @@ def folder(tmp_path: Path) -> Path:
         "main": [
             {
                 "ansible.builtin.set_fact": {
-                    "service_result": {"joining": JOINING, "pids": {}, "log_starts": {"worker-cpu.b": 1}}
+                    "service_result": {
+                        "joining": JOINING,
+                        "leaving": LEAVING,
+                        "pids": {},
+                        "log_starts": {"worker-cpu.b": 1},
+                    }
                 }
             },
-            noting("started"),
+            {**noting("started"), "when": "service_keep_serving | default(false)"},
+            {**noting("removed"), "when": "not service_keep_serving | default(false)"},
         ],
         "discard": [
             noting("discarded"),
@@ -78,12 +86,13 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def run(folder: Path, failing: str) -> tuple[set[str], str]:
+def run(folder: Path, failing: str, *, moved: bool = False) -> tuple[set[str], str]:
     """Run the play; return what was noted, and what was said."""
     done = subprocess.run(
         [
             str(Path(sys.executable).parent / "ansible-playbook"),
             *("--inventory", "h1,h2,", "--connection", "local", "--extra-vars", f"failing={failing}"),
+            *("--extra-vars", json.dumps({"moved": moved})),
             str(folder / "play.yml"),
         ],
         env={
@@ -122,3 +131,11 @@ def test_when_those_of_one_do_not_serve_both_are_taken_back_and_its_log_is_shown
 def test_what_took_over_is_never_taken_back(folder: Path) -> None:
     noted, _ = run(folder, "promoted")
     assert noted == {"started-h1", "started-h2", "promoted-h1"}
+
+
+@pytest.mark.parametrize(("failing", "removed"), [("nothing", {"removed-h1"}), ("waited", set())])
+def test_a_removed_node_is_stopped_only_after_the_new_nodes_of_all_hosts_serve(
+    folder: Path, failing: str, removed: set[str]
+) -> None:
+    noted, _ = run(folder, failing, moved=True)
+    assert {one for one in noted if one.startswith("removed")} == removed

@@ -44,6 +44,11 @@ argument_specs:
         type: str
         default: ""
         description: Where the app's outbox is, as C(clusterkit.runtime.outbox) takes it; empty for none.
+      release_required_tasks:
+        type: list
+        elements: str
+        default: []
+        description: Task names that the release must have; it is refused without one of them.
       release_directory: &release_directory
         type: path
         required: true

@@ -3,6 +3,11 @@ __release_path: "{{ release_directory }}/{{ release_id }}"
 # Written last: a release without it was interrupted and is installed again. Named after the archive, because a virtual
 # environment is of no use any more once the host got another Python.
 __release_manifest: "{{ __release_path }}/{{ release_archive | basename | splitext | first }}.json"
+# Everything besides the release itself that the result of the import depends on.
+__release_inputs: >-
+  {{ [release_app, release_cluster_file, release_app_environment, release_outbox] | to_json(sort_keys=true) | hash('sha256') }}
+__release_inputs_file: "{{ __release_path }}/import.sha256"
+__release_missing: "{{ release_required_tasks | difference(__release_offers.tasks | list) }}"
 __release_offers: "{{ release_manifest.stdout | from_json }}"
 # A release of an older kit does not tell of its schedule, nor what its settings name.
 __release_called: >-

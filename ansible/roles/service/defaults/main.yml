@@ -7,6 +7,7 @@ service_supervisor_bin: ""
 service_start_timeout: 30
 service_user: ""
 service_restart: true
+service_keep_serving: false
 service_names: []
 service_log_lines: 50
 service_log_cursors: {}

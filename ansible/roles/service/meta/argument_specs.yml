@@ -68,6 +68,12 @@ argument_specs:
           later runs too, until something restarts them.
         type: bool
         default: true
+      service_keep_serving:
+        description: >-
+          Whether running services with C(handover) that are no longer in the list keep running until a run without this
+          option. C(service_result.leaving) names them, and new services are in C(service_result.joining).
+        type: bool
+        default: false
   stop:
     short_description: Stop services
     description:

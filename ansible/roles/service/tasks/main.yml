@@ -10,6 +10,7 @@
     environment: "{{ service_environment }}"
     user: "{{ service_user }}"
     restart: "{{ service_restart }}"
+    keep_serving: "{{ service_keep_serving }}"
     supervisor_bin: "{{ service_supervisor_bin }}"
     log_directory: "{{ service_log_directory }}"
     timeout: "{{ service_start_timeout }}"

@@ -2,3 +2,4 @@
 worker_user: clusterkit-worker
 worker_app_environments: {}
 worker_log_level: INFO
+worker_keep_removed: false

@@ -57,6 +57,12 @@ argument_specs:
         type: str
         default: INFO
         description: Least severe messages the nodes log.
+      worker_keep_removed:
+        type: bool
+        default: false
+        description: >-
+          Whether nodes that are no longer in C(worker_nodes) keep running, because their replacements may be on hosts of a
+          later run. Otherwise they are stopped after the new nodes of all hosts serve.
   leave:
     short_description: Stop the worker nodes of a host, and keep them from starting again
     description:

@@ -11,16 +11,17 @@
         service_set: workers
         service_user: "{{ worker_user }}"
         service_list: "{{ __worker_services }}"
+        service_keep_serving: true
         service_directories: "{{ __worker_directories + __worker_writable }}"
         service_files: "{{ __worker_files + __worker_size_files }}"
 
     - name: Wait until the new nodes serve
       service_handover:
-        argv: "{{ worker_handover_command + [inventory_hostname, __worker_joining | to_json, __worker_queues | to_json] }}"
+        argv: "{{ worker_handover_command + [inventory_hostname, __worker_unproved | to_json, __worker_queues | to_json] }}"
         backend: "{{ service_backend }}"
         home: "{{ service_home }}"
         pids: "{{ service_result.pids }}"
-      when: __worker_joining | length > 0
+      when: __worker_unproved | length > 0 and __worker_replacing
   rescue:
     # Empty where nothing went wrong: another host failed.
     - name: Keep what went wrong
@@ -51,3 +52,15 @@
   vars:
     service_names: "{{ __worker_joining | map(attribute='name') }}"
   when: __worker_joining | length > 0
+
+# Last: the nodes that take over their queues may be on another host.
+- name: Stop the nodes that are no longer in the inventory
+  ansible.builtin.include_role:
+    name: service
+    rolespec_validate: false
+  vars:
+    service_set: workers
+    service_user: "{{ worker_user }}"
+    service_list: "{{ __worker_services }}"
+    service_directories: "{{ __worker_directories + __worker_writable }}"
+  when: service_result.leaving | default([]) | length > 0 and not worker_keep_removed

@@ -32,6 +32,16 @@ __worker_common: >-
   --without-gossip --without-mingle --task-events --loglevel {{ worker_log_level }}
 # What runs beside the nodes that it shall replace.
 __worker_joining: "{{ service_result.joining | default([]) }}"
+# With the nodes that were down: they may take over a queue, too.
+__worker_unproved: >-
+  {{ __worker_joining + service_result.started | default([]) | map('community.general.dict_kv', 'name')
+  | map('combine', {'replaces': ''}) | list }}
+# Whether a running node on any host will be stopped. If not, nothing depends on the new nodes yet.
+__worker_results: "{{ ansible_play_hosts | map('extract', hostvars, 'service_result') }}"
+__worker_replacing: >-
+  {{ worker_keep_removed
+  or __worker_results | map(attribute='leaving', default=[]) | flatten | length > 0
+  or __worker_results | map(attribute='joining', default=[]) | flatten | selectattr('replaces') | list | length > 0 }}
 __worker_queues: "{{ dict(worker_nodes | map(attribute='name') | zip(worker_nodes | map(attribute='queues'))) }}"
 # A hook runs as the nodes do: by their user, in their directory, with nothing of the shell in which the kit's command was typed.
 __worker_owner: "{{ worker_user if service_backend == 'systemd' else '' }}"

@@ -18,7 +18,7 @@ from clusterkit.ops.live import metrics, playbook, probing, session, status
 from clusterkit.ops.plan import addresses, topology
 from clusterkit.ops.record import appenvironment, releases
 from clusterkit.ops.record.lock import alone, note
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -174,7 +174,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         progress.start(_GATE)
         _check_queues(cluster)
         if not options.allow_missing:
-            _check_tasks(cluster, old_tasks, tasks, strict=action.how == "release")
+            check_tasks(cluster, old_tasks, tasks, strict=action.how == "release")
         entry = releases.new_entry(
             ready.built.id, action.how, cluster.app_source, tasks, pinned=action.pinned
         )
@@ -183,12 +183,14 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             record.begin(entry)
             _tell_first(cluster, ready, changed, progress)
             try:
-                _hand_over(cluster, ready, order[0], progress)
+                leaving = _hand_over(cluster, ready, order[0], progress)
             except DeployError as error:
                 record.give_up()
                 _take_back(cluster, ready, changed, before, progress)
                 raise _canary_failed(ready.built.id, order[0], record.unfinished, error) from error
-            _others(cluster, ready, order, progress)
+            if _others(cluster, ready, order, progress) or leaving:
+                # Stop the removed nodes only now: their replacements may have been in a later batch.
+                playbook.run(cluster, _WORKERS, ready.variables, progress)
             if not changed.only_gone:
                 playbook.run(cluster, _SWITCH, ready.variables, progress)
             ready.keys.write_cluster_files(cluster, tasks)
@@ -241,23 +243,26 @@ def _take_back(
         playbook.run(cluster, _SWITCH, {**ready.variables, "cluster_release": earlier}, progress)
 
 
-def _hand_over(cluster: Cluster, ready: Prepared, hosts: tuple[str, ...], progress: Progress) -> None:
-    """Hand the worker nodes of ``hosts`` over."""
-    playbook.run(cluster, _WORKERS, {**ready.variables, "cluster_batch": ",".join(hosts)}, progress)
+def _hand_over(cluster: Cluster, ready: Prepared, hosts: tuple[str, ...], progress: Progress) -> bool:
+    """Hand the worker nodes of ``hosts`` over; return whether removed nodes still run there."""
+    variables = {**ready.variables, "cluster_batch": ",".join(hosts), "worker_keep_removed": True}
+    outcome = playbook.run(cluster, _WORKERS, variables, progress)
     note(hosts, ready.built.id)
+    return any(result.get("leaving") for result in outcome.all())
 
 
 def _others(
     cluster: Cluster, ready: Prepared, order: tuple[tuple[str, ...], ...], progress: Progress
-) -> None:
-    """Hand over after the canary, batch after batch; the first that fails is the last."""
-    done = [*order[0]]
+) -> bool:
+    """Hand over after the canary, batch after batch, until one fails; return what ``_hand_over`` does."""
+    done, leaving = [*order[0]], False
     for hosts in order[1:]:
         try:
-            _hand_over(cluster, ready, hosts, progress)
+            leaving |= _hand_over(cluster, ready, hosts, progress)
         except DeployError as error:
             raise _failed(cluster, ready.built.id, hosts, done, error) from error
         done += hosts
+    return leaving
 
 
 def _prove(cluster: Cluster, progress: Progress) -> None:
@@ -324,20 +329,34 @@ def _check_queues(cluster: Cluster) -> None:
         )
 
 
-def _check_tasks(
-    cluster: Cluster, old: dict[str, str | None], new: dict[str, str | None], *, strict: bool
+def required_tasks(old: dict[str, str | None]) -> list[str]:
+    """Return the names in ``old`` that the next release must have.
+
+    The kit's own tasks are exempt: the inventory and the kit's version decide which of them exist.
+    """
+    return sorted(name for name in old if not name.startswith("clusterkit."))
+
+
+def check_tasks(
+    cluster: Cluster, old: dict[str, str | None], new: dict[str, str | None], *, strict: bool = True
 ) -> None:
     """Refuse a release that lacks task names; unless ``strict`` only where messages may wait for them.
+
+    ``old`` and ``new`` map task names to queues.
 
     Raises:
         ReleaseError: has each name with its queue, and how many messages are in there.
     """
-    missing = {name: old[name] or cluster.default_queue for name in sorted(old.keys() - new.keys())}
+    missing = {name: old[name] or cluster.default_queue for name in required_tasks(old) if name not in new}
     if not missing:
         return
-    with session.monitor(cluster) as broker:
-        queues = broker.queues()
-    counts = {name: waiting(queues, queue) for name, queue in missing.items()}
+    counts: dict[str, int | str]
+    try:
+        with session.monitor(cluster) as broker:
+            queues = broker.queues()
+        counts = {name: waiting(queues, queue) for name, queue in missing.items()}
+    except ClusterUnreachableError:  # `up` also runs on a stopped cluster
+        counts = dict.fromkeys(missing, "an unknown number of")
     if not strict and not any(counts.values()):
         return
     lines = [

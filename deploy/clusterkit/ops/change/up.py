@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.markup import escape
 
-from clusterkit.ops.change import baseline, prepare
+from clusterkit.ops.change import baseline, prepare, rollout
 from clusterkit.ops.change.prepare import BUILD, PREFLIGHT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.live import playbook, problems, session, status
@@ -57,23 +57,26 @@ class Deployed:
         }
 
 
-def up(
+def up(  # noqa: PLR0913 - the options of the command
     cluster: Cluster,
     console: Console,
     bundle: Path | None = None,
     *,
     keep_release: bool = False,
     full: bool = False,
+    allow_missing: bool = False,
 ) -> Deployed:
     """Make the hosts what the inventory says, and prove it with a probe per queue and worker node.
 
     ``bundle`` is an archive of the distribution's packages for hosts that reach no registry. With
     ``keep_release`` the release that all hosts got last is deployed, whatever the app's source holds by now.
     When nothing changed since the last run only the probes are left; with ``full`` all is done anyway.
+    With ``allow_missing`` the release may lack task names that the running one has.
 
     Raises:
         PreflightError: a host is not fit; nothing was changed.
-        ReleaseError: the app could not be built or imported, and no service was touched; or a hook failed.
+        ReleaseError: the app could not be built or imported, or lacks task names, and no service was touched;
+            or a hook failed.
         DeployError: a step failed.
         ClusterUnhealthyError: a worker node did not answer its probes.
     """
@@ -104,7 +107,11 @@ def up(
             ready.variables["cluster_bundle"] = str(bundle.resolve())
         went_by = baseline.order(cluster, ready.variables)
         baseline.forget(cluster)
-        with _hooks(cluster, ready, record, progress) if not kept else contextlib.nullcontext():
+        old_tasks = kept.tasks if kept else record.tasks()
+        with (
+            _gate(cluster, ready, {} if allow_missing else old_tasks),
+            _hooks(cluster, ready, record, progress) if not kept else contextlib.nullcontext(),
+        ):
             outcome = playbook.run(cluster, "up", ready.variables, progress)
             note(release=ready.built.id)
             tasks = prepare.task_names(cluster, outcome, progress, new=record.is_new(ready.built.id))
@@ -115,6 +122,7 @@ def up(
                 record.stayed()
             else:
                 record.deployed(ready.built.id, "up", cluster.app_source, tasks)
+            record.update_tasks(tasks)
             probes = _prove(cluster, progress)
         nodes = status.nodes(cluster, session.operator_app(cluster))
         baseline.keep(cluster, went_by, ready.hosts, outcome, nodes)
@@ -131,6 +139,17 @@ def up(
 
 def _prove(cluster: Cluster, progress: Progress) -> Probes:
     return session.prove(cluster, progress, lambda probes: problems.of_missing(cluster, probes))
+
+
+@contextlib.contextmanager
+def _gate(cluster: Cluster, ready: Prepared, old_tasks: dict[str, str | None]) -> Iterator[None]:
+    """Make the playbooks refuse a release that lacks one of ``old_tasks``, before any service changes."""
+    ready.variables["cluster_required_tasks"] = rollout.required_tasks(old_tasks)
+    try:
+        yield
+    except playbook.MissingTasksError as error:
+        rollout.check_tasks(cluster, old_tasks, error.tasks)  # raises, with the number of waiting messages
+        raise
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ROOT, Json, OwnClusterName, print_json, stderr, stdout
+from clusterkit.ops.cli.options import ROOT, AllowMissing, Json, OwnClusterName, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.supply.images import COMPOSE_RELEASES, ComposeRelease
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -33,6 +33,7 @@ def up(
         ComposeRelease | None,
         typer.Option(help=f"Their Debian release. Default: that of the data, else {COMPOSE_RELEASES[0]}."),
     ] = None,
+    allow_missing: AllowMissing = False,
     cluster: OwnClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
@@ -54,7 +55,7 @@ def up(
         raise BadInputError(f"{brokers} brokers: there can be 1 or 3")
     variants = [name for name in (plan.BROKER_VARIANTS[brokers], variant) if name]
     project = plan.project(loaded, variants)
-    done = compose.up(project, debian, stderr)
+    done = compose.up(project, debian, stderr, allow_missing=allow_missing)
     if as_json:
         print_json(
             {

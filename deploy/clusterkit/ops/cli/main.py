@@ -41,6 +41,7 @@ from clusterkit.ops.cli import (
 )
 from clusterkit.ops.cli.options import (
     ROOT,
+    AllowMissing,
     ClusterName,
     Json,
     Yes,
@@ -164,6 +165,7 @@ def up(
         bool,
         typer.Option("--full", help="Go through every step, also when nothing changed since the last run."),
     ] = False,
+    allow_missing: AllowMissing = False,
     show_times: Annotated[bool, typer.Option("--times", help="Also show which step took how long.")] = False,
     as_json: Json = False,
 ) -> None:
@@ -186,7 +188,7 @@ def up(
     from clusterkit.ops.record import drain_marks
 
     loaded = load(cluster)
-    done = up.up(loaded, stderr, bundle, full=full)
+    done = up.up(loaded, stderr, bundle, full=full, allow_missing=allow_missing)
     if as_json:
         taken = {"times": [asdict(each) for each in times.by_task(done.ran)]} if show_times else {}
         print_json({**done.to_json(loaded), **taken})

@@ -58,6 +58,10 @@ ClusterName = Annotated[str, _cluster("CLUSTER")]
 #: Of a command whose cluster is another than that of all others: $CLUSTER does not name it.
 OwnClusterName = Annotated[str, _cluster(None)]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
+AllowMissing = Annotated[
+    bool,
+    typer.Option("--allow-missing", help="Go on without task names that the release before knew."),
+]
 Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Do not ask.")]
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
+from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, brought_up, print_json, stderr, stdout
 from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
@@ -22,10 +22,6 @@ Canary = Annotated[
 ]
 Serial = Annotated[
     int, typer.Option("--serial", min=0, help="Hosts at a time after the canary; default: a third.")
-]
-AllowMissing = Annotated[
-    bool,
-    typer.Option("--allow-missing", help="Go on without task names that the release before knew."),
 ]
 
 

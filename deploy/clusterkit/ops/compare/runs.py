@@ -140,7 +140,7 @@ def _celery(cluster: Cluster, wanted: Wanted, console: Console) -> Iterator[dict
         cluster = cluster.model_copy(update={"worker_nodes": nodes})
     stayed = bool(usage.of_cluster(cluster))
     try:
-        up.up(cluster, console)
+        up.up(cluster, console, allow_missing=True)
         if stayed and wanted.function:
             # A worker keeps what it has imported: the function may have changed since.
             restart.restart(cluster, [f"worker-{node.name}" for node in cluster.worker_nodes], console)

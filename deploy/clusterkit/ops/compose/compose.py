@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import httpx
 
+from clusterkit.ops.change import rollout
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import images as compose_images
@@ -61,16 +62,19 @@ class Up:
     probes: Probes
 
 
-def up(project: Project, debian: ComposeRelease | None, console: Console) -> Up:
+def up(
+    project: Project, debian: ComposeRelease | None, console: Console, *, allow_missing: bool = False
+) -> Up:
     """Build what is missing, start what is down, replace what changed, and prove that it works.
 
     The images are made of ``debian``; by default of the release that the project's data are of.
+    With ``allow_missing`` the release may lack task names that the running one has.
 
     Raises:
         PreflightError: no Docker engine or Compose to be had, or the data are those of another broker count
             or Debian release.
-        ReleaseError: the app could not be built or imported, or has tasks for queues that are not there, and
-            no container was touched; or a hook failed.
+        ReleaseError: the app could not be built or imported, lacks task names, or has tasks for queues that
+            are not there, and no container was touched; or a hook failed.
         DeployError: a container did not come up; the message has its log.
         ClusterUnhealthyError: a worker node did not answer its probes.
     """
@@ -91,10 +95,12 @@ def up(project: Project, debian: ComposeRelease | None, console: Console) -> Up:
         manifest = compose_images.manifest(cluster, tags["worker"], built.id, environment)
         if refusal := routes.refusal(cluster, manifest):
             raise refusal
+        record = releases.Record.load(cluster)
+        if not allow_missing:
+            rollout.check_tasks(cluster, record.tasks(), manifest["tasks"])
         changes = variablechanges.compare(cluster, environment, secrets)
         progress.tell(*changes.remarks())
         planned = plan.services(project, secrets, environment, built.id, compose_images.cores())
-        record = releases.Record.load(cluster)
         hooks = ReleaseHooks(
             cluster,
             record,
@@ -119,8 +125,10 @@ def up(project: Project, debian: ComposeRelease | None, console: Console) -> Up:
             changes.keep()
             secret_store.forget(cluster)
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
+            record.update_tasks(manifest["tasks"])
             advice = f"make compose-status; {compose.by_hand('logs')}"
             probes = session.prove(cluster, progress, lambda _: advice)
+            compose.remove_orphans()
         nodes = status.nodes(cluster, session.operator_app(cluster))
         return Up(progress.changes, progress.seconds, built.id, nodes, probes)
 
@@ -278,11 +286,15 @@ class _Compose:
         """Start the services ``names`` (all without any), and wait until they are healthy."""
         before = self._starts()
         self._progress.doing("starting containers" if not before else "comparing containers")
-        orphans = [] if names else ["--remove-orphans"]
-        self.run("up", "--detach", "--wait", f"--wait-timeout={_HEALTHY_DEADLINE}", *orphans, *names)
+        self.run("up", "--detach", "--wait", f"--wait-timeout={_HEALTHY_DEADLINE}", *names)
         for name, start in self._starts().items():
             if before.get(name) != start:
                 self._progress.done(f"{name}: started", changed=True)
+
+    def remove_orphans(self) -> None:
+        """Remove the containers of services that left the project; call it after the others serve."""
+        if self._starts().keys() - set(self._project.services):
+            self.run("up", "--detach", "--no-recreate", "--remove-orphans")
 
     def run(self, *arguments: str) -> None:
         """Run Compose, and show the last lines of the logs if it fails.

@@ -24,7 +24,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory.loader import SCALED_FILE
 from clusterkit.ops.lab import machines, plan, ssh
 from clusterkit.ops.lab.machines import Lab
-from clusterkit.ops.record import brokerupgrade, drain_marks
+from clusterkit.ops.record import brokerupgrade, drain_marks, releases
 from clusterkit.ops.supply import images
 from clusterkit.ops.supply.images import docker
 from clusterkit.runtime.errors import BadInputError, NoClusterError
@@ -191,7 +191,8 @@ def down(lab: Lab) -> list[str]:
     if machines.subnet(lab):
         docker("network", "rm", lab.network)
     shutil.rmtree(lab.directory, ignore_errors=True)
-    for name in (brokerupgrade.FILE, drain_marks.FILE):  # the next lab's hosts are in the middle of nothing
+    # The next lab's hosts are in the middle of nothing, and run no release.
+    for name in (brokerupgrade.FILE, drain_marks.FILE, releases.FILE):
         (lab.directory.parent / name).unlink(missing_ok=True)
     _remove_inventory(lab)
     return list(there)

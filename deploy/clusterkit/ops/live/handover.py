@@ -104,7 +104,7 @@ def main(arguments: list[str]) -> int:
         return 1
     lacking = wait(app, pairs_of(*described))
     for name, what in lacking.items():
-        message = f"{name} {what} after {DEADLINE:.0f} s, so the node before it goes on"
+        message = f"{name} {what} after {DEADLINE:.0f} s; no running node was stopped"
         print(message, file=sys.stderr)  # noqa: T201 - as above
         print(f"worker-{name.partition('@')[0]}")  # noqa: T201 - as above
     return 1 if lacking else 0

@@ -55,6 +55,7 @@ class Task(StrEnum):
 
     ASK_FOR_UNITS = "Ask how the units are"
     CHECK_QUEUES = "Check that the queues of its tasks are there"
+    CHECK_TASKS = "Check that the release has the required tasks"
     COUNT_MESSAGES = "Count the messages of each queue"
     FIND_PROBLEMS = "Find all problems of the host"
     IMPORT_APP = "Import the app once"
@@ -70,6 +71,14 @@ class Task(StrEnum):
     RUN_HOOK = "Run the hook"
     RUN_SCRIPT = "Run the host's script"
     SETTLE_QUEUES = "Enable feature flags, and give each queue a member on every node"
+
+
+class MissingTasksError(ReleaseError):
+    """The release lacks one of `cluster_required_tasks`; ``tasks`` is what it has, name -> queue."""
+
+    def __init__(self, message: str, tasks: dict[str, str | None]) -> None:
+        super().__init__(message)
+        self.tasks = tasks
 
 
 @dataclass
@@ -365,6 +374,8 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
     unroutable = any(failure.task == Task.CHECK_QUEUES for failure in outcome.failures)
     if unroutable and (refusal := routes.refusal(cluster, outcome.manifest())):
         return refusal
+    if any(failure.task == Task.CHECK_TASKS for failure in outcome.failures):
+        return MissingTasksError(outcome.failures[0].said, outcome.manifest()["tasks"])
     return DeployError(
         redacted("\n".join(map(str, told_once(outcome.failures))), secrets),
         next_step="running it again goes on where it stopped;"

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 How = Literal["up", "release", "rollback"]
 
+#: In the state directory.
+FILE: Final = "releases.json"
 #: Entries that are kept.
 _KEPT: Final = 100
 
@@ -62,7 +64,7 @@ class Record:
     @classmethod
     def load(cls, cluster: Cluster) -> Record:
         """Read the record; a cluster that was never brought up has an empty one."""
-        path = cluster.state_dir / "releases.json"
+        path = cluster.state_dir / FILE
         if not path.exists():
             return cls(path, [])
         return cls(path, [ReleaseEntry(**entry) for entry in json.loads(path.read_text(encoding="utf-8"))])
@@ -150,6 +152,11 @@ class Record:
         if self.unfinished:
             self._drop_unfinished()
             self._write(self.entries)
+
+    def update_tasks(self, tasks: dict[str, str | None]) -> None:
+        """Record the task names of the newest release: they also depend on `celery_app` and its variables."""
+        if self.entries and self.entries[-1].tasks != tasks:
+            self._write([*self.entries[:-1], replace(self.entries[-1], tasks=tasks)])
 
     def _drop_unfinished(self) -> None:
         self.entries = [entry for entry in self.entries if entry.complete]
