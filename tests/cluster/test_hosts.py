@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import shutil
 import ssl
 import subprocess
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
@@ -16,6 +19,8 @@ from labcluster import FIGURES, LabCluster, up_result
 
 from clusterkit.ops.change import baseline
 from clusterkit.ops.change.baseline import Baseline
+from clusterkit.ops.change.keys import Keys
+from clusterkit.ops.plan import addresses
 from clusterkit.ops.record import appenvironment
 from clusterkit.runtime import client
 
@@ -310,3 +315,33 @@ def test_a_host_of_another_cluster_is_refused(cluster: LabCluster, tmp_path: Pat
     )
     assert "Error 4" in done.stderr
     assert f"belongs to the cluster '{cluster.name}'" in done.stderr
+
+
+@contextlib.contextmanager
+def as_second_checkout(cluster: LabCluster, aside: Path) -> Iterator[None]:
+    """Hide the cluster's state, except for the SSH keys: that is what a second checkout has."""
+    state = cluster.model.state_dir
+    shutil.move(state, aside)
+    try:
+        shutil.copytree(aside / "lab", state / "lab")
+        yield
+    finally:
+        shutil.rmtree(state, ignore_errors=True)
+        shutil.move(aside, state)
+
+
+def test_a_second_checkout_cannot_change_the_hosts(cluster: LabCluster, tmp_path: Path) -> None:
+    model = cluster.model
+    look = f"cat {model.home}/ca.pem; systemctl show --property=MainPID clusterkit-rabbitmq"
+    before = cluster.on("h1", look)
+    with as_second_checkout(cluster, tmp_path / "state"):
+        advice = cluster.make("cluster-status", code=13).stderr
+        refused = [cluster.make("cluster-up", code=4).stderr]
+        assert not (model.state_dir / "secrets.yml").exists()
+        refused.append(cluster.make("cluster-destroy", "YES=1", code=4).stderr)
+        # As after a deployment of the same name to other hosts.
+        Keys.load(addresses.resolved(model))
+        refused.append(cluster.make("cluster-restart", "SERVICE=rabbitmq", code=4).stderr)
+    assert "another checkout" in advice
+    assert all("another checkout" in said and "h1" in said for said in refused)
+    assert cluster.on("h1", look) == before

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import MAKE_PATIENCE, PATIENCE
+from harness import MAKE_PATIENCE, PATIENCE, disown
 
 from clusterkit.ops.compose import plan
 from clusterkit.ops.inventory import loader
@@ -97,6 +97,7 @@ def compose(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeProject
     settings = directory / "group_vars" / "all.yml"
     text = settings.read_text().replace("port_base: 26000", f"port_base: {PORT_BASE}")
     settings.write_text(text + "hooks: {before_release: [id -un]}\n")
+    disown(NAME)
     project = ComposeProject(directory)
     if (project.home / "compose.env").exists():  # what an interrupted run may have left
         project.command("down", "--volumes")

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, needs_servers
+from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, disown, needs_servers
 
 from tests.benchmarks.__main__ import WORKLOADS
 
@@ -26,6 +26,7 @@ def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     settings = yaml.safe_load((directory / "group_vars/all.yml").read_text())
     settings |= {"home": ".cluster/benchtest", "port_base": PORT_BASE + 1000}
     (directory / "group_vars/all.yml").write_text(yaml.safe_dump(settings))
+    disown("benchtest")
     cluster = LocalCluster("benchtest", directory)
     yield cluster
     cluster.make("cluster-destroy", "YES=1")

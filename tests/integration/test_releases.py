@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -181,6 +182,24 @@ def test_up_keeps_a_removed_node_until_its_replacement_serves(
     assert "no licence" in refused
     runs_as(cluster, before)
     assert running_version(cluster) != "broken"
+
+
+def test_an_inventory_with_the_same_name_in_another_folder_is_refused_until_it_is_declared_moved(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    before = cluster.running()
+    other = LocalCluster(cluster.name, Path(shutil.copytree(cluster.directory, tmp_path / cluster.name)))
+    for command in (["cluster-status"], ["cluster-up"], ["cluster-destroy", "YES=1"]):
+        refused = other.make(*command, code=4).stderr
+        assert str(cluster.directory) in refused
+    assert cluster.running() == before
+    record = Path(re.findall(r"rm (\S+)", refused)[0])
+    content = record.read_text()
+    record.unlink()
+    try:
+        other.make("cluster-releases")
+    finally:
+        record.write_text(content)
 
 
 def test_a_rollback_goes_back_and_an_up_leaves_it_there(cluster: LocalCluster) -> None:

@@ -25,7 +25,7 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.live import session
 from clusterkit.ops.live.management import Broker
 from clusterkit.ops.queues import transport
-from clusterkit.ops.record import drain_marks
+from clusterkit.ops.record import drain_marks, identity
 from clusterkit.runtime import client
 from clusterkit.runtime.base.nodename import logical
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
@@ -304,8 +304,14 @@ class LocalCluster:
         )
 
 
+def disown(name: str) -> None:
+    """Let an inventory in a new temporary folder use the state that an interrupted run may have left."""
+    (ROOT / ".cluster" / name / identity.INVENTORY_FILE).unlink(missing_ok=True)
+
+
 def new_cluster(name: str, directory: Path, **settings: Any) -> LocalCluster:
     """Write an inventory directory for a cluster of one host."""
+    disown(name)
     cluster = LocalCluster(name, directory / name)
     cluster.directory.mkdir(parents=True)
     shutil.copy(ROOT / "deploy/clusters/local/hosts.yml", cluster.directory)

@@ -257,7 +257,7 @@ def put_in_place(backup: Backup, cluster: Cluster, directory: Path, *, keep_inve
     ``cluster`` says which; its state directory is the place of the secrets.
     """
     aside = None
-    with alone(cluster):
+    with alone(cluster.model_copy(update={"directory": directory})):
         state_dir = cluster.state_dir
         found = in_the_way(backup, directory, state_dir, keep_inventory=keep_inventory)
         if found:

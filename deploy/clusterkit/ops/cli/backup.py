@@ -114,6 +114,10 @@ def restore(
             next_step="--force moves them aside; --keep-inventory takes the inventory that is there",
         )
     moved_to = backups.put_in_place(content, described, directory, keep_inventory=keep_inventory)
+    if moved_to:  # now, because the hosts may refuse the backup's certificate authority
+        stderr.print(
+            f"moved aside: what was there is in {moved_to}", highlight=False, markup=False, soft_wrap=True
+        )
     done = backups.finish(content, load(str(directory)), force=force, console=stderr)
     if as_json:
         print_json(
@@ -130,8 +134,6 @@ def restore(
             }
         )
         return
-    if moved_to:
-        _say(f"moved aside: what was there is in {moved_to}")
     _show(done, content.cluster)
 
 

@@ -124,8 +124,10 @@ def down(
 
 def _load(name: str) -> Cluster:
     from clusterkit.ops.inventory import loader
+    from clusterkit.ops.record import identity
 
     cluster = loader.load(name, ROOT)
+    identity.check_inventory(cluster)
     if cluster.service_backend != "compose":
         raise BadInputError(
             f"cluster {cluster.name!r} is no Compose project: its service_backend is"

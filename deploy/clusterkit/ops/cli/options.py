@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.markup import escape
 
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.record import drain_marks
+from clusterkit.ops.record import drain_marks, identity
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, NoClusterError
 
 if TYPE_CHECKING:
@@ -72,6 +72,7 @@ def load(name: str, *, containers: bool = False) -> Cluster:
     """
     cluster = drain_marks.without(loader.load(name, ROOT))
     loaded[:] = [cluster]
+    identity.check_inventory(cluster)
     if cluster.service_backend == "compose" and not containers:
         raise BadInputError(
             f"cluster {cluster.name!r} is a Compose project",
@@ -122,6 +123,7 @@ def brought_up(name: str, *, containers: bool = False) -> Cluster:
     if not (cluster.state_dir / "secrets.yml").exists():
         raise NoClusterError(
             f"cluster {cluster.name!r} was never brought up from this checkout",
-            next_step=f"make cluster-up CLUSTER={name}",
+            next_step="if it was deployed from another checkout, run the command there, or restore its backup"
+            f" here; for a new cluster: make cluster-up CLUSTER={name}",
         )
     return cluster

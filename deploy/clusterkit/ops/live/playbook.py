@@ -24,7 +24,7 @@ from clusterkit.ops.common.output import end_of
 from clusterkit.ops.live import hostkeys, leftovers, stopping
 from clusterkit.ops.live.times import Ran
 from clusterkit.ops.plan import routes
-from clusterkit.ops.record import lock
+from clusterkit.ops.record import identity, lock
 from clusterkit.runtime.base.environment import unpacked
 from clusterkit.runtime.base.redacted import redacted
 from clusterkit.runtime.errors import InterruptedByUserError
@@ -66,6 +66,7 @@ class Task(StrEnum):
     LOOK_AT_RESOURCES = "Look at the host's resources"
     LOOK_FOR_PACKAGE = "Look for another version of the package"
     ASK_NODE = "Ask the node what it runs"
+    READ_AUTHORITY = "Read the host's certificate authority"
     READ_LOGS = "Read the logs"
     READ_TASK_NAMES = "Read the release's task names"
     RUN_HOOK = "Run the hook"
@@ -177,12 +178,15 @@ def run(
 
     Raises:
         InterruptedByUserError: Ctrl-C.
-        PreflightError: a check before any change found problems.
+        PreflightError: a check before any change found problems, or a host belongs to another checkout.
         ReleaseError: the release's app cannot be imported, or has tasks for queues that are not there.
         DeployError: another task failed; the message has its output.
     """
     import ansible_runner  # noqa: PLC0415 - a third of a second that other commands need not wait for
 
+    # Every command that changes hosts holds the lock. The preflight includes this check.
+    if lock.is_held() and not partial and playbook != "preflight" and identity.needs_host_check(cluster):
+        run(cluster, "identity", variables, partial=True)
     outcome, mark = Outcome(), uuid.uuid4().hex
     listener = _Listener(cluster, outcome, progress)
     work = cluster.state_dir / "ansible"
@@ -224,6 +228,8 @@ def run(
         progress.idle()
     if runner.status != "successful" and not (partial and outcome.failures):
         raise _error(cluster, outcome, runner, playbook, _secrets(cluster, variables))
+    if found := outcome.of(Task.READ_AUTHORITY):
+        identity.check_hosts(cluster, {host: result["stdout"] for host, result in found.items()})
     return outcome
 
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.record import audit
+from clusterkit.ops.record import audit, identity
 from clusterkit.ops.record.audit import AuditEntry
 
 if TYPE_CHECKING:
@@ -47,7 +47,8 @@ def alone(cluster: Cluster) -> Iterator[AuditEntry]:
     Within itself it does nothing: a command may be made of others.
 
     Raises:
-        PreflightError: another one is at it; the message says who, since when and with what.
+        PreflightError: another one is at it; the message says who, since when and with what. Or the
+            state belongs to another inventory (`identity.claim`).
     """
     held = _entry.get()
     if held:
@@ -56,6 +57,7 @@ def alone(cluster: Cluster) -> Iterator[AuditEntry]:
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file:
         _acquire(cluster, file)
+        identity.claim(cluster)
         _record_killed(cluster, _read(file))
         entry = _this_command()
         _write(file, json.dumps(entry.to_json()))
@@ -142,6 +144,11 @@ def note(hosts: Iterable[str] = (), release: str = "", hooks: Iterable[dict[str,
     if entry:
         entry.changed(hosts, release)
         entry.hooks += hooks
+
+
+def is_held() -> bool:
+    """Return whether this command holds the lock of a cluster."""
+    return _entry.get() is not None
 
 
 def holder(cluster: Cluster) -> AuditEntry | None:

@@ -75,7 +75,8 @@ def test_a_cluster_that_never_came_up_gets_no_secrets_from_another_command(
     (inventory.root / "group_vars").touch()
     error = refused(call(*command.split()), NoClusterError)
     assert str(error) == "cluster 'test' was never brought up from this checkout"
-    assert error.next_step == "make cluster-up CLUSTER=test"
+    assert error.next_step.startswith("if it was deployed from another checkout")
+    assert error.next_step.endswith("for a new cluster: make cluster-up CLUSTER=test")
     assert not (inventory.root / ".cluster").exists()
 
 

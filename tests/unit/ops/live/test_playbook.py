@@ -94,7 +94,7 @@ def test_the_tasks_whose_results_are_read_are_in_the_playbooks() -> None:
     folder = Path(__file__).resolve().parents[4] / "ansible"
     named = {
         match[1]
-        for path in (*folder.glob("playbooks/*.yml"), *folder.glob("roles/*/tasks/*.yml"))
+        for path in (*folder.glob("playbooks/**/*.yml"), *folder.glob("roles/*/tasks/*.yml"))
         for match in re.finditer(r"^ *- name: (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE)
     }
     assert {str(task) for task in playbook.Task} - named == set()
