@@ -352,6 +352,14 @@ def _secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
     return [value for one in services for name, value in unpacked(one).items() if name in names]
 
 
+def _refused_manifest(cluster: Cluster, outcome: Outcome) -> Exception | None:
+    """Return the error for a release whose queues or task names failed their check, if that is the case."""
+    failed = {failure.task for failure in outcome.failures}
+    if Task.CHECK_TASKS in failed:
+        return MissingTasksError(outcome.failures[0].said, outcome.manifest()["tasks"])
+    return routes.refusal(cluster, outcome.manifest()) if Task.CHECK_QUEUES in failed else None
+
+
 def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secrets: list[str]) -> Exception:
     if not outcome.failures:
         output = runner.stdout.read().strip().splitlines()[-_TAIL:]
@@ -377,11 +385,8 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
             + redacted(str(outcome.failures[0]), secrets),
             next_step=routes.CORRECT_APP,
         )
-    unroutable = any(failure.task == Task.CHECK_QUEUES for failure in outcome.failures)
-    if unroutable and (refusal := routes.refusal(cluster, outcome.manifest())):
+    if refusal := _refused_manifest(cluster, outcome):
         return refusal
-    if any(failure.task == Task.CHECK_TASKS for failure in outcome.failures):
-        return MissingTasksError(outcome.failures[0].said, outcome.manifest()["tasks"])
     return DeployError(
         redacted("\n".join(map(str, told_once(outcome.failures))), secrets),
         next_step="running it again goes on where it stopped;"

@@ -107,6 +107,7 @@ def with_playbook(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
     folder.mkdir(parents=True)
     play = {"name": "Look", "hosts": "localhost", "connection": "local", "gather_facts": False}
     (folder / "look.yml").write_text(json.dumps([{**play, "tasks": tasks}]))
+    (folder / "identity.yml").write_text(json.dumps([play]))  # runs first under the lock
     (folder.parent / "ansible.cfg").touch()
     return cluster
 
