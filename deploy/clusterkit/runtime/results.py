@@ -648,33 +648,15 @@ class Backend(celery_redis.SentinelBackend):
             self.check(commands.execute())
 
     def _set(self, key: Any, value: Any, expires: int | None = None, channel: Any = None) -> None:
-        self.execute(self._commands(key, value, expires, channel))
-
-    def _commands(
-        self, key: Any, value: Any, expires: int | None = None, channel: Any = None
-    ) -> list[tuple[Any, ...]]:
-        """Return what stores ``value`` and tells it."""
-        seconds = self.expires if expires is None else expires
-        return [
-            ("SET", key, value, *(("EX", seconds) if seconds else ())),
-            *self._confirmation,
-            # Told when it is safe: what a client has seen, it will find again.
-            ("PUBLISH", channel or key, value),
-        ]
-
-    def execute(self, commands: list[tuple[Any, ...]]) -> None:
-        """Have the store do what `_commands` returned.
-
-        Raises:
-            redis.exceptions.RedisError: it has not, or no replica has it.
-        """
-        with self.client.pipeline(transaction=False) as pipeline:
-            for command in commands:
-                pipeline.execute_command(*command)
-            self.check(pipeline.execute())
+        with self.client.pipeline(transaction=False) as commands:
+            commands.set(key, value, ex=(self.expires if expires is None else expires) or None)
+            self._confirm(commands)
+            # Published after the confirmation, so a result that a client has seen survives a failover.
+            commands.publish(channel or key, value)
+            self.check(commands.execute())
 
     def check(self, answers: list[Any]) -> None:
-        """Raise unless the ``answers`` to such commands say that a replica has it, where there is one."""
+        """Raise unless the ``answers`` to a write show that a replica confirmed it, if there is one."""
         self._confirmed(answers[1:])
 
     def tell(self, request: Any, result: str, channel: str) -> None:
