@@ -51,7 +51,7 @@ class Workers:
         """Start a worker and return its node name."""
         # The broker allows control queues only for the inventory's nodes and their handover slots.
         name = f"cpu.{'zy'[len(self._processes)]}@localhost"
-        command = [BIN / "celery", "--app", "batchapp", "worker", "--hostname", name, "--queues", QUEUE]
+        command = [f"{BIN}/celery", "--app", "batchapp", "worker", "--hostname", name, "--queues", QUEUE]
         command += ["--concurrency", "1", "--without-gossip", "--without-mingle", "--loglevel", "INFO"]
         command += ["--prefetch-multiplier", "60" if profile == "throughput" else "1", *options]
         variables = {

@@ -19,7 +19,7 @@ MEBIBYTE = 2**20
 leaked: list[bytes] = []
 
 
-@app.task(bind=True, ignore_result=True, name="step")
+@app.task(bind=True, ignore_result=True, name="step")  # type: ignore[untyped-decorator]
 def step(task: Any, number: int, action: str = "") -> int:
     """Record this run, perform ``action`` and return ``number``."""
     runs = Path(os.environ["RUNS"])

@@ -48,9 +48,8 @@ class Requeues:
         try:
             with self._store.pipeline(transaction=False) as commands:
                 for request in (each.request_dict for each in requests):
-                    commands.rpush(_key(request), _earlier_deliveries(request)).expire(
-                        _key(request), _EXPIRES
-                    )
+                    commands.rpush(_key(request), _earlier_deliveries(request))
+                    commands.expire(_key(request), _EXPIRES)
                 commands.execute()
         except (RedisError, OSError) as error:
             self._pause.begin()
@@ -66,7 +65,9 @@ def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
         return
     try:
         with app.backend.hasty_client.pipeline(transaction=False) as commands:
-            recorded, _ = commands.lrange(_key(request), 0, -1).delete(_key(request)).execute()
+            commands.lrange(_key(request), 0, -1)
+            commands.delete(_key(request))
+            recorded, _ = commands.execute()
     except (RedisError, OSError):
         return
     if len(set(recorded)) == earlier:

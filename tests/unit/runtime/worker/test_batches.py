@@ -56,7 +56,8 @@ class Request:
         self.acknowledged = self._already_cancelled = self._already_revoked = False
         self.is_revoked = False
         self.told: list[Any] = []
-        self.message = self.time_start = self._terminate_on_ack = None
+        self.message = self._terminate_on_ack = None
+        self.time_start: float | None = None
         self.delivery_info = {"redelivered": False}
         self.__dict__.update(more)
 
