@@ -79,6 +79,7 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
 def _join(app: Celery, cluster: ClusterFile) -> None:
     declare = cluster.role == "worker"
     service = os.environ.get("CLUSTERKIT_SERVICE", cluster.role)
+    apps.ignore_environment(app)
     apps.hold(
         app,
         # Of several brokers each process begins with another, so that they share the load. Not by Celery's

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -214,6 +215,35 @@ def test_on_the_cluster_an_app_uses_the_clusters_broker_and_results(
         configure(app)
     assert app.conf.broker_write_url == app.conf.broker_read_url == FILE["broker_url"]
     assert isinstance(app.backend, Backend)
+
+
+@pytest.mark.parametrize("order", ["before", "after"])
+def test_lazy_settings_can_read_celerys_environment_variables(
+    order: str, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = (
+        "CELERY_BROKER_URL",
+        "CELERY_BROKER_READ_URL",
+        "CELERY_BROKER_WRITE_URL",
+        "CELERY_RESULT_BACKEND",
+    )
+    module = f"lazy_settings_{order}"
+    lines = ["import os", *(f"{name} = os.environ[{name!r}]" for name in names), "CELERY_TIMEZONE = 'CET'"]
+    (tmp_path / f"{module}.py").write_text("\n".join(lines))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
+    for name in names:
+        monkeypatch.setenv(name, "redis://localhost")
+    app = new_app()
+    if order == "after":
+        configure(app)
+    app.config_from_object(module, namespace="CELERY")
+    if order == "before":
+        configure(app)
+    assert app.conf.timezone == "CET"
+    assert app.conf.broker_url == app.conf.broker_write_url == app.conf.broker_read_url == FILE["broker_url"]
+    assert isinstance(app.backend, Backend)
+    assert {os.environ.get(name) for name in names} == {"redis://localhost"}, "tasks may read them, too"
 
 
 def test_tasks_that_were_made_before_are_protected_too_unless_they_say_otherwise() -> None:

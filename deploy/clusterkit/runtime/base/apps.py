@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import itertools
-import os
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
+from celery.app.utils import Settings
 from kombu.utils.imports import symbol_by_name
 
 if TYPE_CHECKING:
     from celery import Celery
 
-#: Environment variables that Celery 5.7 takes in place of settings. Many projects have them for development.
-_OVERRULING: Final = (
-    "CELERY_BROKER_URL",
-    "CELERY_BROKER_READ_URL",
-    "CELERY_BROKER_WRITE_URL",
-    "CELERY_RESULT_BACKEND",
-)
+
+class _SettingsWithoutEnvironment(Settings):
+    """Settings that ignore the four environment variables that Celery 5.7 prefers to them."""
+
+    broker_url = property(lambda self: self["broker_url"])
+    broker_read_url = property(lambda self: self["broker_read_url"] or self.broker_url)
+    broker_write_url = property(lambda self: self["broker_write_url"] or self.broker_url)
+    result_backend = property(lambda self: self["result_backend"])
 
 
 def with_own(own: str | type, kits: type) -> type:
@@ -47,12 +48,19 @@ def hold(app: Celery, **settings: Any) -> None:
     """
 
     def update(**_: Any) -> None:
-        for name in _OVERRULING:
-            os.environ.pop(name, None)
         app.conf.update(settings)
 
     update()
     app.on_after_configure.connect(update, weak=False)
+
+
+def ignore_environment(app: Celery) -> None:
+    """Make ``app`` ignore ``$CELERY_BROKER_URL``, its read and write variants and ``$CELERY_RESULT_BACKEND``.
+
+    The variables stay set: the app's settings module, its tasks and their child processes may read them.
+    """
+    # A normal assignment would create a setting named `__class__`.
+    object.__setattr__(app.conf, "__class__", _SettingsWithoutEnvironment)
 
 
 def renew_tasks(app: Celery) -> None:
