@@ -19,7 +19,7 @@ import time
 
 from celery import Celery
 
-from clusterkit.runtime import configure
+from clusterkit.runtime.settings import protect
 
 
 def connected() -> tuple[ssl.SSLSocket, ssl.SSLSocket]:
@@ -40,7 +40,7 @@ def connected() -> tuple[ssl.SSLSocket, ssl.SSLSocket]:
     return near, far[0]
 
 
-configure(Celery())
+protect(Celery())
 (healthy, _its_peer), (broken, its_peer) = connected(), connected()
 its_peer.close()
 try:

@@ -29,6 +29,7 @@ from clusterkit.runtime.base.no_loss import NO_LOSS
 from clusterkit.runtime.builtin.drill import DRILL
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 from clusterkit.runtime.outbox import database
+from clusterkit.runtime.settings import protect
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -168,6 +169,8 @@ def _look(name: str) -> dict[str, Any]:
         app = find_app(name)
     except SystemExit as error:
         raise BadInputError(f"the app {name} ends the process that imports it (exit {error.code})") from error
+    if not app.conf.get("clusterkit_cluster_file"):  # as in an image
+        protect(app)
     found = manifest(app)
     settings = {} if own.exception() else own.result()
     if queue := settings.get("task_default_queue"):

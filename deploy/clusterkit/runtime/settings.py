@@ -14,9 +14,7 @@ from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.base.no_loss import NO_LOSS
 from clusterkit.runtime.base.queues import queues
 from clusterkit.runtime.builtin import calls, drill, errbacks, probe, stock
-from clusterkit.runtime.publishing.publish import AMQP
-from clusterkit.runtime.worker import resize
-from clusterkit.runtime.worker.control import Control
+from clusterkit.runtime.publishing.publish import AMQP, CapturableAMQP
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -34,45 +32,64 @@ OPERATION: Final[dict[str, Any]] = {
 
 
 def configure(app: Celery) -> Celery:
-    """Give ``app`` the kit's settings and return it; before or after its own settings and tasks are made.
+    """Prepare ``app`` to run on a cluster and return it; call it before or after the app's own configuration.
 
-    Without ``$CLUSTERKIT_CONFIG`` (a test, a developer's shell) the broker and the result store stay
-    as the app has them.
+    With ``$CLUSTERKIT_CONFIG`` the app joins that cluster (`join`). Without it (a test, a developer's shell)
+    the app only gets the kit's built-in tasks: its settings, routing, worker and scheduler stay Celery's own.
 
     Raises:
         NoClusterError, BadInputError: ``$CLUSTERKIT_CONFIG`` or ``$CLUSTERKIT_NODE_FILE`` names a file that
             is not there or not right.
     """
-    apps.replace(app, "amqp", AMQP)
-    apps.replace(app, "control", Control)
-    app.conf.update({**NO_LOSS, **OPERATION})
+    app.clusterkit_assigned = apps.assigned(app)
+    apps.replace(app, "amqp", CapturableAMQP)
     if app.set_as_current:
         # Celery does so only for the thread that makes the app. In all others, such as those of a web server,
         # a @shared_task would go to a broker on localhost.
         app.set_default()
-    dead_peers.notice()
-    sslerrors.keep_apart()
-    ignored.tell()
-    crontabs.count_in_utc()
-    delays.bound()
     probe.register(app)
-    resize.attach(app)
     calls.register(app)
     errbacks.register(app)
     path = os.environ.get(CONFIG_VARIABLE)
     if path:
         join(app, ClusterFile.load(path))
-    apps.renew_tasks(app)
+    return app
+
+
+def protect(app: Celery) -> Celery:
+    """Give ``app`` the settings, classes and workarounds that it has on every cluster, and return it.
+
+    They assume the cluster's RabbitMQ topology and result store. A setting that the app has assigned since
+    `configure` keeps its value, so it makes no difference how much later the app joins a cluster.
+    """
+    # Importing these replaces Celery's revoke commands in this process.
+    from clusterkit.runtime.worker import resize  # noqa: PLC0415
+    from clusterkit.runtime.worker.control import Control  # noqa: PLC0415
+
+    apps.replace(app, "amqp", AMQP)
+    apps.replace(app, "control", Control)
+    now = apps.assigned(app)
+    before = getattr(app, "clusterkit_assigned", now)
+    settings = {**NO_LOSS, **OPERATION}
+    app.conf.update({name: value for name, value in settings.items() if now.get(name) == before.get(name)})
+    apps.renew_tasks(app, settings)
+    resize.attach(app)
+    dead_peers.notice()
+    sslerrors.keep_apart()
+    ignored.tell()
+    crontabs.count_in_utc()
+    delays.bound()
     return app
 
 
 def join(app: Celery, cluster: ClusterFile) -> Celery:
     """Point ``app`` at ``cluster`` as the role its file was written for, and return it."""
-    _join(app, cluster)
+    _join(protect(app), cluster)
     if cluster.drills:  # the task lets any producer kill worker processes
         drill.register(app)
     if cluster.stock:
         stock.undo(app, cluster, NO_LOSS)
+        apps.renew_tasks(app, NO_LOSS)
     return app
 
 

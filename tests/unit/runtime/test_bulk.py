@@ -10,10 +10,11 @@ import pytest
 from celery import Celery
 from kombu.exceptions import EncodeError
 
-from clusterkit.runtime import bulk, configure
+from clusterkit.runtime import bulk
 from clusterkit.runtime.bulk import Refused, Submission, SubmissionTimeoutError, submit_many
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError
 from clusterkit.runtime.publishing.pipeline import Message
+from clusterkit.runtime.settings import protect
 
 
 class Pipe:
@@ -48,7 +49,7 @@ class Pipe:
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.setattr(bulk, "Pipeline", Pipe)
-    return configure(Celery("unit", broker="memory://", set_as_current=False))
+    return protect(Celery("unit", broker="memory://", set_as_current=False))
 
 
 def then(error: BaseException) -> Iterator[int]:

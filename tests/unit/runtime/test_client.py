@@ -15,21 +15,22 @@ import pytest
 from celery import Celery
 from celery.result import AsyncResult, GroupResult
 
-from clusterkit.runtime import client, configure
+from clusterkit.runtime import client
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 from clusterkit.runtime.publishing.frames import CapturingProducer
+from clusterkit.runtime.settings import protect
 
 
 @pytest.fixture
 def app() -> Celery:
-    return configure(client.ScriptApp("unit", broker="memory://", set_as_current=False))
+    return protect(client.ScriptApp("unit", broker="memory://", set_as_current=False))
 
 
 def test_a_broker_that_hangs_leaves_time_for_the_others() -> None:
     file: Any = SimpleNamespace(cluster="unit")
     with socket.create_server(("127.0.0.1", 0)) as hangs:  # the kernel accepts, and nobody answers
         urls = f"amqp://127.0.0.1:{hangs.getsockname()[1]};memory://"
-        app = configure(client.ScriptApp("unit", broker=urls, set_as_current=False))
+        app = protect(client.ScriptApp("unit", broker=urls, set_as_current=False))
         assert client.connected(app, file, 1.0).transport_cls == "memory"
 
 

@@ -21,6 +21,7 @@ from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.base.no_loss import NO_LOSS
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.manifest import DEFAULT, manifest
+from clusterkit.runtime.settings import protect
 
 
 def only_b(name: str, *_: Any, **__: Any) -> str | None:
@@ -37,7 +38,7 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.setitem(NO_LOSS, "task_default_queue", DEFAULT)
     app = Celery("unit", set_as_current=False, task_default_queue="overridden")
     app.conf.task_routes = [only_b, {"routed.*": {"queue": "by-route"}, "keyed": {"routing_key": "by-key"}}]
-    configure(app)
+    protect(configure(app))
     app.task(name="a")(work)
     app.task(name="b")(work)
     app.task(name="routed.a")(work)

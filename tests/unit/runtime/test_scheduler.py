@@ -20,8 +20,8 @@ from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
 from redbeat.schedulers import acquire_distributed_beat_lock
 from resultstore import program
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.scheduler import Scheduler
+from clusterkit.runtime.settings import protect
 
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 
@@ -65,7 +65,7 @@ def app(server: str) -> App:
         timezone="Europe/Berlin", redbeat_redis_url=server, redbeat_redis_options={}, task_always_eager=True
     )
     made.ran = defaultdict(list)
-    configure(made)
+    protect(made)
 
     @made.task(name="note", shared=False)
     def note(name: str) -> None:

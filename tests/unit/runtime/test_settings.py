@@ -21,7 +21,7 @@ from clusterkit.runtime.base.no_loss import NO_LOSS, weakened
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 from clusterkit.runtime.publishing.publish import AMQP, Producer
 from clusterkit.runtime.results import Backend
-from clusterkit.runtime.settings import PUBLISH_DEADLINE, join
+from clusterkit.runtime.settings import PUBLISH_DEADLINE, join, protect
 from clusterkit.runtime.worker.control import Control
 
 FILE: dict[str, Any] = {
@@ -53,7 +53,24 @@ def test_without_a_cluster_the_broker_stays_the_apps_own(monkeypatch: pytest.Mon
     monkeypatch.delenv("CLUSTERKIT_CONFIG", raising=False)
     app = configure(new_app(broker_url="memory://"))
     assert app.conf.broker_url == "memory://"
-    assert app.conf.task_acks_late
+
+
+@pytest.mark.parametrize("loaded", [False, True])
+def test_an_app_that_joins_later_gets_the_settings_it_would_have_had_from_the_start(
+    loaded: bool, file: Path
+) -> None:
+    app = configure(new_app(task_acks_late=False))
+    app.conf.accept_content = ["json", "msgpack"]
+
+    @app.task(shared=False)
+    def work() -> None:
+        """Do nothing."""
+
+    if loaded:
+        app.finalize()
+    join(app, ClusterFile.load(file))
+    assert weakened(app).keys() == {"accept_content"}
+    assert work.acks_late
 
 
 def test_the_app_is_that_of_shared_tasks_in_every_thread(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,7 +101,7 @@ def test_an_apps_own_settings_object_does_not_undo_them(order: str) -> None:
     own = {"task_acks_late": False, "timezone": "Europe/Berlin"}
     if order == "before":
         app.config_from_object(own)
-    configure(app)
+    protect(configure(app))
     if order == "after":
         app.config_from_object(own)
     assert app.conf.timezone == "Europe/Berlin"
@@ -92,7 +109,7 @@ def test_an_apps_own_settings_object_does_not_undo_them(order: str) -> None:
 
 
 def test_what_an_app_weakens_afterwards_is_told() -> None:
-    app = configure(new_app())
+    app = protect(configure(new_app()))
     app.conf.task_acks_late = False
     app.conf.broker_transport_options = {}
     assert set(weakened(app)) == {"task_acks_late", "broker_transport_options.confirm_publish"}
@@ -149,7 +166,7 @@ def test_an_apps_own_senders_get_what_the_kits_have_also_if_they_were_used_befor
 
     app = Celery("unit", amqp=OwnAMQP, set_as_current=False)
     before = app.amqp, app.control
-    configure(configure(app))
+    protect(configure(configure(app)))
     assert isinstance(before[0], OwnAMQP)
     assert isinstance(app.amqp, OwnAMQP)
     assert isinstance(app.amqp, AMQP)
@@ -255,7 +272,7 @@ def test_tasks_that_were_made_before_are_protected_too_unless_they_say_otherwise
     plain = app.register_task(type("Plain", (Work,), {"name": "plain"})())
     early = app.register_task(type("Early", (Work,), {"name": "early", "acks_late": False})())
     app.tasks.register(type("Unbound", (Work,), {"name": "unbound"})())  # Celery has not made it yet
-    configure(app)
+    protect(configure(app))
     assert (plain.acks_late, plain.reject_on_worker_lost) == (True, True)
     assert (early.acks_late, early.reject_on_worker_lost) == (False, True)
 
@@ -273,7 +290,7 @@ def test_who_may_wait_for_the_broker_has_no_deadline(role: str, deadline: float 
 
 
 def test_every_producer_of_an_app_is_the_kits() -> None:
-    app = configure(new_app(broker_url="memory://"))
+    app = protect(new_app(broker_url="memory://"))
     assert isinstance(app.amqp.Producer(app.connection_for_write()), Producer), "beat makes its own"
     with app.producer_pool.acquire() as pooled:
         assert isinstance(pooled, Producer)
@@ -282,7 +299,7 @@ def test_every_producer_of_an_app_is_the_kits() -> None:
 def test_two_apps_of_one_broker_each_have_their_own_deadline() -> None:
     found = []
     for seconds in (None, 3):
-        app = configure(new_app(broker_url="memory://"))
+        app = protect(new_app(broker_url="memory://"))
         app.conf.clusterkit_publish_deadline = seconds
         with app.producer_pool.acquire() as producer:
             found.append(producer.deadline)

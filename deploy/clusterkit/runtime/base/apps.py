@@ -9,6 +9,8 @@ from celery.app.utils import Settings
 from kombu.utils.imports import symbol_by_name
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from celery import Celery
 
 
@@ -63,8 +65,13 @@ def ignore_environment(app: Celery) -> None:
     object.__setattr__(app.conf, "__class__", _SettingsWithoutEnvironment)
 
 
-def renew_tasks(app: Celery) -> None:
-    """Have the tasks that ``app`` has already take its present settings.
+def assigned(app: Celery) -> dict[str, Any]:
+    """Return the settings that were assigned to ``app.conf``, without loading the app's configuration."""
+    return dict(app.conf.changes if app.configured else app._preconf)  # noqa: SLF001 - no public way is lazy
+
+
+def renew_tasks(app: Celery, settings: Container[str]) -> None:
+    """Copy the current values of the named ``settings`` into the tasks that ``app`` already has.
 
     When Celery makes a task, it copies settings into the task's class, where that says nothing itself.
     """
@@ -73,5 +80,5 @@ def renew_tasks(app: Celery) -> None:
         # What the class said as it was written comes before.
         copied = set(itertools.dropwhile(lambda name: name != "__bound__", vars(kind)))
         for attribute, setting in task.from_config:
-            if attribute in copied:
+            if attribute in copied and setting in settings:
                 setattr(kind, attribute, app.conf[setting])

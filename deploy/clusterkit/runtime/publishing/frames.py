@@ -28,7 +28,7 @@ from clusterkit.runtime.base import sizes
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.publishing import texts
 from clusterkit.runtime.publishing.pipeline import Message, target
-from clusterkit.runtime.publishing.publish import AMQP, other_pool
+from clusterkit.runtime.publishing.publish import CapturableAMQP, other_pool
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -135,7 +135,7 @@ def captured(app: Celery) -> Iterator[list[Captured]]:
     Raises:
         BadInputError: ``app`` would send them all the same.
     """
-    if not isinstance(app.amqp, AMQP):
+    if not isinstance(app.amqp, CapturableAMQP):
         raise BadInputError(
             f"the Celery app {app.main!r} does not have the kit's settings",
             next_step="give it to clusterkit.runtime.configure",

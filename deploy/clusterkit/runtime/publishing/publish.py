@@ -143,7 +143,16 @@ def _why(problem: Exception, seconds: float | None, *, of_task: bool) -> str:
     return f"the broker cannot be reached: {problem}"
 
 
-class AMQP(celery.app.amqp.AMQP):
+class CapturableAMQP(celery.app.amqp.AMQP):
+    """Celery's own message sender, for an app without a cluster; the outbox can capture its messages."""
+
+    @property
+    def producer_pool(self) -> Any:
+        """The pool in `other_pool` if there is one, otherwise Celery's."""
+        return other_pool.get() or super().producer_pool
+
+
+class AMQP(CapturableAMQP):
     """Celery's message sender with the kit's producer, and its consumer with the kit's."""
 
     Consumer = TaskConsumer

@@ -10,17 +10,17 @@ import celery
 import pytest
 from celery import Celery
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.base.delays import LONGEST
 from clusterkit.runtime.base.queues import queues
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.publishing.frames import CapturingProducer
+from clusterkit.runtime.settings import protect
 
 
 @pytest.fixture
 def app() -> Celery:
     """An app that sends nothing: nobody listens where its broker is."""
-    app = configure(Celery("unit", broker="amqp://127.0.0.1:1//", set_as_current=False))
+    app = protect(Celery("unit", broker="amqp://127.0.0.1:1//", set_as_current=False))
     app.conf.update(task_queues=queues(["cpu"], declare=False), task_default_queue="cpu")
 
     @app.task(name="unit.take", shared=False)

@@ -10,13 +10,14 @@ from celery import Celery, chain, group, signature
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from clusterkit.runtime import configure, outbox
+from clusterkit.runtime import outbox
 from clusterkit.runtime.base.queues import DELAY, queues
 from clusterkit.runtime.base.sizes import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, PublishTimeoutError
 from clusterkit.runtime.outbox.database import MESSAGES, run
 from clusterkit.runtime.outbox.relay import Row
 from clusterkit.runtime.publishing import frames
+from clusterkit.runtime.settings import protect
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "none": {},
@@ -30,7 +31,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 @pytest.fixture
 def app() -> Celery:
     """An app without a broker: who tries to send something gets an error."""
-    app = configure(Celery("unit", broker="amqp://127.0.0.1:1", set_as_current=False))
+    app = protect(Celery("unit", broker="amqp://127.0.0.1:1", set_as_current=False))
     app.conf.update(
         task_queues=queues(["celery"], declare=False),
         task_default_routing_key="celery",

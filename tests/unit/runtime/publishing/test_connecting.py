@@ -17,10 +17,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.base import dead_peers
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import PublishTimeoutError
+from clusterkit.runtime.settings import protect
 
 #: Seconds that the test waits for a call to end; without the kit each would take days.
 PATIENCE = 300
@@ -100,7 +100,7 @@ def test_the_deadline_is_that_of_connecting_too(
 ) -> None:
     port, tls = silent
     nodes = ";".join([f"amqp://127.0.0.1:{port}//"] * 3)
-    app = configure(Celery("unit", broker=nodes, set_as_current=False))
+    app = protect(Celery("unit", broker=nodes, set_as_current=False))
     app.conf.update(broker_connection_timeout=1e6, broker_use_ssl=tls, task_ignore_result=True)
     raised: list[BaseException] = []
 

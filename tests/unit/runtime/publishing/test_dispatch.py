@@ -18,10 +18,10 @@ import redis.exceptions
 from celery import Celery
 from celery.backends.base import Backend
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.executor import CallFuture, _Work
 from clusterkit.runtime.publishing.dispatch import Chunk, Dispatcher
+from clusterkit.runtime.settings import configure, protect
 
 
 class Store:
@@ -46,7 +46,7 @@ class Store:
 
 @pytest.fixture
 def dispatcher(monkeypatch: pytest.MonkeyPatch) -> Dispatcher:
-    app = configure(Celery("unit", broker="memory://", set_as_current=False))
+    app = protect(configure(Celery("unit", broker="memory://", set_as_current=False)))
     monkeypatch.setattr(Celery, "backend", Store(app))
     made = Dispatcher(app, _Work(), queue=None)
     made._listen_at = time.monotonic() + 3_600

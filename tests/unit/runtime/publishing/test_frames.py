@@ -16,10 +16,10 @@ from amqp.method_framing import frame_writer
 from celery import Celery, signals, signature, uuid
 from kombu import Exchange, Queue
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.publishing import pipeline
 from clusterkit.runtime.publishing.frames import CapturingProducer, Maker, captured
+from clusterkit.runtime.settings import protect
 
 OPTIONS: list[dict[str, Any]] = [
     {},
@@ -48,7 +48,7 @@ ARGUMENTS: list[tuple[tuple[Any, ...], dict[str, Any]]] = [
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.setattr(time, "time", lambda: 1.5e9)  # a message says when it was sent
-    app = configure(Celery("unit", broker="memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", set_as_current=False))
     exchange = Exchange("celery", type="topic")
     app.conf.task_queues = [Queue(name, exchange, routing_key=name) for name in ("celery", "other")]
     app.conf.task_default_queue = app.conf.task_default_routing_key = "celery"

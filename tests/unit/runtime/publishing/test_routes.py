@@ -13,13 +13,13 @@ from clusterkit.runtime import configure
 from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.base.queues import queues
 from clusterkit.runtime.publishing.routes import UnknownQueueError
-from clusterkit.runtime.settings import join
+from clusterkit.runtime.settings import join, protect
 
 
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.delenv("CLUSTERKIT_CONFIG", raising=False)
-    app = configure(Celery("unit", set_as_current=False))
+    app = protect(Celery("unit", set_as_current=False))
     app.conf.update(task_queues=queues(["default", "feeds"], declare=False), task_default_queue="default")
     app.conf.task_routes = {
         "import": {"queue": "feeds", "routing_key": "feed.import"},
@@ -94,6 +94,6 @@ def test_a_service_knows_all_queues_and_refuses_others() -> None:
 
 
 def test_without_a_cluster_the_error_is_celerys() -> None:
-    app = configure(Celery("unit", broker="memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", set_as_current=False))
     with pytest.raises(QueueNotFound, match="missing from task_queues"):
         app.send_task("shop.invoice", queue="invoices")

@@ -14,8 +14,8 @@ from celery.concurrency import solo, thread
 from kombu.asynchronous import Hub
 from kombu.asynchronous.timer import Timer
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.base.watchdog import watchdog
+from clusterkit.runtime.settings import protect
 from clusterkit.runtime.worker import consumer as consumer_module
 from clusterkit.runtime.worker.consumer import Consumer, _came_back_uncounted
 from clusterkit.runtime.worker.events import GATHER
@@ -25,7 +25,7 @@ from clusterkit.runtime.worker.events import GATHER
 def test_only_a_pool_that_keeps_the_loop_from_its_heartbeats_has_none(
     pool: Any, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app = configure(Celery("unit", broker="memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", set_as_current=False))
     hub, controller = Hub(timer=Timer()), SimpleNamespace(use_eventloop=True, _process_task=None)
     consumer = Consumer(None, app=app, pool=pool(app=app), hub=hub, timer=hub.timer, controller=controller)
     asked: list[Any] = []
@@ -44,7 +44,7 @@ def test_a_gevent_worker_does_not_wait_for_ever_for_a_broker_that_says_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(celery.worker.consumer.consumer, "_detect_environment", lambda: "gevent")
-    app = configure(Celery("unit", broker="memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", set_as_current=False))
     hub, controller = Hub(timer=Timer()), SimpleNamespace(use_eventloop=True, _process_task=None)
     Consumer(None, app=app, pool=thread.TaskPool(app=app), hub=hub, timer=hub.timer, controller=controller)
     assert app.conf.broker_connection_timeout == 4

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from clusterkit.runtime import configure
+from clusterkit.runtime.settings import protect
 from clusterkit.runtime.worker import control
 from clusterkit.runtime.worker.consumer import Consumer
 
 
 def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:
-    app = configure(Celery("test"))
+    app = protect(Celery("test"))
     queue = app.control.mailbox.get_queue("cpu@h1")
     assert queue.queue_arguments == {"x-queue-type": "quorum"}
     assert queue.expires == 86_400, "it must outlive a broker node's restart"
@@ -23,7 +23,7 @@ def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:
 
 
 def test_the_queue_of_answers_is_declared_before_each_command() -> None:
-    queue = configure(Celery("test")).control.mailbox.get_reply_queue()
+    queue = protect(Celery("test")).control.mailbox.get_reply_queue()
     assert (queue.can_cache_declaration, queue.queue_arguments) == (False, {"x-expires": 10_000})
 
 
@@ -31,7 +31,7 @@ def test_who_may_only_revoke_gives_no_other_command_and_gets_no_answer() -> None
     done: list[str] = []
     handlers = {name: lambda _, name=name: done.append(name) for name in ("revoke", "cancel_consumer")}
     state = SimpleNamespace(consumer=SimpleNamespace(synchronize=lambda: None))
-    node = configure(Celery("test")).control.mailbox.Node("cpu@h1", state, handlers=handlers)
+    node = protect(Celery("test")).control.mailbox.Node("cpu@h1", state, handlers=handlers)
 
     def arrives(exchange: str, method: str, **more: Any) -> list[str]:
         message = SimpleNamespace(headers={}, delivery_info={"exchange": exchange})

@@ -18,8 +18,8 @@ from fuzz import Fuzzed
 from greenlet import GreenletExit, greenlet
 from workernode import Node
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.settings import protect
 from clusterkit.runtime.worker.consumer import Consumer
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class Plain(celery.Task):
 
 @pytest.fixture(params=[solo.TaskPool, thread.TaskPool], ids=["solo", "threads"], scope="module")
 def node(request: pytest.FixtureRequest) -> Iterator[Node]:
-    app = configure(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
     made = Node(app, request.param, Consumer)
     with made.at_work():
         yield made

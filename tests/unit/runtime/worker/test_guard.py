@@ -19,7 +19,7 @@ from hypothesis import HealthCheck, given, settings
 from redis.exceptions import ConnectionError as StoreAwayError
 from workernode import Node
 
-from clusterkit.runtime import configure
+from clusterkit.runtime.settings import protect
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.guard import Guard, Run, _Covered, _lower_limit_first, contained
 from clusterkit.runtime.worker.stuck import Finder
@@ -32,7 +32,7 @@ NAME = "unit.echo"
 
 @pytest.fixture(params=[solo.TaskPool, thread.TaskPool], ids=["solo", "threads"], scope="module")
 def node(request: pytest.FixtureRequest) -> Iterator[Node]:
-    app = configure(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
 
     @app.task(name=NAME, shared=False)
     def echo(*args: Any, **kwargs: Any) -> Any:

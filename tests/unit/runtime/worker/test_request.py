@@ -16,9 +16,9 @@ from fuzz import Fuzzed
 from harness import PATIENCE
 from workernode import Node
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.base.counts import SENT, counters
 from clusterkit.runtime.publishing import rejections
+from clusterkit.runtime.settings import protect
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.request import Request
 
@@ -45,7 +45,7 @@ class WithRequest(celery.Task):
 
 @pytest.mark.parametrize("base", [None, WithBase, WithRequest])
 def test_why_a_task_became_a_dead_letter_is_noted(base: type | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    app = configure(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
     noted: list[Any] = []
     monkeypatch.setattr(
         rejections.Notes, "write", lambda _, message, error, ran: noted.append((type(error), ran))
@@ -64,7 +64,7 @@ def test_why_a_task_became_a_dead_letter_is_noted(base: type | None, monkeypatch
 
 
 def test_a_task_is_counted_while_nobody_wants_its_events() -> None:
-    app = configure(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
 
     @app.task(name="unit.counted", shared=False)
     def divide(number: int) -> float:
@@ -83,7 +83,7 @@ def test_a_task_is_counted_while_nobody_wants_its_events() -> None:
 
 
 def test_a_task_that_comes_again_after_it_succeeded_is_acknowledged_and_counted_once() -> None:
-    app = configure(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
 
     @app.task(name="unit.once", shared=False, ignore_result=True)
     def once() -> None:

@@ -16,8 +16,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from workernode import Node
 
-from clusterkit.runtime import configure
 from clusterkit.runtime.publishing import frames
+from clusterkit.runtime.settings import protect
 from clusterkit.runtime.worker import failures, tracing
 from clusterkit.runtime.worker.consumer import Consumer
 
@@ -44,7 +44,7 @@ def spans() -> Iterator[InMemorySpanExporter]:
 
 @pytest.fixture(scope="module")
 def node(spans: InMemorySpanExporter) -> Iterator[Node]:
-    app = configure(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
 
     @app.task(name="unit.divide", shared=False)
     def divide(by: int) -> float:

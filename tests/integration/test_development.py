@@ -1,0 +1,25 @@
+"""A developer's own RabbitMQ: a virtual host without the cluster's queues, exchanges and policies."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import devapp
+from harness import LocalCluster
+
+from clusterkit.ops.live import session
+
+VHOST = "development"
+
+
+def test_a_worker_runs_on_a_plain_rabbitmq(cluster: LocalCluster, tmp_path: Path) -> None:
+    url = urlsplit(session.operator_app(cluster.model).conf.broker_url)
+    rights = {"user": url.username, "vhost": VHOST, "configure": ".*", "write": ".*", "read": ".*"}
+    with session.administrator(cluster.model) as broker:
+        broker.add_definitions({"vhosts": [{"name": VHOST}], "permissions": [rights]})
+        try:
+            outcome = devapp.run(url._replace(path=f"/{VHOST}").geturl(), tmp_path)
+        finally:
+            broker._ask("DELETE", f"vhosts/{VHOST}")
+    assert outcome == devapp.EXPECTED
