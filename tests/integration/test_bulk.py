@@ -17,7 +17,7 @@ from typing import Any
 
 import amqp
 import pytest
-from celery import Celery, signature
+from celery import Celery, shared_task, signature
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
 from clusterkit.ops.live.session import operator_app
@@ -113,6 +113,15 @@ def test_a_message_is_the_one_that_apply_async_sends(
         own = submission.id(number)
         assert fields(by_id[own], own) == fields(by_id[task_id], task_id)
         assert times(by_id[own]) == pytest.approx(times(by_id[task_id]), rel=0, abs=took + 1)
+
+
+def test_a_shared_task_is_submitted_like_any_other(app: Celery, parked: Callable[[int], list[Any]]) -> None:
+    @shared_task(name="test_bulk.shared", queue=QUEUE)
+    def shared(number: int) -> None:
+        """Do nothing."""
+
+    assert submit_many(shared, range(3), app=app).confirmed == 3
+    assert [message.headers["argsrepr"] for message in parked(3)] == ["(0,)", "(1,)", "(2,)"]
 
 
 def times(message: Any) -> dict[str, float]:

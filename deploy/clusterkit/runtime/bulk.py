@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import time
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import celery
@@ -22,6 +23,7 @@ from celery import current_app, uuid
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError, RefusedError
 from clusterkit.runtime.publishing.frames import Maker
 from clusterkit.runtime.publishing.pipeline import WINDOW, Message, Pipeline
+from clusterkit.runtime.publishing.publish import AMQP
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -170,6 +172,8 @@ def submit_many(  # noqa: PLR0913 - what apply_async takes, and how
     is confirmed; the event ``task-sent`` is not sent. Results are not subscribed to, nor noted as children of
     a task that submits.
 
+    Without a cluster, an eager app or one whose broker is not RabbitMQ calls ``apply_async`` for each item.
+
     Raises:
         SubmissionTimeoutError: the broker cannot be reached, or holds publishers back (an alarm). It is a
             ``PublishTimeoutError``; its ``submission`` says what was confirmed, and what is unknown.
@@ -195,6 +199,9 @@ def submit_many(  # noqa: PLR0913 - what apply_async takes, and how
         own.AsyncResult if isinstance(task, str) else task.AsyncResult,
         ignored=bool(options.get("ignore_result", getattr(task, "ignore_result", False))),
     )
+    if _is_development(own):
+        send = partial(own.send_task, task) if isinstance(task, str) else task.apply_async
+        return _send_each(partial(send, **options), iterable, submission, progress)
     counter = _Counter(submission, on_refused)
     seconds = own.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
     pipeline = Pipeline(own, counter, window=window, timeout=seconds)
@@ -222,6 +229,32 @@ def submit_many(  # noqa: PLR0913 - what apply_async takes, and how
         )
         refusal.submission, refusal.first = submission, counter.first
         raise refusal
+    return submission
+
+
+def _is_development(app: Celery) -> bool:
+    """Return whether ``app`` is not on a cluster, and is eager or has a broker that does not speak AMQP."""
+    return not isinstance(app.amqp, AMQP) and (
+        app.conf.task_always_eager or app.connection_for_write().transport.driver_type != "amqp"
+    )
+
+
+def _send_each(
+    send: Callable[..., Any],
+    iterable: Iterable[Any],
+    submission: Submission,
+    progress: Callable[[int, int], None] | None,
+) -> Submission:
+    try:
+        for number, item in enumerate(iterable):
+            args, kwargs = _arguments(item)
+            send(args, dict(kwargs), task_id=submission.id(number))
+            submission.sent = submission.confirmed = number + 1
+    except BaseException as error:
+        _add(submission, error)
+        raise
+    if progress:
+        progress(submission.confirmed, submission.sent)
     return submission
 
 

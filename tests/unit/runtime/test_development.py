@@ -16,6 +16,7 @@ from celery.beat import PersistentScheduler, Service
 from resultstore import program, wait_until
 
 from clusterkit.runtime import configure
+from clusterkit.runtime.bulk import submit_many
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +25,7 @@ def no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_worker_runs_on_the_in_memory_broker(tmp_path: Path) -> None:
-    assert devapp.run("memory://", "threads", tmp_path) == devapp.EXPECTED
+    assert devapp.run("memory://", tmp_path) == devapp.EXPECTED
 
 
 def test_a_worker_runs_on_a_redis_broker(tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -33,7 +34,7 @@ def test_a_worker_runs_on_a_redis_broker(tmp_path_factory: pytest.TempPathFactor
     with subprocess.Popen([program(), "--port", "0", "--unixsocket", socket, "--save", ""]) as server:
         try:
             wait_until("the server answers", redis.Redis(unix_socket_path=socket).ping)
-            assert devapp.run(f"redis+socket://{socket}", "prefork", directory) == devapp.EXPECTED
+            assert devapp.run(f"redis+socket://{socket}", directory) == devapp.EXPECTED
         finally:
             server.kill()
 
@@ -72,3 +73,15 @@ def test_an_eager_task_runs_and_can_send_to_any_queue() -> None:
         return str(app.amqp.router.route({}, "elsewhere")["queue"].name)
 
     assert send.delay().get() == "mail"
+
+
+def test_submit_many_runs_eager_tasks() -> None:
+    app, ran = configure(Celery("dev", set_as_current=False)), list[int]()
+    app.conf.task_always_eager = True
+
+    @app.task(shared=False)
+    def note(number: int) -> None:
+        ran.append(number)
+
+    assert submit_many(note, range(3)).confirmed == 3
+    assert ran == [0, 1, 2]

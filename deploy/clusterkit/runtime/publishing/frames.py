@@ -160,7 +160,8 @@ class Maker:
                 "task_always_eager is on: tasks run here, and there is nothing to send",
                 next_step="call the task, or turn it off",
             )
-        task = celery.local.maybe_evaluate(task)  # of @app.task, there is a proxy at first
+        if isinstance(task, celery.local.Proxy):  # of @app.task or @shared_task; the latter is in every app
+            task = app.tasks.get(task.name) or task._get_current_object()  # noqa: SLF001
         self._app = app
         self._task = task
         self._options = dict(options)
