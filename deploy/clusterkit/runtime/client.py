@@ -21,7 +21,7 @@ import celery.exceptions
 import redis.exceptions
 from amqp.exceptions import AccessRefused, ChannelError
 from celery import Celery
-from celery.result import AsyncResult, GroupResult
+from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime import configure, results
@@ -270,7 +270,7 @@ def wait(
 
     Raises:
         BadInputError: it was sent with its result ignored, so there will be none.
-        TaskFailedError: the task raised; for a group, the first that did.
+        TaskFailedError: the task raised (the ``__cause__``, of any class); for a group, the first that did.
         WaitTimeoutError, InterruptedByUserError: it is still running, and goes on.
         ClusterUnreachableError: the result store went away.
     """
@@ -285,27 +285,48 @@ def wait(
         if isinstance(result, GroupResult):
             return _wait_for_group(result, timeout, on_progress)
         return result.get(timeout=timeout, interval=POLL_INTERVAL)
-    except celery.exceptions.TimeoutError as error:
-        raise WaitTimeoutError(
-            f"{result.id} had no result within {timeout:g} s; it goes on", next_step=later
-        ) from error
     except KeyboardInterrupt as error:
         raise InterruptedByUserError(
             f"stopped waiting for {result.id}; it goes on on the cluster", next_step=later
         ) from error
-    except ClusterkitError:
-        raise
-    except redis.exceptions.RedisError as error:
-        raise ClusterUnreachableError(
-            f"the result store went away: {error}",
-            next_step=f"{_make('cluster-status', result.app)}; then {later}",
-        ) from error
     except Exception as error:
-        task = "" if isinstance(result, GroupResult) else f" TASK={result.id}"
-        raise TaskFailedError(
-            f"task {result.id} failed: {type(error).__name__}: {error}",
-            next_step=f"{_make('cluster-logs', result.app)}{task} shows the traceback, and so does Flower",
-        ) from error
+        # The class says nothing: a task can raise a Redis error or a timeout of its own.
+        if _is_stored_error(result, error):
+            task = "" if isinstance(result, GroupResult) else f" TASK={result.id}"
+            logs = _make("cluster-logs", result.app) + task
+            raise TaskFailedError(
+                f"task {result.id} failed: {type(error).__name__}: {error}",
+                next_step=f"{logs} shows the traceback, and so does Flower",
+            ) from error
+        if isinstance(error, celery.exceptions.TimeoutError) and timeout is not None:
+            raise WaitTimeoutError(
+                f"{result.id} had no result within {timeout:g} s; it goes on", next_step=later
+            ) from error
+        if isinstance(error, redis.exceptions.RedisError) and not isinstance(error, ClusterkitError):
+            raise ClusterUnreachableError(
+                f"the result store went away: {error}",
+                next_step=f"{_make('cluster-status', result.app)}; then {later}",
+            ) from error
+        raise
+
+
+def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> bool:
+    """Return whether ``error`` is the outcome of ``result``, of a task in its group, or of one before it.
+
+    Celery raises the very object that it has cached. Its public properties would query the store again.
+    """
+    waiting, seen = [result], set()
+    while waiting:
+        one = waiting.pop()
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        if isinstance(one, ResultSet):
+            waiting += one.results
+        elif (one._cache or {}).get("result") is error:  # noqa: SLF001
+            return True
+        waiting.append(getattr(one, "parent", None))
+    return False
 
 
 def _wait_for_group(
@@ -317,8 +338,7 @@ def _wait_for_group(
     completed = result.iter_native(timeout=timeout, interval=POLL_INTERVAL) if children else ()
     for task_id, meta in completed:
         if meta["status"] in celery.states.PROPAGATE_STATES:
-            child = AsyncResult(task_id, app=result.app)
-            child.get()  # raises what the task raised
+            raise meta["result"]
         values[task_id] = meta["result"]
         if on_progress:
             on_progress(len(values), len(children))

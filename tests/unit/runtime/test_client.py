@@ -7,16 +7,20 @@ import os
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import celery.exceptions
 import pytest
-from celery import Celery
+import redis.exceptions
+from celery import Celery, uuid
 from celery.result import AsyncResult, GroupResult
+from resultstore import Store, running
 
 from clusterkit.runtime import client
-from clusterkit.runtime.errors import BadInputError, NoClusterError
+from clusterkit.runtime.errors import BadInputError, NoClusterError, TaskFailedError, WaitTimeoutError
 from clusterkit.runtime.publishing.frames import CapturingProducer
 from clusterkit.runtime.settings import protect
 
@@ -57,6 +61,53 @@ def test_waiting_for_a_result_that_will_not_be_is_refused(app: Celery) -> None:
         with pytest.raises(BadInputError, match="task ignored ignores its result") as refused:
             client.wait(result)
         assert "ignore_result=False" in refused.value.next_step
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
+        yield one
+
+
+@pytest.mark.parametrize("shape", ["task", "group", "chain"])
+@pytest.mark.parametrize(
+    "error",
+    [
+        redis.exceptions.ConnectionError("of the task"),
+        celery.exceptions.TimeoutError("of the task"),
+        WaitTimeoutError("of the task"),
+        ValueError("of the task"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_whatever_a_task_raised_is_reported_as_its_failure(
+    store: Store, error: Exception, shape: str
+) -> None:
+    app = store.app("producer")
+    result = failed = app.AsyncResult(uuid())
+    store.app("worker").backend.mark_as_failure(failed.id, error)
+    if shape == "group":
+        result = app.GroupResult(uuid(), [failed])
+    elif shape == "chain":
+        result = app.AsyncResult(uuid(), parent=failed)
+    with pytest.raises(TaskFailedError, match=f"failed: {type(error).__name__}: of the task"):
+        client.wait(result)
+
+
+def test_a_timeout_of_the_wait_is_not_the_tasks_failure(store: Store) -> None:
+    with pytest.raises(WaitTimeoutError, match=r"no result within 0\.1 s"):
+        client.wait(store.app("producer").AsyncResult(uuid()), timeout=0.1)
+
+
+def test_an_error_of_the_progress_callback_is_not_the_tasks_failure(store: Store) -> None:
+    app, task_id = store.app("producer"), uuid()
+    store.app("worker").backend.mark_as_done(task_id, 1)
+
+    def on_progress(done: int, total: int) -> None:
+        raise ValueError(done, total)
+
+    with pytest.raises(ValueError, match="1, 1"):
+        client.wait(app.GroupResult(uuid(), [app.AsyncResult(task_id)]), on_progress=on_progress)
 
 
 @pytest.mark.parametrize(
