@@ -11,6 +11,7 @@ from typing import Any
 
 import amqp
 import everypool
+import foreign
 import pytest
 from celery import Celery
 from everypool import POOLS, STOP_TIMEOUT
@@ -21,6 +22,7 @@ from labcluster import FIGURES
 
 from clusterkit.ops.live.session import operator_app
 from clusterkit.runtime.base.nodename import logical
+from clusterkit.runtime.errors import DeadLetterError
 from clusterkit.runtime.worker.stuck import STATS
 
 ECHO = "promises.app.echo"
@@ -87,6 +89,22 @@ class Attacker:
             self._connection = None
             return False
         return True
+
+
+@pytest.mark.parametrize("queue", POOLS)
+def test_messages_of_other_languages_clients_run(app: Celery, queue: str) -> None:
+    sender, sent = Attacker(app), {}
+    for shape in foreign.SHAPES:
+        task_id, message = foreign.message(shape, ECHO)
+        assert sender.send(queue, message)
+        sent[shape] = app.AsyncResult(task_id)
+    outcomes = {shape: result.get(timeout=PATIENCE, propagate=False) for shape, result in sent.items()}
+    assert outcomes == dict.fromkeys(foreign.SHAPES, 1)
+
+
+def test_the_dead_letter_of_a_task_that_always_requeues_itself_names_that_cause(app: Celery) -> None:
+    with pytest.raises(DeadLetterError, match=r"delivery limit reached: .*Reject\(requeue=True\)"):
+        app.send_task("promises.app.requeue", queue="default").get(timeout=PATIENCE)
 
 
 def send_fuzzed(app: Celery, queue: str, many: int) -> int:

@@ -75,7 +75,10 @@ _OF_ERRBACKS: Final = (
 #: The broker's words for why a message died, and what a caller is told.
 _WHY: Final = {
     "rejected": "rejected by the worker",
-    "delivery_limit": "delivery limit reached: each time its process died, or its time limit ended it",
+    "delivery_limit": (
+        "delivery limit reached: each time the task raised Reject(requeue=True), exceeded its time limit,"
+        " or lost its process or connection"
+    ),
     "expired": "expired while it waited in the queue",
     "maxlen": "queue full",
 }

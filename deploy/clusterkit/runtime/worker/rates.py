@@ -80,7 +80,7 @@ return 1
 
 
 class DeliveredTooOftenError(RuntimeError):
-    """A task was delivered again and again: each time its process died, or a connection was lost."""
+    """A task was delivered too often: each time it requeued itself, or lost its process or connection."""
 
 
 @dataclass

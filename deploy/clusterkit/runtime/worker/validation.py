@@ -5,12 +5,15 @@ main process, which ends, and after it the next worker's; or in a greenlet, whic
 leaves its message unacknowledged for ever. So all of it is checked before Celery sees the message.
 
 What Celery itself would run passes: anything may be missing or null, and unknown headers are the app's own.
+So does what Celery tolerates from clients in other languages, such as ``[]`` for an empty object. Where a
+harmless value has the wrong type, it is converted (`_CONVERSIONS`).
 Sources: Celery's message protocol (docs.celeryq.dev, internals/protocol, versions 1 and 2), and what celery
 5.7 reads in ``worker/request.py``, ``worker/strategy.py``, ``app/task.py:Context`` and ``app/trace.py``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 from collections.abc import Callable, Mapping
@@ -62,6 +65,11 @@ def _kind(value: Any) -> str:
 
 def _none_or(rule: _Rule) -> _Rule:
     return lambda value: "" if value is None else rule(value)
+
+
+def _empty_or(rule: _Rule) -> _Rule:
+    """For a field that Celery only reads if it is true: null, [], {}, "", 0 and false all mean none."""
+    return lambda value: rule(value) if value else ""
 
 
 def _text(value: Any) -> str:
@@ -137,6 +145,11 @@ def _list(value: Any) -> str:
     return "" if isinstance(value, (list, tuple)) else f"must be a list, not {_kind(value)}"
 
 
+def _args(value: Any) -> str:
+    # Celery unpacks any iterable, but the names of an object or the letters of a text are nobody's arguments.
+    return "" if value in ({}, "") else _list(value)
+
+
 def _list_of(rule: _Rule) -> _Rule:
     def check(value: Any) -> str:
         problem = _list(value)
@@ -186,15 +199,14 @@ def _reserved(_: Any) -> str:
 
 _SIGNATURE: Final[dict[str, _Rule]] = {
     "task": _text,
-    "args": _none_or(_list),
-    "kwargs": _none_or(_object),
+    "args": _none_or(_args),
+    "kwargs": _empty_or(_object),
     "options": _none_or(_object),
-    "subtask_type": _none_or(lambda value: _text(value) or (_signature_type(value) if value else "")),
-    "immutable": _none_or(_bool),
+    "subtask_type": _empty_or(lambda value: _text(value) or _signature_type(value)),
 }
 #: Numbers that Celery counts on.
 _WHOLE: Final = ("retries", "group_index", "replaced_task_nesting")
-_SIGNATURES: Final = _none_or(_list_of(_signature))
+_SIGNATURES: Final = _empty_or(_list_of(_signature))
 
 #: Name -> what it must be, of all that is read: of the headers, of the third part of the body (Celery puts
 #: both into one namespace), and of the body of protocol 1.
@@ -226,7 +238,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     "callbacks": _SIGNATURES,
     "errbacks": _SIGNATURES,
     "chain": _SIGNATURES,
-    "chord": _none_or(_signature),
+    "chord": _empty_or(_signature),
     "x-delivery-count": _none_or(_number),
     "x-acquired-count": _none_or(_number),
     rates.TURN: _none_or(_seconds),
@@ -256,12 +268,45 @@ METHODS: Final = frozenset(name for name, value in vars(Context).items() if call
 }
 _HEADERS: Final = {**FIELDS, **dict.fromkeys(METHODS, _reserved)}
 _EMBED: Final = {**_HEADERS, **dict.fromkeys(SET_BY_WORKER, _reserved)}
-_PARTS: Final = {"args": _list, "kwargs": _object, "embed": _none_or(_object)}
+_PARTS: Final = {"args": _args, "kwargs": _object, "embed": _empty_or(_object)}
 _PROTOCOL_1: Final = {**_HEADERS, **{name: _PARTS[name] for name in ("args", "kwargs")}}
 #: What may be missing, but not null.
 _NEVER_NULL: Final = frozenset(
     name for rules in (_EMBED, _PARTS, _PROTOCOL_1) for name, rule in rules.items() if rule(None)
 )
+
+
+def _decoded(value: Any) -> Any:
+    return value.decode() if isinstance(value, bytes) else value
+
+
+def _as_text(value: Any) -> str | None:
+    return str(_decoded(value)) if value else None
+
+
+def _as_number(value: Any) -> int | None:
+    return int(value) if isinstance(value, (str, bytes)) and value else value or None
+
+
+def _as_eta(value: Any) -> Any:
+    # Go's zero time and .NET's MinValue mean that there is none.
+    text = _decoded(value)
+    return None if str(text).startswith("0001-01-01") else text
+
+
+#: Name -> what converts a value that fails its rule in `FIELDS`; None removes the field. Not for the third
+#: part of the body: a pool process decodes that again.
+_CONVERSIONS: Final[dict[str, Callable[[Any], Any]]] = {
+    **dict.fromkeys(("root_id", "parent_id", "group", "taskset"), _as_text),
+    **dict.fromkeys(("lang", "meth", "shadow", "origin", "argsrepr", "kwargsrepr"), _as_text),
+    **dict.fromkeys(_WHOLE, _as_number),
+    **dict.fromkeys(("utc", "ignore_result"), bool),
+    **dict.fromkeys(
+        ("timelimit", "stamped_headers", "stamps", "headers", "compression"), lambda value: value or None
+    ),
+    "id": _decoded,
+    "eta": _as_eta,
+}
 
 
 def check(message: Message) -> None:
@@ -277,8 +322,7 @@ def check(message: Message) -> None:
     headers = message.headers or {}
     if UNREADABLE in headers:
         raise MalformedTaskError(f"the headers cannot be read: {headers[UNREADABLE]}")
-    _raise_for("header", _first(_HEADERS, headers))
-    _simplify(headers)
+    _check_fields("header", _HEADERS, headers)
     payload = message.payload
     if "task" in headers:
         if "id" not in headers:
@@ -309,8 +353,23 @@ def explain(message: Message, error: Exception) -> Exception:
 
 
 def _check_protocol_1(body: dict[str, Any]) -> None:
-    _raise_for("in the body,", _first(_PROTOCOL_1, body))
-    _simplify(body)
+    _check_fields("in the body,", _PROTOCOL_1, body)
+
+
+def _check_fields(where: str, rules: Mapping[str, _Rule], fields: dict[str, Any]) -> None:
+    if _first(rules, fields):
+        _convert(fields)
+        _raise_for(where, _first(rules, fields))
+    _simplify(fields)
+
+
+def _convert(fields: dict[str, Any]) -> None:
+    for name in _CONVERSIONS.keys() & fields.keys():
+        if fields[name] is not None and FIELDS[name](fields[name]):
+            with contextlib.suppress(ValueError):  # it stays as it is, and is refused
+                fields[name] = _CONVERSIONS[name](fields[name])
+            if fields[name] is None:
+                del fields[name]
 
 
 def _simplify(fields: dict[str, Any]) -> None:

@@ -138,6 +138,12 @@ def hold(task: celery.Task, gate: str) -> str:
     return "ended"
 
 
+@app.task
+def requeue() -> None:
+    """Reject the message so that it is delivered again, every time."""
+    raise Reject(requeue=True)
+
+
 def fail(task: celery.Task, what: str) -> None:
     """Raise ``what``, a class as ``module:name``."""
     note(task)

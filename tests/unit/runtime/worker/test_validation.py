@@ -6,7 +6,12 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 
+import celery.worker.consumer
+import foreign
 import pytest
+from celery import Celery
+from celery.concurrency import solo
+from workernode import Node
 
 from clusterkit.runtime.base.properties import UNREADABLE
 from clusterkit.runtime.worker import validation
@@ -58,41 +63,33 @@ def test_what_celery_runs_passes(good: Any) -> None:
 #: For each field only values that end no worker of Celery's own, which does without some of them.
 WRONG: dict[str, list[Any]] = {
     "task": [5, "", None, "\ud800"],
-    "id": [None, "", 5, b"1", "i" * 256],
-    "timelimit": [[], [True, None]],
-    "retries": ["1", -1, 1.5, True, [], 2**63],
-    "replaced_task_nesting": ["1", -1],
-    "group_index": ["1", -1, 0.5],
-    "eta": ["soon", True, "0001-06-01T00:00:00+00:00", "9999-06-01T00:00:00+00:00", b"2026-01-01"],
+    "id": [None, "", 5, b"\xff", "i" * 256],
+    "timelimit": [[True, None]],
+    "retries": ["one", -1, 1.5, True, [1], 2**63],
+    "replaced_task_nesting": ["one", -1],
+    "group_index": ["one", -1, 0.5],
+    "eta": ["soon", True, "0001-06-01T00:00:00+00:00", "9999-06-01T00:00:00+00:00", b"soon"],
     "expires": ["soon", 60],
-    "root_id": [5, [], b"1"],
-    "parent_id": [5],
-    "group": [[]],
-    "shadow": [[], 5, "\udc00"],
-    "origin": [5],
-    "argsrepr": [[1]],
-    "kwargsrepr": [{}],
-    "lang": [5],
+    "root_id": [b"\xff"],
+    "shadow": ["\udc00"],
     "compression": [5],
-    "ignore_result": [1, "yes"],
-    "utc": ["yes"],
     "stamped_headers": ["on", [5], {"on": 1}],
-    "stamps": [[], "on"],
-    "headers": [[], "x"],
+    "stamps": ["on"],
+    "headers": ["x"],
     "x-delivery-count": ["1", -1],
     "x-acquired-count": ["1", -1],
     "clusterkit-turn": ["soon", -1, True],
     "clusterkit-deliveries": ["1", -1],
     "clusterkit-sent": ["now", -1, float("nan")],
     "clusterkit-first-sent": ["now", -1],
-    "callbacks": ["x", {}, [5], [{}], [{"task": 5}], [{"task": ""}], [{**SIGNATURE, "args": 5}]],
+    "callbacks": ["x", [5], [{}], [{"task": 5}], [{"task": ""}], [{**SIGNATURE, "args": 5}]],
     "errbacks": [5, [[SIGNATURE]], [{**SIGNATURE, "options": []}]],
     "chain": [
         5,
         [{**SIGNATURE, "subtask_type": "ring"}],
         [{**GROUP, "kwargs": {"tasks": [{**GROUP, "task": 5}]}}],
     ],
-    "chord": [[], 5, {**SIGNATURE, "immutable": "yes"}],
+    "chord": [5, {**SIGNATURE, "kwargs": [1]}],
     "get": ["hidden"],
     "as_execution_options": [None],
 }
@@ -116,8 +113,47 @@ def test_what_passes_is_as_celery_can_use_it() -> None:
     assert isinstance(good.headers["retries"], int)
 
 
+#: Field -> a harmless value of the wrong type, and what Celery gets instead.
+CONVERTED: dict[str, tuple[Any, Any]] = {
+    **dict.fromkeys(("parent_id", "group", "taskset", "meth", "origin"), (5, "5")),
+    "lang": (b"cs", "cs"),
+    "argsrepr": ([1], "[1]"),
+    "kwargsrepr": ({}, None),
+    "retries": ("2", 2),
+    "utc": (1, True),
+    "ignore_result": (0, False),
+    "timelimit": ([], None),
+}
+
+
+@pytest.mark.parametrize("field", CONVERTED)
+def test_a_harmless_value_of_the_wrong_type_is_converted(field: str) -> None:
+    sent, expected = CONVERTED[field]
+    second, first = message([[], {}, {}], **HEADERS, **{field: sent}), message({**HEADERS, field: sent})
+    check(second)
+    check(first)
+    assert repr(second.headers.get(field)) == repr(first.payload.get(field)) == repr(expected)
+
+
+@pytest.mark.parametrize("shape", foreign.SHAPES)
+def test_a_message_of_another_languages_client_runs_on_stock_celery_and_passes(shape: str) -> None:
+    app = Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False)
+
+    @app.task(name="echo", shared=False)
+    def echo(value: int) -> int:
+        return value
+
+    task_id, sent = foreign.message(shape, "echo")
+    node = Node(app, solo.TaskPool, celery.worker.consumer.Consumer)
+    with node.at_work():
+        node.receive(sent)
+        node.hub.fire_timers()  # for an ETA
+        assert app.AsyncResult(task_id).result == 1
+        check(node.message(sent))
+
+
 def test_every_field_of_the_table_has_its_wrong_values_here() -> None:
-    assert validation.FIELDS.keys() - WRONG.keys() <= {"meth", "taskset"}, "they are texts like the others"
+    assert validation.FIELDS.keys() <= {*WRONG, *CONVERTED}
 
 
 @pytest.mark.parametrize("name", sorted(validation.SET_BY_WORKER))
@@ -134,7 +170,7 @@ def test_the_body_cannot_replace_what_the_worker_sets(name: str) -> None:
         (message(5, **HEADERS), "not a number"),
         (message(None, **HEADERS), "not null"),
         (message([[], {}], **HEADERS), "args, kwargs, embed"),
-        (message([{}, {}, {}], **HEADERS), "args must be a list"),
+        (message([{"a": 1}, {}, {}], **HEADERS), "args must be a list"),
         (message([[], [], {}], **HEADERS), "kwargs must be an object"),
         (message([[], {5: 1}, {}], **HEADERS), "names are text"),
         (message([[], {}, "embed"], **HEADERS), "embed must be an object"),
@@ -143,7 +179,7 @@ def test_the_body_cannot_replace_what_the_worker_sets(name: str) -> None:
         (message({"kwargs": {}}, **HEADERS), "an object without args"),
         (message({"args": None}, **HEADERS), "args must be a list"),
         (message({"args": [], "kwargs": []}, **HEADERS), "kwargs must be an object"),
-        (message({**HEADERS, "args": {}}), "args must be a list"),
+        (message({**HEADERS, "args": {"a": 1}}), "args must be a list"),
         (SimpleNamespace(headers={**HEADERS, b"\xff": 1}, payload=[[], {}, {}]), "names must be text"),
         (message(None, **{UNREADABLE: "OverflowError: year"}), "cannot be read: OverflowError: year"),
     ],
