@@ -8,15 +8,17 @@ from __future__ import annotations
 import os
 import signal
 from typing import Any
+from urllib.parse import quote
 
 import everypool
+import psutil
 import pytest
-from celery import Celery
+from celery import Celery, uuid
 from celery.result import AsyncResult
 from everypool import POOLS
-from harness import PATIENCE, LocalCluster, eventually
+from harness import PATIENCE, PIDBOX, LocalCluster, eventually, standing_still
 
-from clusterkit.ops.live.session import operator_app
+from clusterkit.ops.live.session import administrator, operator_app
 from clusterkit.runtime.worker.commands import REFUSED
 
 SETTINGS = everypool.SETTINGS
@@ -89,6 +91,63 @@ def test_a_node_takes_tasks_from_one_more_queue_and_leaves_it_again(operator: Ce
         consumes(operator, name, {name, other})
         assert "ok" in told(operator, "cancel_consumer", name, queue=other)[name]
         consumes(operator, name, {name})
+
+
+def celery_name(slot: str) -> str:
+    return f"{slot.removeprefix('worker-')}@localhost"
+
+
+def test_a_starting_node_ignores_earlier_commands_except_revokes(
+    cluster: LocalCluster, operator: Celery
+) -> None:
+    slots = {node: cluster.running_slot(f"worker-{node}") for node in ("default", "gevent")}
+    revoked = {node: uuid() for node in slots}
+    # A sender without the kit records no revoke in the result store: only the node's control queue has it.
+    stock = Celery(broker=operator.conf.broker_url, set_as_current=False)
+    stock.conf.broker_transport_options = {"confirm_publish": True}
+    with stock, cluster.without(*slots.values()):
+        for node, slot in slots.items():
+            stock.control.cancel_consumer(node, destination=[celery_name(slot)])
+            stock.control.revoke(revoked[node], destination=[celery_name(slot)])
+
+    def all_revoked() -> bool:
+        answers = told(operator, "revoked", *slots)
+        return all(revoked[node] in answers[node] for node in slots)
+
+    eventually(all_revoked, what="the nodes have handled the last of the earlier commands", cluster=cluster)
+    for node in slots:
+        assert operator.send_task("promises.app.echo", [1], queue=node).get(timeout=PATIENCE) == 1
+    cluster.healthy()
+
+
+def test_a_reconnecting_node_obeys_commands_that_were_sent_meanwhile(
+    cluster: LocalCluster, operator: Celery
+) -> None:
+    """The pool `solo` has no heartbeat and no watchdog, so its process can be suspended for long."""
+    slot = cluster.running_slot("worker-solo")
+    process, control_queue = psutil.Process(cluster.pid_of(slot)), celery_name(slot) + PIDBOX
+    with standing_still([process]), administrator(cluster.model) as broker:
+
+        def connections() -> list[str]:
+            return [
+                consumer["channel_details"]["connection_name"]
+                for consumer in broker.items("consumers", "queue", "channel_details")
+                if consumer["queue"]["name"] == control_queue and consumer["channel_details"]
+            ]
+
+        for name in eventually(connections, what="the broker lists the node's connection", every=0.5):
+            broker._ask("DELETE", f"connections/{quote(name)}")
+        with operator.connection_for_write() as connection:
+            eventually(
+                lambda: (
+                    not connection.default_channel.queue_declare(control_queue, passive=True).consumer_count
+                ),
+                what="the node is disconnected",
+            )
+        operator.control.add_consumer("default", destination=[celery_name(slot)])
+    consumes(operator, "solo", {"solo", "default"})
+    told(operator, "cancel_consumer", "solo", queue="default")
+    consumes(operator, "solo", {"solo"})
 
 
 @pytest.mark.parametrize("node", ["gevent", "eventlet", "threads"])

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import celery.app.control
@@ -19,6 +20,7 @@ import kombu.pidbox
 from amqp.exceptions import AccessRefused
 from celery.utils.functional import maybe_list
 from celery.utils.log import get_logger
+from celery.worker.control import Panel
 from kombu import Exchange, binding
 from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
@@ -249,4 +251,41 @@ class ControlStep(celery.worker.consumer.control.Control):
         super().__init__(c, **kwargs)
         if self.is_green:
             self.box = GreenPidbox(c)
-            self.start, self.stop, self.shutdown = self.box.start, self.box.stop, self.box.shutdown
+            self.stop, self.shutdown = self.box.stop, self.box.shutdown
+        self.start = self._start  # Celery's step sets it on the instance
+        self._has_listened = False
+
+    def _start(self, c: Any) -> None:
+        if not self._has_listened:  # after a reconnect the waiting commands were meant for this process
+            _discard_stale_commands(c.connection, self.box.node)
+            self._has_listened = True
+        self.box.start(c)
+
+
+def _discard_stale_commands(connection: kombu.Connection, node: Node) -> None:
+    """Remove the commands that would reconfigure ``node`` and were sent before it started.
+
+    Celery's own control queue is deleted with its worker, but this one outlives it. The position in the queue
+    shows what is older than the node, so this needs no clock and works for every sender. Revokes and queries
+    stay unacknowledged: closing the channel requeues them, and the node then handles them as usual.
+    """
+    discarded: Counter[str] = Counter()
+    with connection.channel() as channel:
+        queue = node.mailbox.get_queue(node.hostname)(channel)
+        queue.declare()
+        while (message := queue.get(accept=node.mailbox.accept)) is not None:
+            if command := _reconfiguring_command(message):
+                discarded[command] += 1
+                message.ack()
+    if discarded:
+        logger.info("ignored control commands that were sent before this node started: %s", dict(discarded))
+
+
+def _reconfiguring_command(message: kombu.Message) -> str | None:
+    """Return the name of the command in ``message`` if it changes a node and revokes nothing."""
+    try:
+        command: str = message.payload["method"]
+        changes = Panel.meta[command].type == "control"
+    except Exception:  # noqa: BLE001 - a decoder may raise anything; the node logs it when it is delivered
+        return None
+    return command if changes and command not in {*revokes.COMMANDS, "terminate"} else None
