@@ -70,6 +70,15 @@ def test_no_task_minds_that_the_database_was_restarted(app: Celery, database: Po
     work()
 
 
+def test_the_schedule_in_the_database_recovers_after_a_clock_was_a_day_ahead(
+    cluster: LocalCluster, app: Celery
+) -> None:
+    with cluster.without("scheduler"):
+        run(app, "repeat_from_tomorrow", "cocoa")
+    cluster.log_of_schedule("repeat cocoa")
+    run(app, "stop_repeating", "cocoa")
+
+
 def test_one_scheduler_runs_the_schedule_in_the_database_and_another_goes_on_from_there(
     cluster: LocalCluster, app: Celery, tmp_path: Path
 ) -> None:

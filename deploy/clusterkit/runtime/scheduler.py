@@ -7,6 +7,7 @@ schedule as a plain interval or crontab, whatever its class decides.
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -14,11 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
+from kombu.utils.encoding import bytes_to_str
 from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
 from redbeat.schedulers import get_redis
 from redbeat.schedules import rrule
 
 from clusterkit.runtime.base.crontabs import BEGIN
+from clusterkit.runtime.base.schedule import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -32,6 +35,30 @@ STARTING_DEADLINE: Final = "starting_deadline"
 _SHORTEST_DEADLINE: Final = 10
 #: Stored for a schedule that only the app has: whoever knows no more than the store never runs it.
 _NEVER: Final = timedelta(days=36_500)
+
+
+def last_run_in_future(store: Any, now: datetime) -> list[str]:
+    """Return the entries whose last run a scheduler has recorded as over `CLOCK_TOLERANCE` after ``now``.
+
+    A program may postpone an entry of its own with such a time; that one has no run count, and is left out.
+
+    Raises:
+        redis.exceptions.RedisError: ``store`` does not answer.
+    """
+    keys = [bytes_to_str(key) for key in store.zrangebyscore(DUE, 0, "+inf")]
+    with store.pipeline(transaction=False) as commands:
+        commands.smembers(STATICS)
+        for key in keys:
+            commands.hget(key, "meta")
+        statics, *stored = commands.execute()
+    of_the_app = {bytes_to_str(name) for name in statics}
+    found = []
+    for key, text in zip(keys, stored, strict=True):
+        name, meta = key.removeprefix(PREFIX), RedBeatSchedulerEntry.decode_meta(text)
+        by_scheduler = name in of_the_app or "total_run_count" in meta
+        if by_scheduler and (meta["last_run_at"] or BEGIN) > now + CLOCK_TOLERANCE:
+            found.append(name)
+    return found
 
 
 class Entry(RedBeatSchedulerEntry):
@@ -72,7 +99,8 @@ class Entry(RedBeatSchedulerEntry):
         if _is_only_in_the_app(self.schedule):
             return BEGIN  # each time: nobody but its `is_due` knows
         remaining = self.schedule.remaining_estimate(self.last_run_at)
-        return None if remaining is None else self.default_now() + max(remaining, timedelta(0))
+        # Not "now" for an overdue entry: a standby scheduler with a wrong clock stores this time, too.
+        return None if remaining is None else max(self.default_now() + remaining, BEGIN)
 
     def is_due(self) -> schedstate:
         """Return whether to run it now, and the seconds until the next look."""
@@ -106,6 +134,22 @@ class Scheduler(RedBeatScheduler):
     """Redbeat with the kit's entries."""
 
     Entry = Entry
+
+    def __init__(self, app: Celery, **options: Any) -> None:
+        self._clock_check = ClockCheck()
+        super().__init__(app, **options)
+
+    def tick(self, *args: Any, **options: Any) -> float:
+        """Send what is due; return the seconds until the next look."""
+        now = maybe_make_aware(self.app.now()).astimezone(UTC)
+        if self._clock_check.is_due(now):
+            for name in last_run_in_future(get_redis(self.app), now):
+                _log.warning("beat: the last run of %r is in the future; it now counts as just run", name)
+                with contextlib.suppress(KeyError):  # it was deleted meanwhile
+                    entry = self.Entry.from_key(PREFIX + name, app=self.app)
+                    entry.next(last_run_at=now, only_update_last_run_at=True)
+        seconds: float = super().tick(*args, **options)
+        return seconds
 
     def reserve(self, entry: RedBeatSchedulerEntry) -> RedBeatSchedulerEntry:
         """Note that ``entry`` runs now; return it with the options of its task alone."""

@@ -23,7 +23,7 @@ from resultstore import program
 from clusterkit.runtime.scheduler import Scheduler
 from clusterkit.runtime.settings import protect
 
-MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
+MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 
 
 @pytest.fixture(scope="module")
@@ -210,3 +210,69 @@ def test_after_an_outage_each_entry_runs_once_or_as_late_as_it_may(app: App) -> 
     assert [f"{time:%H:%M}" for time in app.ran["interval_at_once"]] == ["06:50"]
     assert [f"{time:%H:%M}" for time in app.ran["hourly_at_once"]] == ["07:00"]
     assert [f"{time:%H:%M}" for time in app.ran["hourly"]] == ["06:15", "07:00"]
+
+
+def run_with(scheduler: Scheduler, app: App, duration: timedelta) -> None:
+    until = app.time + duration
+    while app.time < until:
+        app.time += timedelta(seconds=min(max(scheduler.tick(), 0), 5) + 0.01)
+
+
+def started(app: App) -> Scheduler:
+    scheduler = Scheduler(app=app, max_interval=5)
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    return scheduler
+
+
+EVERY_MINUTE = {"interval": 60, "crontab": crontab()}
+
+
+@pytest.mark.parametrize("then", ["continues", "restarts", "fails over"])
+def test_the_schedule_recovers_after_the_clock_was_a_day_ahead(app: App, then: str) -> None:
+    app.time = datetime(2026, 6, 1, 12, 0, 30, tzinfo=UTC)
+    plan(app, **EVERY_MINUTE, own=EachHalfHour(), daily=crontab("30", "14"))
+    RedBeatSchedulerEntry("added", "note", schedule(60, app=app), args=["added"], app=app).save()
+    scheduler, standby = started(app), Scheduler(app=app, max_interval=5)
+    run_with(scheduler, app, MINUTE)
+    app.time += DAY
+    run_with(scheduler, app, 2 * MINUTE)
+    app.time -= DAY
+    app.ran.clear()
+    if then != "continues":
+        scheduler.close()
+        scheduler = standby if then == "fails over" else Scheduler(app=app, max_interval=5)
+        acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    run_with(scheduler, app, 31 * MINUTE)
+    scheduler.close()
+    assert {name: gaps(app.ran[name]) for name in (*EVERY_MINUTE, "added")} == {
+        "interval": {60},
+        "crontab": {60},
+        "added": {60},
+    }
+    assert (len(app.ran["own"]), len(app.ran["daily"])) == (1, 1)
+
+
+def test_a_standby_whose_clock_is_ahead_does_not_postpone_the_schedule(app: App) -> None:
+    app.time = datetime(2026, 6, 1, 12, 0, 30, tzinfo=UTC)
+    plan(app, **EVERY_MINUTE)
+    scheduler = started(app)
+    app.time += DAY
+    plan(app, **EVERY_MINUTE, new=60)
+    Scheduler(app=app)  # stores the app's schedule before it waits for the lock
+    app.time -= DAY
+    run_with(scheduler, app, 5 * MINUTE)
+    scheduler.close()
+    assert app.ran.keys() == {*EVERY_MINUTE, "new"}
+
+
+def test_a_small_clock_correction_repeats_nothing_and_a_postponed_entry_stays_postponed(app: App) -> None:
+    app.time = datetime(2026, 6, 1, 11, 59, 50, tzinfo=UTC)
+    plan(app, hourly=crontab("0"))
+    postponed = RedBeatSchedulerEntry("postponed", "note", schedule(60, app=app), args=["postponed"], app=app)
+    postponed.save().reschedule(app.time + DAY)
+    scheduler = started(app)
+    run_with(scheduler, app, MINUTE / 3)
+    app.time -= MINUTE / 2
+    run_with(scheduler, app, 3 * MINUTE)
+    scheduler.close()
+    assert {name: len(times) for name, times in app.ran.items()} == {"hourly": 1}

@@ -54,3 +54,17 @@ def repeat(product: str, seconds: int) -> None:
         args=f'["{product}"]',
         last_run_at=timezone.now() - timedelta(days=3),
     )
+
+
+@shared_task
+def repeat_from_tomorrow(product: str) -> None:
+    """Add an entry for every 5 s as a scheduler leaves it whose clock was a day ahead."""
+    repeat(product, 5)
+    tomorrow = timezone.now() + timedelta(days=1)
+    PeriodicTask.objects.filter(name=f"repeat {product}").update(last_run_at=tomorrow, total_run_count=1)
+
+
+@shared_task
+def stop_repeating(product: str) -> None:
+    """Delete the entry of ``product``."""
+    PeriodicTask.objects.get(name=f"repeat {product}").delete()
