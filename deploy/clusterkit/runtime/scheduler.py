@@ -46,6 +46,8 @@ def last_run_in_future(store: Any, now: datetime) -> list[str]:
         redis.exceptions.RedisError: ``store`` does not answer.
     """
     keys = [bytes_to_str(key) for key in store.zrangebyscore(DUE, 0, "+inf")]
+    if not keys:
+        return []
     with store.pipeline(transaction=False) as commands:
         commands.smembers(STATICS)
         for key in keys:

@@ -34,6 +34,7 @@ RULES: Final[tuple[Rule, ...]] = (
     keeping.store_forgets,
     keeping.store_nearly_full,
     keeping.schedule_to_nowhere,
+    keeping.schedule_overdue,
     keeping.no_backup,
     keeping.next_up_refused,
     keeping.drift,

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.change import baseline, prepare, schedule
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.live import session
+from clusterkit.ops.live import scheduleproblems, session
 from clusterkit.ops.plan import addresses, topology
 from clusterkit.ops.record import audit
 from clusterkit.ops.record import secrets as secret_store
@@ -102,6 +102,8 @@ class Facts:
     """Why the next `cluster-up` would be refused."""
     drift: dict[str, list[str]] | None = field(default_factory=dict)
     """What was changed by hand on each host, if that was asked for; None when nobody can tell."""
+    schedule_problems: tuple[tuple[str, str], ...] = ()
+    """Why entries of the schedule are not sent, each with its next step."""
 
     @cached_property
     def nodes(self) -> tuple[Worker, ...]:
@@ -204,6 +206,7 @@ def _ask_store(cluster: Cluster) -> dict[str, Any]:
         return {
             "store": {"used_memory": store.info("memory")["used_memory"], **store.config_get(*_SETTINGS)},
             "schedule": [entry.fields for entry in schedule.read(store)],
+            "schedule_problems": tuple(map(astuple, scheduleproblems.look(cluster, store))),
         }
 
 

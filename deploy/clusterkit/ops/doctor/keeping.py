@@ -77,6 +77,13 @@ def schedule_to_nowhere(facts: Facts) -> Iterator[Symptom]:
         )
 
 
+@rule(Severity.WARNING, "docs/howto/schedule.md: a scheduler goes by its host's clock")
+def schedule_overdue(facts: Facts) -> Iterator[Symptom]:
+    """Entries of the schedule are overdue with no active scheduler, or their last run is in the future."""
+    for seen, fix in facts.schedule_problems:
+        yield Symptom("scheduled tasks are not sent", seen, fix)
+
+
 @rule(Severity.WARNING, "docs/howto/backup.md: without passwords and authority no new host can take over")
 def no_backup(facts: Facts) -> Iterator[Symptom]:
     """Passwords and certificates of a cluster on hosts are in no backup, or changed since the last one."""

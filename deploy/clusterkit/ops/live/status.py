@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.ops.live import certificates, problems, queueproblems
+from clusterkit.ops.live import certificates, problems, queueproblems, scheduleproblems
 from clusterkit.ops.live.problems import RETIRING, SILENT
 from clusterkit.ops.plan import urls
 from clusterkit.ops.record import audit, drain_marks
@@ -161,6 +161,7 @@ class _Store:
     outbox: Backlog | None
     master: str
     refusal: str = ""
+    schedule: tuple[problems.Problem, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -196,6 +197,7 @@ def collect(
         *problems.of_release(cluster),
         *(problems.of_store(said.store.refusal) if said.store else ()),
         *(problems.of_outbox(cluster, said.store.outbox) if said.store else ()),
+        *(said.store.schedule if said.store else ()),
     ]
     parts = {"brokers": said.brokers, "worker nodes": said.nodes, "queues": held}
     backup = audit.last(cluster, "cluster backup")
@@ -282,6 +284,7 @@ def _ask_store(cluster: Cluster, store: Redis) -> _Store:
         store.ping()
         waiting = backlog.read(store) if cluster.outbox else None
         master = master_of(cluster, store) if cluster.sentinel else ""
+        schedule = tuple(scheduleproblems.look(cluster, store))
     except RedisError as error:
         why = str(error).partition(" : <")[0]  # redis-py adds its connections
         raise ClusterUnreachableError(f"the result store did not answer: {why}") from error
@@ -289,7 +292,7 @@ def _ask_store(cluster: Cluster, store: Redis) -> _Store:
         store.set(_TRIAL, "", px=1)
     except RedisError as error:
         return _Store(waiting, master, str(error))
-    return _Store(waiting, master)
+    return _Store(waiting, master, schedule=schedule)
 
 
 def master_of(cluster: Cluster, store: Redis) -> str:

@@ -66,6 +66,7 @@ FOUND = {
     "store-forgets": ("the result store drops results", "maxmemory-policy volatile-lru"),
     "store-nearly-full": ("the result store has used most of its memory", "MiB"),
     "schedule-to-nowhere": ("entry 'old-report' of the schedule", "task shop.monthly"),
+    "schedule-overdue": ("scheduled tasks are not sent", "overdue by 60 min"),
     "next-up-refused": ("the next cluster-up would be refused", "/srv/reports"),
 }
 #: They go by the inventory, and by what is on the control machine: tests of their own.
@@ -87,7 +88,8 @@ def healthy(inventory: Inventory) -> Facts:
 
 @pytest.fixture
 def ill(inventory: Inventory) -> Facts:
-    return recorded("ill", inventory, **CHANGED)
+    overdue = ("the schedule is overdue by 60 min (poll), and no scheduler is active", "restart it")
+    return replace(recorded("ill", inventory, **CHANGED), schedule_problems=(overdue,))
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)

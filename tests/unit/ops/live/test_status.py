@@ -99,6 +99,9 @@ class Store(dict[str, str | None]):
     def set(self, *_: Any, **__: Any) -> None:
         pass
 
+    def zrangebyscore(self, *_: Any, **__: Any) -> list[Any]:
+        return []
+
 
 class FullStore(Store):
     """One that answers and has no room."""

@@ -1,0 +1,37 @@
+"""The status of a schedule that is not sent, and its recovery."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+
+from harness import LocalCluster, eventually
+from redbeat.decoder import RedBeatJSONEncoder
+
+from clusterkit.ops.live.session import operator_app
+from clusterkit.runtime.base.schedule import DUE, LOCK, PREFIX
+
+
+def test_the_status_reports_a_stalled_schedule_and_the_scheduler_recovers_it(cluster: LocalCluster) -> None:
+    store, key = operator_app(cluster.model).backend.client, f"{PREFIX}echo-every-minute"
+
+    def last_ran(when: datetime) -> None:
+        meta = {"last_run_at": when, "total_run_count": 1}
+        store.hset(key, "meta", json.dumps(meta, cls=RedBeatJSONEncoder))
+        store.zadd(DUE, {key: when.timestamp() + 60})
+
+    def reported(text: str) -> None:
+        eventually(
+            lambda: any(text in one and "echo-every-minute" in one for one in cluster.status()["problems"]),
+            what=f"a problem: {text}",
+            every=1,
+        )
+
+    with cluster.without("scheduler"):
+        eventually(lambda: not store.exists(LOCK), what="no scheduler is active")
+        last_ran(datetime.now(UTC) - timedelta(hours=1))
+        reported("the schedule is overdue by")
+        last_ran(datetime.now(UTC) + timedelta(days=1))
+        reported("last runs in the future")
+    cluster.healthy()
+    assert store.zscore(DUE, key) < (datetime.now(UTC) + timedelta(hours=1)).timestamp()
