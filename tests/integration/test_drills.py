@@ -110,7 +110,7 @@ def test_malformed_messages_of_each_kind_are_dead_letters_with_the_field_that_is
     assert not ledger["lost"]
     assert {service: cluster.pid_of(service) for service in before} == before
     log = "".join(path.read_text(errors="replace") for path in (cluster.home / "log").glob("worker-*.log"))
-    for field in ("eta", "retries", "timelimit", "callbacks", "chord", "kwargs"):
+    for field in ("eta", "retries", "timelimit [hard, soft]", "callbacks", "chord", "kwargs"):
         assert f"{field} must be" in log
 
 
