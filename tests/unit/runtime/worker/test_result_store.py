@@ -20,10 +20,11 @@ from fuzz import Fuzzed
 from resultstore import ADDRESSES, Store, running, unwritable, wait_until
 from workernode import Node
 
-from clusterkit.runtime import configure, results
+from clusterkit.runtime import results
 from clusterkit.runtime.base import revoked
 from clusterkit.runtime.base.counts import SENT
 from clusterkit.runtime.publishing import frames
+from clusterkit.runtime.settings import protect
 from clusterkit.runtime.worker import revokes
 from clusterkit.runtime.worker.consumer import Consumer
 
@@ -35,7 +36,7 @@ class Worker:
     """Publishes and runs one task id; ``runs`` lists the argument of each run."""
 
     def __init__(self, store: Store) -> None:
-        self.app = configure(Celery("unit", broker="memory://", set_as_current=False))
+        self.app = protect(Celery("unit", broker="memory://", set_as_current=False))
         results.attach(self.app, store.file("worker"))
         self.id = str(uuid.uuid4())
         self.runs: list[Any] = []
