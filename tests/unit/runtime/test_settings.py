@@ -328,5 +328,5 @@ def test_a_missing_or_broken_cluster_file_is_told_by_its_path(tmp_path: Path) ->
     with pytest.raises(NoClusterError, match=r"client\.json"):
         ClusterFile.load(tmp_path / "client.json")
     (tmp_path / "client.json").write_text('{"cluster": "x", "queues": []}')
-    with pytest.raises(BadInputError, match=r"client\.json.*broker_url"):
+    with pytest.raises(BadInputError, match=r"client\.json.*result_url"):
         ClusterFile.load(tmp_path / "client.json")
