@@ -68,6 +68,13 @@ _MOST_CONNECTIONS = 10_000
 _SENTINEL_TIMEOUT = 1.5
 #: Milliseconds within which a replica has to confirm what was stored.
 _CONFIRM_TIMEOUT = 2_000
+#: Arguments: the expected value (empty for none), the new value, its lifetime in seconds (0: unlimited).
+_COMPARE_AND_SET: Final = """
+if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
+if ARGV[3] == '0' then redis.call('SET', KEYS[1], ARGV[2])
+else redis.call('SET', KEYS[1], ARGV[2], 'EX', ARGV[3]) end
+return 1
+"""
 #: Seconds after which a client that waits looks for its results itself, should a message have been lost.
 _LOOK_INTERVAL = 10.0
 
@@ -569,16 +576,33 @@ class Backend(celery_redis.SentinelBackend):
             return result
         if state != states.SUCCESS:
             traceback = traceback and sizes.shortened(str(traceback))
-            before = self._get_task_meta_for(task_id)
-            if before["status"] == states.SUCCESS and not publishes.supersedes(request or {}, before):
-                return result
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         stored = self.encode(meta)
         if len(stored) > sizes.LARGEST_MESSAGE:  # with the task's arguments, and the ids of those it called
             sizes.check_result(self.encode(result))
-        self._set_with_state(self.get_key_for_task(task_id), stored, state)
+        key = self.get_key_for_task(task_id)
+        if state == states.SUCCESS:
+            self._set_with_state(key, stored, state)
+        else:
+            self.ensure(self._set_unless_succeeded, (key, stored, request or {}))
         return result
+
+    def _set_unless_succeeded(self, key: Any, value: Any, request: Any) -> None:
+        """Store a state by compare-and-set: a success may arrive while this write waits for the store."""
+        while True:
+            found = self.client.get(key)
+            before = self.decode(found) if found else {"status": states.PENDING}
+            if before["status"] == states.SUCCESS and not publishes.supersedes(request, before):
+                return
+            with self.client.pipeline(transaction=False) as commands:
+                commands.eval(_COMPARE_AND_SET, 1, key, found or b"", value, self.expires or 0)
+                self._confirm(commands)
+                answers = commands.execute()
+            if answers[0]:
+                self.check(answers)
+                self.client.publish(key, value)
+                return
 
     def _get_result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any

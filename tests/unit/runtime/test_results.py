@@ -236,6 +236,23 @@ def test_a_write_is_retried_until_the_error_reply_ends(store: Store, reply: str,
     assert admin.exists(key)
 
 
+def test_a_delayed_write_does_not_replace_a_success(store: Store) -> None:
+    """A task's RETRY state waits for the store, and meanwhile the retry succeeds elsewhere."""
+    backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
+    key = "celery-task-meta-overtaken"
+    admin.config_resetstat()
+    with ThreadPoolExecutor(1) as thread, FAULTS["NOREPLICAS"](admin):
+        written = thread.submit(backend.mark_as_retry, "overtaken", ValueError(), None, Context(task="add"))
+        wait_until("the write is refused", lambda: "errorstat_NOREPLICAS" in admin.info("errorstats"))
+        # One request, so that the success is stored first.
+        with admin.pipeline(transaction=False) as commands:
+            commands.config_set("min-replicas-to-write", 0)
+            commands.set(key, backend.encode({"status": "SUCCESS", "result": 1}))
+            commands.execute()
+    written.result()
+    assert backend.get_task_meta("overtaken", cache=False)["status"] == "SUCCESS"
+
+
 @pytest.mark.parametrize(
     "command",
     [
