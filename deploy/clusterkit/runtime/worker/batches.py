@@ -18,6 +18,7 @@ import math
 import mmap
 import os
 import pickle
+import sys
 import time
 from collections import deque
 from dataclasses import dataclass, field
@@ -27,10 +28,13 @@ from typing import TYPE_CHECKING, Any, Final
 from billiard.einfo import ExceptionInfo
 from celery import bootsteps
 from celery.app.trace import fast_trace_task
+from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.log import get_logger
+from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.base import profiles
 from clusterkit.runtime.worker import giveback, replacement, resize
+from clusterkit.runtime.worker.request import exception_of
 
 if TYPE_CHECKING:
     import logging
@@ -81,7 +85,7 @@ class Progress:
             self._journal.seek(0)
         try:
             self._journal.write(pickle.dumps(record))
-        except Exception:  # noqa: BLE001 - too large or not picklable: billiard handles it as the job's result
+        except ValueError:  # the journal is full, so this outcome becomes the job's result
             return False
         return self._tokens.acquire(block=False)
 
@@ -114,6 +118,8 @@ def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
             outcome = (True, fast_trace_task(*job))
         except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
             outcome = (False, ExceptionInfo())
+        if not outcome[0] or outcome[1][0]:
+            outcome = _transferable(outcome)
         now = time.monotonic()
         if slot is None or job is jobs[-1] or now - begin > SPAN or replacement.limits.reached():
             break
@@ -122,6 +128,23 @@ def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
         replacement.limits.tasks -= 1
         started = now
     return now - begin, outcome
+
+
+def _transferable(outcome: Outcome) -> Outcome:
+    """Return an unsuccessful ``outcome``, with a stand-in for an exception that does not survive pickling."""
+    try:
+        pickle.loads(pickle.dumps(outcome))  # noqa: S301 - our own data
+    except Exception:  # noqa: BLE001 - an exception's constructor may raise anything
+        returned, value = outcome
+        error = exception_of(value[1] if returned else value)
+        stand_in: Exception = RuntimeError(safe_repr(error))
+        if isinstance(error, Reject):
+            stand_in = Reject(safe_repr(error.reason), error.requeue)
+        elif isinstance(error, Retry | Ignore):
+            stand_in = (Retry if isinstance(error, Retry) else Ignore)(safe_repr(error))
+        info = ExceptionInfo((type(stand_in), stand_in, error.__traceback__ or sys.exc_info()[2]))
+        return returned, (value[0], info, value[2]) if returned else info
+    return outcome
 
 
 @dataclass(eq=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import bootsteps
+from celery.exceptions import Reject
 from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
 from clusterkit.runtime.base.profiles import MOST_WAIT, WAIT_VARIABLE
@@ -418,12 +420,30 @@ def test_a_pool_process_runs_no_task_after_its_time(monkeypatch: pytest.MonkeyPa
     assert batches._progress[job.slot].stop() == []
 
 
-@pytest.mark.parametrize("result", ["x" * batches._JOURNAL_SIZE, lambda: None], ids=["large", "unpicklable"])
-def test_an_outcome_that_cannot_be_recorded_ends_the_batch(result: Any) -> None:
+def test_an_outcome_that_is_too_large_to_record_ends_the_batch() -> None:
     progress = Progress()
     progress.open(3)
-    assert not progress.advance((1, 0.0, 0.0, (True, result)), first=True)
+    assert not progress.advance((1, 0.0, 0.0, (True, "x" * batches._JOURNAL_SIZE)), first=True)
     assert progress.stop() == []
+
+
+class KeywordError(Exception):
+    """Can be pickled, but not unpickled."""
+
+    def __init__(self, *, status: int) -> None:
+        super().__init__(status)
+
+
+def test_an_exception_that_cannot_be_unpickled_keeps_its_meaning(monkeypatch: pytest.MonkeyPatch) -> None:
+    rejected = (1, error(Reject(KeywordError(status=503), requeue=True)), None)
+    monkeypatch.setattr(batches, "fast_trace_task", lambda *_: rejected)
+    job = Worker().batch_of(Request("a"), Request("b"))
+    monkeypatch.setattr(batches, "SPAN", 3_600)
+    _, last = pickle.loads(pickle.dumps(batches.run(job.slot, [("a",), ("b",)])))  # noqa: S301
+    ((*_, first),) = batches._progress[job.slot].stop()
+    for _, (_, info, _) in (first, last):
+        reject: Any = exception_of(info)
+        assert (type(reject), reject.reason, reject.requeue) == (Reject, "KeywordError(503)", True)
 
 
 def test_records_survive_the_process_that_wrote_them() -> None:
