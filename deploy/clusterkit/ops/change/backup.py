@@ -286,7 +286,7 @@ def finish(backup: Backup, cluster: Cluster, *, force: bool, console: Console) -
         PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: as bringing it up does; the same
             command, run again, goes on.
     """
-    deployed = up.up(cluster, console)
+    deployed = up.up(cluster, console, allow_missing=force)
     with Progress(f"cluster {cluster.name}: restore", ["Definitions", "Schedule"], console) as progress:
         progress.start("Definitions")
         secrets = secret_store.of(cluster)
