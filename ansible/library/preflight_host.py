@@ -496,7 +496,7 @@ def check_home(host: Host, disk_free_mb: int) -> Iterator[Problem]:
         yield Problem(what, "go on as that user, or remove that directory as that user")
     elif not os.access(directory, os.W_OK | os.X_OK):
         yield Problem(f"{directory} cannot be written to, and {host.home} has to be made there", move, "home")
-    else:
+    elif os.statvfs(directory).f_bavail:  # a full disk is reported below, and has no space for this test
         yield from check_sockets(directory, move)
     status = os.statvfs(directory)
     if status.f_flag & os.ST_NOEXEC:

@@ -20,6 +20,7 @@ from clusterkit.ops.common.output import end_of
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.live import demand, session
+from clusterkit.ops.live.problems import NO_ANSWER
 from clusterkit.ops.plan import addresses
 from clusterkit.ops.record import drain_marks, releases, scaledhosts
 from clusterkit.ops.record.lock import alone, note
@@ -203,7 +204,7 @@ class Autoscaler:
         silent = added and added - self._reporting()
         if not silent:
             return []
-        away = {one.host for one in session.services(self._cluster) if one.state == "unreachable"}
+        away = {one.host for one in session.services(self._cluster) if one.state in NO_ANSWER}
         return sorted(silent & away) if away.issubset(self._cluster.scaled_hosts) else []
 
     def _reporting(self) -> set[str]:
@@ -311,7 +312,7 @@ class Autoscaler:
         if host not in self._cluster.scaled_hosts or host in self._lost():
             return True
         services = [one for one in session.services(self._cluster) if one.host == host]
-        if not any(one.state == "unreachable" or one.name.startswith("worker-") for one in services):
+        if not any(one.state in NO_ANSWER or one.name.startswith("worker-") for one in services):
             return True
         try:
             drain.drain(self._cluster, host, drain.DrainOptions("cluster-autoscale", _DRAIN), self._console)

@@ -16,6 +16,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.live import metrics, playbook, session
+from clusterkit.ops.live.problems import NO_ANSWER
 from clusterkit.ops.record import drain_marks, scaledhosts
 from clusterkit.ops.record.lock import alone, note
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
@@ -217,7 +218,7 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
 
 def _services(cluster: Cluster, host: str) -> list[ServiceStatus]:
     services = [one for one in session.services(cluster) if one.host == host]
-    if any(one.state == "unreachable" for one in services):
+    if any(one.state in NO_ANSWER for one in services):
         raise PreflightError(
             f"{host} takes no new tasks, but it cannot be reached to see what still runs and to stop it",
             next_step=f"{_again(cluster, host)}; when it is gone for good, take it out of hosts.yml",

@@ -62,6 +62,8 @@ def little_room(facts: Facts) -> Iterator[Symptom]:
     for node in facts.brokers:
         if not node.get("running") or node.get("mem_alarm") or node.get("disk_free_alarm"):
             continue  # the status tells of these
+        if not node.keys() >= {"mem_used", "mem_limit", "disk_free", "disk_free_limit"}:
+            continue  # a node that is starting or has just died has no statistics
         used, limit = node["mem_used"], node["mem_limit"]
         if used > NEARLY * limit:
             yield Symptom(

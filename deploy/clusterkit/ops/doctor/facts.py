@@ -11,6 +11,9 @@ from dataclasses import astuple, dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from kombu.exceptions import OperationalError
+from redis.exceptions import RedisError
+
 from clusterkit.ops.change import baseline, prepare, schedule
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory import loader
@@ -21,6 +24,7 @@ from clusterkit.ops.record import secrets as secret_store
 from clusterkit.runtime import results
 from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.base.nodename import logical
+from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -169,7 +173,7 @@ def _ask_cluster(cluster: Cluster, app: Celery) -> dict[str, Any]:
             "queues": queues,
             "rights": _rights(broker.definitions()),
             "own_rights": _rights(topology.definitions(cluster, secret_store.of(cluster))),
-            "workers": _ask_workers(app, brokers, queues),
+            "workers": _ask_workers(cluster, app, brokers, queues),
         }
 
 
@@ -177,17 +181,27 @@ def _rights(definitions: dict[str, Any]) -> dict[str, list[Answer]]:
     return {section: definitions[section] for section in _RIGHTS}
 
 
-def _ask_workers(app: Celery, brokers: list[Answer], queues: list[Answer]) -> dict[str, dict[str, Any]]:
+def _ask_workers(cluster: Cluster, app: Celery, brokers: list[Answer], queues: list[Answer]) -> dict[str, dict[str, Any]]:
     """Ask all worker nodes that are there, also strange ones: each has a control queue."""
     listening = _control_queues(queues)
     asked = ("stats", "active_queues", "active", "reserved", "registered")
     # In an alarm a control command is held back like any publish, so nobody could answer.
     if not listening or any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in brokers):
         return {command: {} for command in asked}
-    with app.connection_for_write() as connection:
+    connection = app.connection_for_write()
+    try:
         inspect = app.control.inspect(timeout=_ANSWER, limit=len(listening), connection=connection)
         answers = {command: getattr(inspect, command)() or {} for command in asked[:-1]}
-        return {**answers, "registered": inspect.registered(*_OF_TASKS) or {}}
+        answers["registered"] = inspect.registered(*_OF_TASKS) or {}
+        connection.release()
+    except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
+        raise ClusterUnreachableError(
+            f"the connection to the broker failed while querying the worker nodes: {error}",
+            next_step=cluster.make("cluster-status"),
+        ) from error
+    finally:
+        connection.collect()  # does not wait for a broker that is gone
+    return answers
 
 
 def _control_queues(queues: list[Answer]) -> list[str]:
@@ -202,12 +216,18 @@ def _control_queues(queues: list[Answer]) -> list[str]:
 def _ask_store(cluster: Cluster) -> dict[str, Any]:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     store = results.client(file, patience=results.PATIENCE, timeout=_STORE_TIMEOUT, decode_responses=True)
-    with store:
-        return {
-            "store": {"used_memory": store.info("memory")["used_memory"], **store.config_get(*_SETTINGS)},
-            "schedule": [entry.fields for entry in schedule.read(store)],
-            "schedule_problems": tuple(map(astuple, scheduleproblems.look(cluster, store))),
-        }
+    try:
+        with store:
+            return {
+                "store": {"used_memory": store.info("memory")["used_memory"], **store.config_get(*_SETTINGS)},
+                "schedule": [entry.fields for entry in schedule.read(store)],
+                "schedule_problems": tuple(map(astuple, scheduleproblems.look(cluster, store))),
+            }
+    except RedisError as error:
+        why = str(error).partition(" : <")[0]  # redis-py appends its connections
+        raise ClusterUnreachableError(
+            f"the result store did not answer: {why}", next_step=cluster.make("cluster-status")
+        ) from error
 
 
 def _look_at_hosts(cluster: Cluster, progress: Progress) -> tuple[str, ...]:

@@ -48,6 +48,10 @@ _KEPT_MODULES = "CLUSTERKIT_KEPT_MODULES"
 _HOST_KEY_REFUSED = "host_key_refused"
 #: Lines of a failed task's output that are shown.
 _TAIL = 40
+#: What Python raises on a full disk. `tempfile` reports the second when it cannot write to any candidate.
+_DISK_FULL = re.compile(r"No space left on device|No usable temporary directory")
+#: What to do about a full disk.
+FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tail` show what uses it"
 
 
 class Task(StrEnum):
@@ -117,6 +121,19 @@ class Outcome:
         """Return the results of ``task``, host -> result; none of hosts that skipped it."""
         return self.results.get(task, {})
 
+    def retried(self, hosts: list[str], again: Outcome) -> Outcome:
+        """Return this outcome with everything about ``hosts`` replaced by their second run, ``again``."""
+        results = {
+            task: {host: result for host, result in self.results.get(task, {}).items() if host not in hosts}
+            | again.results.get(task, {})
+            for task in self.results | again.results
+        }
+        return Outcome(
+            results,
+            [failure for failure in self.failures if failure.host not in hosts] + again.failures,
+            [ran for ran in self.ran if ran.host not in hosts] + again.ran,
+        )
+
 
 @dataclass(frozen=True)
 class Failure:
@@ -130,8 +147,15 @@ class Failure:
         return f"{self.host}: {self.task}: {self.said}"
 
     @property
+    def disk_full(self) -> bool:
+        """Whether Ansible could not unpack its module because the host's disk is full."""
+        return any(_DISK_FULL.search(str(self.result.get(key))) for key in ("module_stderr", "module_stdout"))
+
+    @property
     def said(self) -> str:
         """What the task said of it."""
+        if self.disk_full:
+            return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
         lines = [str(self.result.get("msg") or "failed")]
         for stream in ("stderr", "stdout", "module_stderr", "module_stdout"):
             lines += [f"    {line}" for line in end_of(str(self.result.get(stream) or ""), _TAIL)]
@@ -373,6 +397,8 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         for failure in outcome.failures
         for problem in failure.result.get("problems", ())
     ]
+    if playbook == "preflight":
+        problems += [f"{failure.host}: {failure.said}" for failure in outcome.failures if failure.disk_full]
     if problems:
         return PreflightError(
             "nothing was changed; to be mended first:",

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.live.management import ENDS_ALARM
+from clusterkit.ops.live.playbook import FREE_SPACE
 from clusterkit.ops.plan import topology
 from clusterkit.ops.record import lock, releases
 
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 
 #: The state of a service that was replaced and finishes what it has (role service).
 RETIRING: Final = "retiring"
+#: The states of a host whose services are unknown: the connection failed, or the query timed out.
+UNREACHABLE: Final = "unreachable"
+TIMED_OUT: Final = "no answer in time"
+NO_ANSWER: Final = (UNREACHABLE, TIMED_OUT)
 #: The problem of a worker node that answers no control command.
 SILENT: Final = "does not answer"
 #: What runs on every host of a group. Worker nodes that are missing do not answer, which the status tells.
@@ -150,7 +155,9 @@ def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[P
 
 
 def _start(cluster: Cluster, service: ServiceStatus) -> str:
-    if service.state == "unreachable":
+    if service.state == TIMED_OUT:
+        return "the host or this machine is overloaded, or the host hangs; check their load and try again"
+    if service.state == UNREACHABLE:
         return f"{cluster.make('cluster-preflight')} says why"
     if cluster.service_backend == "compose" or service.state == "missing":
         return up(cluster)
@@ -167,6 +174,14 @@ def of_clocks(clocks: dict[str, int]) -> list[Problem]:
         )
         for host, ahead in clocks.items()
         if abs(ahead) > _CLOCK_TOLERANCE
+    ]
+
+
+def of_disks(full: dict[tuple[str, str], int]) -> list[Problem]:
+    """Return a problem per full filesystem; ``full`` maps (host, path) to free bytes."""
+    return [
+        Problem(f"the disk of {host} is full ({path} has {free // 10**6} MB free)", FREE_SPACE)
+        for (host, path), free in full.items()
     ]
 
 
@@ -196,7 +211,7 @@ def _wake(cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group) -
         for one in services
         if one.host in cluster.group(group)
         # With Compose a server is a host of its own, and has that name.
-        and (one.name.startswith(OF_GROUP[group]) or one.name == one.host or one.state == "unreachable")
+        and (one.name.startswith(OF_GROUP[group]) or one.name == one.host or one.state in NO_ANSWER)
     )
     # `up` starts what is down and leaves alone what runs; a server that hangs is restarted by nothing else.
     down = of_services(cluster, own)

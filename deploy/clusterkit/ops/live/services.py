@@ -8,6 +8,7 @@ machine, and is asked itself.
 from __future__ import annotations
 
 import re
+import shutil
 import xmlrpc.client
 from collections import defaultdict
 from configparser import RawConfigParser
@@ -19,8 +20,9 @@ import httpx
 
 from clusterkit.ops.live import unitstates
 from clusterkit.ops.live.playbook import Task
-from clusterkit.ops.live.problems import OF_GROUP, RETIRING
+from clusterkit.ops.live.problems import OF_GROUP, RETIRING, TIMED_OUT, UNREACHABLE
 from clusterkit.ops.live.status import ServiceStatus
+from clusterkit.runtime.base import hostroom
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -37,6 +39,10 @@ _CLOCK: Final = re.compile(r"now=(\d{10})")
 _NOTE: Final = re.compile(r"clusterkit-(.+)\.service:X-Clusterkit(\w+)=(.*)")
 #: What the role `logs` notes while the inventory's collector takes none, as `grep` shows it.
 _TROUBLE: Final = re.compile(r"/logs/state/trouble:(.+)")
+#: A line of `df -Pk`: size and free space in KiB, and the mount point.
+_DISK: Final = re.compile(r"^\S+ +(\d+) +\d+ +(\d+) +\d+% +(/[^\r\n]*)", re.MULTILINE)
+#: What ssh and Ansible report when a host accepted the connection and then took too long.
+_SLOW: Final = re.compile(r"timed out during banner exchange|waiting for privilege escalation")
 #: The mark of a service that was replaced (clusterkit_slots.py), and its states once it has ended.
 _RETIRED: Final = "retired"
 _ENDED: Final = {"STOPPED", "EXITED", "FATAL", "UNKNOWN"}
@@ -47,11 +53,13 @@ class Hosts:
     """What the hosts say of themselves: their services, and how many seconds their clocks are ahead.
 
     ``unsent`` is what the collector does instead of taking their logs, for those of which it takes none.
+    ``full_disks`` maps (host, mount point) to the free bytes of each filesystem that counts as full.
     """
 
     services: tuple[ServiceStatus, ...]
     clocks: dict[str, int] = field(default_factory=dict)
     unsent: dict[str, str] = field(default_factory=dict)
+    full_disks: dict[tuple[str, str], int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -77,10 +85,20 @@ def _listed(host: str, services: Iterable[_Service]) -> tuple[ServiceStatus, ...
     )
 
 
+def timed_out(outcome: Outcome) -> list[str]:
+    """Return the hosts that gave the playbook ``status`` no complete answer, and are not known to be down."""
+    answers = outcome.of(Task.ASK_FOR_UNITS)
+    return [
+        *(host for host, result in answers.items() if not _CLOCK.search(result["stdout"])),
+        *(one.host for one in outcome.failures if one.result.get("timedout") or _SLOW.search(one.said)),
+    ]
+
+
 def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
     """Return what the hosts said to the playbook ``status``; one that did not, or not all, is one line."""
     answers = {host: result["stdout"] for host, result in outcome.of(Task.ASK_FOR_UNITS).items()}
     said = {host: text for host, text in answers.items() if _CLOCK.search(text)}
+    slow = timed_out(outcome)
     return Hosts(
         tuple(
             service
@@ -88,7 +106,7 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
             for service in (
                 _complete(cluster, host, of_units(host, said[host]))
                 if host in said
-                else (ServiceStatus(host, "host", "unreachable", 0, 0),)
+                else (ServiceStatus(host, "host", TIMED_OUT if host in slow else UNREACHABLE, 0, 0),)
             )
         ),
         {ran.host: _ahead(_clock(said[ran.host]), ran) for ran in outcome.ran if ran.host in said},
@@ -97,6 +115,12 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
             host: why[1].strip()
             for host, text in said.items()
             if cluster.logs and (why := _TROUBLE.search(text))
+        },
+        {
+            (host, path): int(free) * 1024
+            for host, text in said.items()
+            for size, free, path in _DISK.findall(text)
+            if hostroom.is_full(int(free) * 1024, int(size) * 1024)
         },
     )
 
@@ -168,7 +192,11 @@ def of_supervisor(cluster: Cluster) -> Hosts:
         known = {}
     except httpx.HTTPError:
         return Hosts((ServiceStatus(host, "supervisord", "does not answer", 0, 0),))
-    return Hosts(_listed(host, (replace(one, **known.get(one.name, {})) for one in installed)))
+    disk = shutil.disk_usage(cluster.home)
+    return Hosts(
+        _listed(host, (replace(one, **known.get(one.name, {})) for one in installed)),
+        full_disks={(host, str(cluster.home)): disk.free} if hostroom.is_full(disk.free, disk.total) else {},
+    )
 
 
 def _programs(socket: str) -> dict[str, dict[str, Any]]:

@@ -13,7 +13,7 @@ from celery import Celery
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.live import metrics, playbook, probing, status
 from clusterkit.ops.live.management import Broker
-from clusterkit.ops.live.services import ANSWER, Hosts, of_supervisor, of_systemd
+from clusterkit.ops.live.services import ANSWER, Hosts, of_supervisor, of_systemd, timed_out
 from clusterkit.ops.plan import clusterfiles, routes, urls
 from clusterkit.ops.record import secrets as secret_store
 from clusterkit.runtime import client, configure, results
@@ -37,6 +37,8 @@ PROBE: Final = "Probe tasks"
 PROBE_DEADLINE: Final = 180.0
 #: Seconds that a host has to answer when a command needs to know, and not a person who looks.
 _PATIENCE: Final = 30
+#: Seconds that the second attempt to ask a host may take to connect.
+_RECONNECT: Final = 10
 #: Seconds that the result store may be silent while the status asks; each of its Sentinels, one by one.
 _STORE: Final = 1.3
 
@@ -52,10 +54,22 @@ def services(cluster: Cluster) -> tuple[ServiceStatus, ...]:
 
 
 def _hosts(cluster: Cluster, seconds: int) -> Hosts:
-    """Ask all hosts; each has so many ``seconds`` to answer."""
+    """Query all hosts; each has ``seconds`` to accept the connection.
+
+    A short timeout also expires when this machine or the host is only busy. Hosts that time out are therefore
+    queried again with a long one.
+    """
     if cluster.service_backend == "supervisor":  # this machine's, and nobody else's
         return of_supervisor(cluster)
-    return of_systemd(cluster, ask(cluster, "status", {"status_seconds": seconds}))
+    # The task outlasts the connection's timeout, so that ssh can report a host that is down.
+    limits = {"status_connect_seconds": seconds, "status_seconds": seconds + 2}
+    outcome = ask(cluster, "status", {"status_hosts": "all", **limits})
+    if slow := timed_out(outcome):
+        limits = {"status_connect_seconds": _RECONNECT, "status_seconds": _PATIENCE}
+        # A shared connection to a host that lost power hangs; a new one fails.
+        again = ask(cluster, "status", {"status_hosts": slow, "ansible_control_path": "none", **limits})
+        outcome = outcome.retried(slow, again)
+    return of_systemd(cluster, outcome)
 
 
 def operator_app(cluster: Cluster) -> Celery:

@@ -192,6 +192,7 @@ def collect(
         *(problems.of_brokers(cluster, said.brokers, services) if said.brokers is not None else ()),
         *(problems.of_node(cluster, node) for node in found if node.problem),
         *problems.of_services(cluster, services),
+        *problems.of_disks(said.hosts.full_disks),
         *problems.of_clocks(said.hosts.clocks),
         *seen.problems,
         *problems.of_release(cluster),

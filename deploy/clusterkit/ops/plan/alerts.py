@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from clusterkit.runtime.base.deaths import DEAD_LETTERS
+from clusterkit.runtime.base.hostroom import FULL_BYTES, FULL_SHARE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -267,6 +268,16 @@ def _of_room(cluster: Cluster) -> Iterator[Alert]:
         "20m",
         "the disk of {{ $labels.host }} fills",
         "As it went in the last two hours, it is full within four, and it still fills.",
+        status,
+    )
+    free = "clusterkit_host_disk_free_bytes"
+    yield Alert(
+        "ClusterkitDiskFull",
+        "page",
+        f"{free} < {FULL_BYTES} and {free} < {FULL_SHARE} * clusterkit_host_disk_size_bytes",
+        "5m",
+        "the disk of {{ $labels.host }} is full",
+        "{{ $value | humanize1024 }}B are free. Tasks cannot write files, and deployments fail.",
         status,
     )
     yield Alert(

@@ -7,6 +7,14 @@ import os
 from clusterkit.runtime.base import memory
 
 _KIB = 1024
+#: A filesystem counts as full below both limits. The share keeps a small, empty one from counting.
+FULL_BYTES = 100 * _KIB * _KIB
+FULL_SHARE = 0.02
+
+
+def is_full(free: int, size: int) -> bool:
+    """Return whether a filesystem of ``size`` bytes counts as full with ``free`` bytes left."""
+    return free < min(FULL_BYTES, FULL_SHARE * size)
 
 
 def room() -> dict[str, float]:

@@ -107,6 +107,10 @@ def test_a_rule_finds_the_fault_that_it_is_for(rule: Rule, ill: Facts) -> None:
     assert found.fix
 
 
+def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:
+    assert judge(replace(healthy, brokers=[{"name": "rabbit@h1", "running": True}])) == []
+
+
 def test_only_hosts_that_were_changed_are_named_and_not_knowing_is_a_finding(healthy: Facts) -> None:
     (found,) = keeping.drift.look(replace(healthy, drift={"h1": [], "h2": ["firewall (changed)"]}))
     assert (found.what.split()[0], found.seen) == ("h2", "firewall (changed)")

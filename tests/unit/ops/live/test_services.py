@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
 import yaml
 
 from clusterkit.ops.inventory.loader import load
@@ -102,7 +103,43 @@ def test_an_answer_that_was_cut_off_is_none(inventory: Inventory) -> None:
     cluster = inventory.load()
     cut = {host: {"stdout": SAID[:at]} for host, at in zip(cluster.hosts, (700, -3), strict=True)}
     found = services.of_systemd(cluster, Outcome({Task.ASK_FOR_UNITS: cut}))
-    assert [one.state for one in found.services] == ["unreachable", "unreachable"]
+    assert [one.state for one in found.services] == ["no answer in time"] * 2
+
+
+@pytest.mark.parametrize(
+    ("result", "state"),
+    [
+        (
+            {"msg": "Task failed: Timed out after 5 second(s).", "timedout": {"period": 5}},
+            "no answer in time",
+        ),
+        ({"msg": "Connection timed out during banner exchange", "unreachable": True}, "no answer in time"),
+        (
+            {"msg": "ssh: connect to host h1 port 22: Connection timed out", "unreachable": True},
+            "unreachable",
+        ),
+    ],
+)
+def test_a_timeout_is_distinguished_from_a_failed_connection(
+    inventory: Inventory, result: dict[str, object], state: str
+) -> None:
+    outcome = Outcome(failures=[Failure(Task.ASK_FOR_UNITS, "h1", result)])
+    assert services.of_systemd(inventory.load(), outcome).services[0].state == state
+
+
+def test_only_a_filesystem_that_is_nearly_full_and_has_little_space_counts_as_full(
+    inventory: Inventory,
+) -> None:
+    df = (
+        "Filesystem     1024-blocks      Used Available Capacity Mounted on\r\n"
+        "/dev/sda1         20000000  19000000         0     100% /\r\n"
+        "/dev/sdb1       2000000000 1990000000 10000000     100% /var/log\r\n"
+        "tmpfs                65536         0     65536       0% /tmp\r\n"
+    )
+    found = services.of_systemd(
+        inventory.load(), Outcome({Task.ASK_FOR_UNITS: {"h1": {"stdout": df + SAID}}})
+    )
+    assert found.full_disks == {("h1", "/"): 0}
 
 
 def test_hosts_are_asked_in_one_line_as_a_login_shell_may_be_csh() -> None:

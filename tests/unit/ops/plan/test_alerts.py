@@ -174,6 +174,12 @@ CASES = (
         {"broker": "rabbit@h1"},
         'clusterkit_broker_up{broker="rabbit@h1"} 0x39 1x900',
     ),
+    Case(
+        "ClusterkitDiskFull",
+        ("4m", "6m", "21m"),
+        {"host": "h2"},
+        'clusterkit_host_disk_free_bytes{host="h2"} 0x39 50000x900',
+    ),
     # Full after 250 minutes; somebody makes room after 100.
     Case(
         "ClusterkitDiskFills",
