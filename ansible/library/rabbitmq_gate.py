@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capabilities import of as capabilities_of
+from ansible.module_utils.clusterkit_quorum import critical_queues, members_down
 from ansible.module_utils.clusterkit_rabbitmq import BrokerError, View, version_of
 from ansible.module_utils.clusterkit_rabbitmq_member import MEMBER, remedy, run, wait_until
-from ansible.module_utils.clusterkit_rabbitmq_queues import Queues, called, fill, listed
+from ansible.module_utils.clusterkit_rabbitmq_queues import Queues, called, fill, listed, repair
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -32,8 +33,10 @@ options:
     description:
       - V(restartable) waits until the cluster can do without the node for a while, and gives each quorum
         queue a member on every node before. All members run, none has an alarm, no queue would lose its
-        quorum, and no queue has a member that is behind.
+        quorum, and no queue has a member on another node that is down or behind. If members on the node
+        itself are down, the restart repairs them, so it only must not cost another queue its quorum.
       - V(synced) waits until each member of every quorum queue answers and has what the others have.
+        Members on the node that do not start are deleted and added again, if the queue's other members work.
       - V(removable) fails when the cluster cannot do without the node O(leaving), or would lose messages.
     type: str
     choices: [restartable, synced, removable]
@@ -66,10 +69,10 @@ EXAMPLES = r"""
 
 RETURN = r"""
 changes:
-  description: What was mended so that the node can go.
+  description: What was repaired.
   type: list
   elements: str
-  returned: with V(restartable)
+  returned: with V(restartable) and V(synced)
 version:
   description: RabbitMQ's version, as the running node says.
   type: str
@@ -97,6 +100,11 @@ _ALARMS = {
     "mory": "let the workers empty the queues, or give the host more memory",
     "disk": "free space on the host's disk",
 }
+
+# Seconds that a restarted node's members may be down before they are rebuilt. Statistics lag by 5 s.
+_GRACE = 30
+# The fewest members of which the others are a majority, and so have every confirmed message.
+_REDUNDANT = 3
 
 # A member of a quorum queue is behind when its log has this many entries less than others have committed.
 # Under load each always lacks some; thousands are caught up with in less than a second.
@@ -132,9 +140,9 @@ def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     several = len(options["members"]) > 1
     _gate(options, lambda: in_the_way(options, View.of(api)), deadline)
     # Or queues whose members all are on this node would keep it from being restarted. 3.10 does not do it.
-    changes = fill(options, api, check_mode=False, deadline=deadline) if several else []
-    _gate(options, lambda: in_the_way(options, View.of(api)) or critical(api), deadline)
-    _gate(options, lambda: behind(options), deadline)
+    changes = fill(options, api, check_mode=False, deadline=deadline, online=False) if several else []
+    _gate(options, lambda: in_the_way(options, View.of(api)) or needed(options, api), deadline)
+    _gate(options, lambda: behind(options, but=options["node"]), deadline)
     return {"changes": changes, "version": version_of(api)}
 
 
@@ -162,43 +170,106 @@ def in_the_way(options: Mapping[str, Any], view: View) -> list[str]:
     ]
 
 
+def _down(options: Mapping[str, Any], api: Api) -> dict[str, list[str]]:
+    if len(options["members"]) == 1:
+        return {}
+    down: dict[str, list[str]] = members_down(Queues(api).quorum, options["members"], api.query)
+    return down
+
+
+def _described(options: Mapping[str, Any], down: Mapping[str, list[str]]) -> list[str]:
+    return [
+        f"queues have members that are down on {node}: {listed(queues)} ({repair(options, node)})"
+        for node, queues in down.items()
+    ]
+
+
+def needed(options: Mapping[str, Any], api: Api) -> list[str]:
+    """Return, in words, why the queues cannot do without this node."""
+    down = _down(options, api)
+    own = down.pop(options["node"], [])
+    if not own:
+        return _described(options, down) or critical(api)
+    # RabbitMQ also reports queues whose member here is down, although the restart takes nothing from them.
+    at_risk = sorted(set(critical_queues(api.query)).difference(own))
+    if at_risk:
+        return [f"queues would lose their quorum: {listed(at_risk)}", *_described(options, down)]
+    return []
+
+
 def critical(api: Api) -> list[str]:
     """Return, in words, which queues would lose their quorum without this node."""
     reason = api.problem("node-is-quorum-critical")
     return [f"queues would lose their quorum: {reason}"] if reason else []
 
 
-def behind(options: Mapping[str, Any]) -> list[str]:
-    """Return, in words, which members of quorum queues do not answer or are behind."""
+def behind(options: Mapping[str, Any], but: str = "") -> list[str]:
+    """Return, in words, which queue members do not answer or are behind, except those on the node `but`."""
     if len(options["members"]) == 1:
         return []
     done = called(options, "rabbitmqctl", "--quiet", "--timeout", _EVAL, "eval", _MEMBERS_BEHIND)
     if done.returncode:
         return [f"the queues' members cannot be asked: {(done.stdout + done.stderr).strip()}"]
-    found = _MEMBER.findall(done.stdout)
+    found = [member for member in _MEMBER.findall(done.stdout) if member[1] != but]
     if not found:
         return []
     names = [
         f"{queue} on {node} " + ("does not answer" if lag == "down" else f"is {lag} entries behind")
         for queue, node, lag in found
     ]
-    way_out = f"they catch up by themselves; if one does not: {remedy(options, 'replace', found[0][1])}"
+    way_out = f"they catch up by themselves; if one does not: {repair(options, found[0][1])}"
     return [f"queues have members that are not in step: {listed(names)} ({way_out})"]
 
 
-def await_synced(options: Mapping[str, Any], _: Api) -> dict[str, Any]:
+def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
+    """Replace this node's members that stay down with fresh copies from the leader; return what was changed.
+
+    A full disk can leave a gap in a member's log, and the member then crashes at every start (RabbitMQ 4.0.5:
+    `missing_key`). A queue that has a member down on another node too is left alone.
+
+    Raises:
+        BrokerError: RabbitMQ refused to delete or add a member.
+    """
+    node = options["node"]
+    broken = {queue["name"] for queue in Queues(api).quorum if len(queue["members"]) >= _REDUNDANT}
+
+    def still_down() -> list[str]:
+        down = _down(options, api)
+        broken.intersection_update(down.pop(node, ()))
+        broken.difference_update(*down.values())
+        return sorted(broken)
+
+    names = sorted(broken.intersection(wait_until(still_down, min(_GRACE, options["timeout"]))))
+    for name in names:
+        for step in ("delete_member", "add_member"):
+            done = called(options, "rabbitmq-queues", step, name, node)
+            if done.returncode:
+                raise BrokerError(
+                    f"the member of queue {name} on {node} could not be rebuilt: {step} failed:"
+                    f" {(done.stdout + done.stderr).strip()}\nNext: {remedy(options, 'replace', node)}"
+                )
+    return [f"the member of queue {name} on {node} was rebuilt" for name in names]
+
+
+def await_synced(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     """Wait until each member of every quorum queue has what the others have.
 
     Raises:
         BrokerError: one has not.
     """
-    left = wait_until(lambda: behind(options), options["timeout"])
+
+    def problems() -> list[str]:
+        own = {node: queues for node, queues in _down(options, api).items() if node == options["node"]}
+        return _described(options, own) or behind(options)
+
+    changes = rebuild(options, api)
+    left = wait_until(problems, options["timeout"])
     if left:
         raise BrokerError(
             f"{options['node']} is back, but after {options['timeout']} s {'; '.join(left)}. The nodes"
             " after it are left as they are; run the command again when it has caught up"
         )
-    return {}
+    return {"changes": changes}
 
 
 def check_removable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:

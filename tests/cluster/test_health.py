@@ -10,8 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from harness import PATIENCE, eventually
 from labcluster import LabCluster
+from rich.console import Console
 
-from clusterkit.ops.doctor import facts
+from clusterkit.ops.doctor import doctor, facts
 from clusterkit.ops.live import session
 from clusterkit.ops.queues import transport
 from clusterkit.runtime.errors import ClusterUnreachableError
@@ -81,3 +82,50 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
         broker._ask("DELETE", "connections/username/operator", timeout=PATIENCE)
     with pytest.raises(ClusterUnreachableError, match="the connection to the broker failed"):
         asked.result()
+
+
+MEMBER_DOWN = "runs, but its replica of queue cpu is down"
+
+
+def control_member(cluster: LabCluster, action: str) -> None:
+    """Stop or restart h2's member of queue cpu. A full disk stops members only sometimes."""
+    call = f"ra:{action}_server(quorum_queues, {{'%2F_cpu', node()}})."
+    cluster.on("h2", f'/opt/clusterkit/bin/rabbitmqctl --quiet eval "{call}"')
+
+
+def test_the_status_reports_a_queue_member_that_is_down(cluster: LabCluster) -> None:
+    control_member(cluster, "stop")
+    try:
+        (problem,) = eventually(
+            lambda: [one for one in cluster.status()["problems"] if MEMBER_DOWN in one],
+            what="the status reports the member",
+            every=3,
+        )
+    finally:
+        control_member(cluster, "restart")
+    assert problem.endswith("HOST=h2")
+    cluster.healthy()
+
+
+@pytest.mark.long
+def test_a_queue_member_that_is_down_blocks_other_restarts_until_it_is_repaired(cluster: LabCluster) -> None:
+    control_member(cluster, "stop")
+
+    def diagnosed() -> list[str]:
+        with contextlib.suppress(ClusterUnreachableError):  # a timeout on a busy machine
+            found = doctor.examine(cluster.model, Console(quiet=True))
+            return [one.fix for one in found if one.rule == "replicas-down" and MEMBER_DOWN in one.what]
+        return []
+
+    try:
+        with cluster.broker() as broker:
+            eventually(broker.members_down, what="the broker reports the member as down", every=1)
+        (fix,) = eventually(diagnosed, what="the doctor reports it")
+        assert fix.endswith("HOST=h2")
+        refused = cluster.make("broker-restart", "HOST=h1", "TIMEOUT=1", code=5)
+        assert "cpu (make broker-restart" in printed(refused)
+        cluster.follow(MEMBER_DOWN)
+    except BaseException:
+        cluster.on("h2", "systemctl restart clusterkit-rabbitmq")
+        raise
+    cluster.healthy()

@@ -39,6 +39,9 @@ class Broker(http.server.ThreadingHTTPServer):
         self.queues = [quorum(f"q{number}", ALL, leader) for number, leader in enumerate(ALL)]
         self.flags: dict[str, tuple[str, str]] = {"khepri_db": ("disabled", "stable")}
         self.failing: dict[str, str] = {}
+        self.critical: list[str] = []
+        self.stuck: dict[str, str] = {}
+        """Queue -> the node whose member runs but does not catch up."""
         self.requests: list[str] = []
 
     def answer(self, path: str) -> Any:
@@ -59,6 +62,8 @@ class Broker(http.server.ThreadingHTTPServer):
             ]
         if path == "overview":
             return {"rabbitmq_version": self.version, "erlang_version": "27.3.4.1"}
+        if path.startswith("queues/quorum/") and (node := self.stuck.get(path.split("/")[3])):
+            return [{"Node Name": node, "Raft State": "await_condition"}]
         return self.queues if path == "queues" else {"status": "ok"}
 
 
@@ -80,6 +85,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if check == "alarms" and self.server.alarmed:
             alarms = [{"node": name, "resource": "disk"} for name in self.server.alarmed]
             self.reply(503, {"status": "failed", "reason": "There are alarms", "alarms": alarms})
+        elif check == "node-is-quorum-critical" and self.server.critical:
+            queues = [{"name": name} for name in self.server.critical]
+            self.reply(503, {"status": "failed", "reason": "minimum quorum", "queues": queues})
         elif check in self.server.failing:
             self.reply(503, {"status": "failed", "reason": self.server.failing[check]})
         else:

@@ -28,6 +28,10 @@ options:
         description: Brings a node back that does not run or has not joined.
         type: str
         default: start the node on {host}
+      restart:
+        description: Restarts a node on which members of quorum queues are down.
+        type: str
+        default: restart the node on {host}
       remove:
         description: Has the cluster forget a node whose host left it.
         type: str

@@ -82,6 +82,17 @@ class Api:
             text = answer.read()
         return json.loads(text) if text else None
 
+    def query(self, path: str) -> Any:
+        """Return the JSON body of `path`, also of a health check that fails; None for another HTTP error.
+
+        Raises:
+            OSError, http.client.HTTPException: there is no answer.
+        """
+        try:
+            return self.request("GET", path)
+        except urllib.error.HTTPError as error:
+            return json.loads(error.read()) if error.code == http.HTTPStatus.SERVICE_UNAVAILABLE else None
+
     def listens(self, port: int) -> bool:
         """Whether the node accepts connections on another `port` of the same address."""
         address = urllib.parse.urlsplit(self._url).hostname

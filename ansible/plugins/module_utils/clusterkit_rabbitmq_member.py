@@ -32,6 +32,7 @@ MEMBER: dict[str, Any] = {
         "default": {},
         "options": {
             "start": {"type": "str", "default": "start the node on {host}"},
+            "restart": {"type": "str", "default": "restart the node on {host}"},
             "remove": {"type": "str", "default": "rabbitmqctl forget_cluster_node {node}"},
             "replace": {
                 "type": "str",
@@ -61,7 +62,7 @@ def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str,
 
 
 def remedy(options: Mapping[str, Any], name: str, node: str) -> str:
-    """Return what the caller says helps: `start`, `remove` or `replace`, for `node`."""
+    """Return what the caller says helps: `start`, `restart`, `remove` or `replace`, for `node`."""
     text: str = options["remedies"][name]
     return text.replace("{host}", host_of(node)).replace("{node}", node)
 

@@ -73,6 +73,11 @@ def listed(names: Sequence[str]) -> str:
     return ", ".join(names[:_SHOWN]) + more
 
 
+def repair(options: Mapping[str, Any], node: str) -> str:
+    """Return how to repair the queue members on `node`."""
+    return f"{remedy(options, 'restart', node)}; if that does not help: {remedy(options, 'replace', node)}"
+
+
 def called(options: Mapping[str, Any], command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run one of the node's commands and return how it ended."""
     return subprocess.run(
@@ -85,8 +90,12 @@ def called(options: Mapping[str, Any], command: str, *arguments: str) -> subproc
     )
 
 
-def fill(options: Mapping[str, Any], api: Api, *, check_mode: bool, deadline: float) -> list[str]:
+def fill(
+    options: Mapping[str, Any], api: Api, *, check_mode: bool, deadline: float, online: bool = True
+) -> list[str]:
     """Give each quorum queue a member on every node; return what was changed.
+
+    With `online`, also wait until every member answers.
 
     Raises:
         BrokerError: a queue lacks a member still, or has one that does not answer.
@@ -96,7 +105,7 @@ def fill(options: Mapping[str, Any], api: Api, *, check_mode: bool, deadline: fl
     if not check_mode:
         for node in lacking:
             _grow(options, node, deadline)
-        _await_members(options, api, nodes, deadline)
+        _await_members(options, api, nodes, deadline, online=online)
     return [f"quorum queues have a member on {node}" for node in lacking]
 
 
@@ -120,18 +129,21 @@ def _grow(options: Mapping[str, Any], node: str, deadline: float) -> None:
         raise BrokerError("\n".join([problem, *left]))
 
 
-def _await_members(options: Mapping[str, Any], api: Api, nodes: Sequence[str], deadline: float) -> None:
-    """Wait until every quorum queue has a member on each of `nodes` that answers."""
+def _await_members(
+    options: Mapping[str, Any], api: Api, nodes: Sequence[str], deadline: float, *, online: bool
+) -> None:
+    """Wait until every quorum queue has a member on each of `nodes`; with `online`, one that answers."""
     without: list[tuple[str, str]] = []
 
     def problems() -> list[str]:
         without.clear()  # when the node does not answer, no member is known to be missing
         queues = Queues(api)
-        without.extend([("some", node) for node in queues.lacking(nodes)] or queues.silent())
+        silent = queues.silent() if online else []
+        without.extend([("some", node) for node in queues.lacking(nodes)] or silent)
         return [f"{queue} on {node}" for queue, node in without]
 
     # The figures are up to some seconds old.
     left = wait_until(problems, deadline - time.monotonic())
     if left:
-        way_out = f" If it stays so: {remedy(options, 'replace', without[0][1])}" if without else ""
+        way_out = f" Next: {repair(options, without[0][1])}" if without else ""
         raise BrokerError(f"there are quorum queues without a member that answers: {listed(left)}.{way_out}")

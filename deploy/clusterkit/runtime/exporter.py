@@ -65,11 +65,18 @@ class Broker:
         """Return the brokers, and what they have left; it raises what `queues` does."""
         return self._ask("nodes?columns=name,running,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit")
 
-    def _ask(self, what: str) -> list[dict[str, Any]]:
+    def query(self, path: str) -> Any:
+        """Return the JSON body of ``path``, also of a health check that fails; None if there is none."""
+        try:
+            return self._ask(path, HTTPStatus.SERVICE_UNAVAILABLE)
+        except (OSError, HTTPException, ValueError):
+            return None
+
+    def _ask(self, what: str, *accepted: HTTPStatus) -> list[dict[str, Any]]:
         with contextlib.closing(HTTPConnection(self._host, self._port, timeout=_ANSWER)) as connection:
             connection.request("GET", self._path + what, headers={"Authorization": self._login})
             answer = connection.getresponse()
-            if answer.status != HTTPStatus.OK:
+            if answer.status not in (HTTPStatus.OK, *accepted):
                 raise HTTPException(f"{answer.status} {answer.reason}")
             found: list[dict[str, Any]] = json.load(answer)
         return found

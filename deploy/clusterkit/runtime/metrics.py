@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from redis.exceptions import NoPermissionError
 
-from clusterkit.runtime.base import counts, schedule
+from clusterkit.runtime.base import counts, quorum, schedule
 from clusterkit.runtime.base.deaths import DEAD_LETTERS, REASONS
 from clusterkit.runtime.base.nodename import logical
 
@@ -112,6 +112,9 @@ METRICS: Final[dict[str, Metric]] = {
         ("broker", "resource"),
         "1 if a broker has too little of it, memory or disk: nobody can submit tasks then.",
     ),
+    "clusterkit_broker_replicas_down": Metric(
+        "gauge", ("broker",), "Quorum queues whose member on a running broker is down or stuck."
+    ),
     "clusterkit_broker_disk_free_bytes": Metric("gauge", ("broker",), "What is left of a broker's disk."),
     "clusterkit_broker_memory_bytes": Metric("gauge", ("broker",), "Memory that a broker uses."),
     "clusterkit_broker_memory_limit_bytes": Metric(
@@ -169,6 +172,9 @@ class Broker(Protocol):
 
     def nodes(self) -> list[dict[str, Any]]:
         """Return all nodes."""
+
+    def query(self, path: str) -> Any:
+        """Return the JSON body of ``path``, or None."""
 
 
 class Certificates(Protocol):
@@ -242,14 +248,19 @@ class Metrics:
             yield "clusterkit_dead_letters_total", death, (int(number or 0),)
 
     def _of_broker(self) -> Iterator[Value]:
-        for node in self._broker.nodes():
+        nodes, queues = self._broker.nodes(), self._broker.queues()
+        running = [node["name"] for node in nodes if node.get("running")]
+        down = quorum.members_down(queues, running, self._broker.query)
+        for name in running:
+            yield "clusterkit_broker_replicas_down", (name,), (len(down.get(name, ())),)
+        for node in nodes:
             yield "clusterkit_broker_up", (node["name"],), (int(node.get("running", False)),)
             for resource, alarm in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")):
                 yield "clusterkit_broker_alarm", (node["name"], resource), (int(node.get(alarm, False)),)
             for key, metric in _OF_BROKER.items():
                 if isinstance(value := node.get(key), int):  # one that is down says nothing
                     yield metric, (node["name"],), (value,)
-        for queue in self._broker.queues():
+        for queue in queues:
             if queue["name"] in self._names:
                 labels = (queue["name"],)
                 # Those that failed and wait for their next delivery (RabbitMQ 4.3) are ready, too.

@@ -97,6 +97,42 @@ def test_a_node_the_cluster_needs_is_not_restarted(
     assert said in ask("restartable")["msg"]
 
 
+def damage(broker: Broker, queue: int, node: str, *, stuck: bool) -> None:
+    """Make a member fail in one of the two ways seen after a full disk."""
+    broker.critical.append(f"q{queue}")
+    if stuck:
+        broker.stuck[f"q{queue}"] = node
+    else:
+        broker.queues[queue]["online"] = [other for other in ALL if other != node]
+
+
+@pytest.mark.parametrize("stuck", [False, True], ids=["gone", "stuck"])
+def test_a_member_that_is_down_elsewhere_blocks_the_restart(ask: Call, broker: Broker, stuck: bool) -> None:
+    damage(broker, 1, H2, stuck=stuck)
+    assert f"members that are down on {H2}: q1 (restart the node on h2;" in ask("restartable")["msg"]
+
+
+@pytest.mark.parametrize("stuck", [False, True], ids=["gone", "stuck"])
+def test_a_node_whose_own_members_are_down_may_restart_unless_another_queue_needs_it(
+    ask: Call, broker: Broker, tmp_path: Path, stuck: bool
+) -> None:
+    write_eval(tmp_path, f"[{{<<\"q1\">>,'{H1}',down}}]")
+    damage(broker, 1, H1, stuck=stuck)
+    assert ask("restartable")["failed"] is False
+    damage(broker, 2, H3, stuck=stuck)
+    assert "queues would lose their quorum: q2;" in ask("restartable")["msg"]
+
+
+def test_a_member_that_stays_down_is_rebuilt_only_if_the_other_members_work(
+    ask: Call, broker: Broker, tmp_path: Path
+) -> None:
+    commands = write_grow(tmp_path, broker)
+    damage(broker, 1, H1, stuck=False)
+    broker.queues[2]["online"] = [H2]
+    assert f"members that are down on {H1}: q1, q2" in ask("synced")["msg"]
+    assert commands.read_text().splitlines() == [f"delete_member q1 {H1}", f"add_member q1 {H1}"]
+
+
 def test_one_of_three_nodes_can_go_also_when_it_is_dead(ask: Call, broker: Broker) -> None:
     expected = {"member": True, "queues": ["q0", "q1", "q2"]}
     assert ask("removable", leaving=H3).items() >= expected.items()

@@ -67,7 +67,7 @@ def samples(
         "disk_free": 5,
     }
     broker: Any = SimpleNamespace(
-        queues=queues, nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}]
+        queues=queues, nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}], query=None
     )
     collector: Any = Metrics(store, broker, ["io"], ends)
     registry.register(collector)
@@ -129,6 +129,13 @@ def test_a_broker_that_is_down_or_short_of_something_is_told_of(monkeypatch: pyt
         labels for (name, labels), value in found.items() if name == "clusterkit_broker_alarm" and value
     ]
     assert alarms == [("rabbit@h1", "memory")]
+
+
+def test_members_that_are_down_count_only_on_brokers_that_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = {"name": "io", "members": ["rabbit@h1", "rabbit@h2", "rabbit@h3"], "online": ["rabbit@h3"]}
+    found = samples(monkeypatch, {}, lambda: [queue])
+    down = {labels: value for (name, labels), value in found.items() if name.endswith("replicas_down")}
+    assert down == {("rabbit@h1",): 1}
 
 
 def test_what_is_left_is_told_of_hosts_and_servers(monkeypatch: pytest.MonkeyPatch) -> None:

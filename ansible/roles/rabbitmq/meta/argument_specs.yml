@@ -159,6 +159,9 @@ argument_specs:
           start:
             description: Brings a node back that does not run or has not joined.
             type: str
+          restart:
+            description: Restarts a node on which members of quorum queues are down.
+            type: str
           remove:
             description: Has the cluster forget a node whose host left it.
             type: str

@@ -106,6 +106,7 @@ def _broker_remedies(cluster: Cluster) -> dict[str, str]:
     """Return what an operator types against a problem of a broker's node; the role fills in the host."""
     return {
         "start": cluster.make("cluster-up"),
+        "restart": f"{cluster.make('broker-restart')} HOST={{host}}",
         "remove": f"{cluster.make('broker-remove')} HOST={{host}}",
         "replace": f"{cluster.make('broker-replace')} HOST={{host}}",
     }

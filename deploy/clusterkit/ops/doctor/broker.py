@@ -6,6 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.doctor.rules import NEARLY, Severity, Symptom, rule
+from clusterkit.ops.live import queueproblems
 from clusterkit.runtime.base.deaths import DEAD_LETTERS, NOTICES
 
 if TYPE_CHECKING:
@@ -54,6 +55,14 @@ def foreign_policy(facts: Facts) -> Iterator[Symptom]:
 def _some(names: list[str]) -> str:
     more = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return f"queue {names[0]}{more}"
+
+
+@rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
+def replicas_down(facts: Facts) -> Iterator[Symptom]:
+    """Quorum queue members are down on a broker that runs: one more failure may stop those queues."""
+    for node, queues in facts.members_down.items():
+        problem = queueproblems.of_members(facts.cluster, node, queues)
+        yield Symptom(problem.what, f"queues affected: {len(queues)}", problem.next_step)
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/alarms")

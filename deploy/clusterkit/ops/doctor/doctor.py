@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 RULES: Final[tuple[Rule, ...]] = (
     broker.foreign_policy,
     broker.foreign_rights,
+    broker.replicas_down,
     broker.little_room,
     broker.queue_nearly_full,
     workers.unknown_node,

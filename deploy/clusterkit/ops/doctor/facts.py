@@ -17,7 +17,7 @@ from redis.exceptions import RedisError
 from clusterkit.ops.change import baseline, prepare, schedule
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.live import scheduleproblems, session
+from clusterkit.ops.live import queueproblems, scheduleproblems, session
 from clusterkit.ops.plan import addresses, topology
 from clusterkit.ops.record import audit
 from clusterkit.ops.record import secrets as secret_store
@@ -108,6 +108,8 @@ class Facts:
     """What was changed by hand on each host, if that was asked for; None when nobody can tell."""
     schedule_problems: tuple[tuple[str, str], ...] = ()
     """Why entries of the schedule are not sent, each with its next step."""
+    members_down: dict[str, list[str]] = field(default_factory=dict)
+    """Running broker node -> the quorum queues whose member on it is down."""
 
     @cached_property
     def nodes(self) -> tuple[Worker, ...]:
@@ -171,6 +173,7 @@ def _ask_cluster(cluster: Cluster, app: Celery) -> dict[str, Any]:
             "version": broker.version(),
             "brokers": brokers,
             "queues": queues,
+            "members_down": queueproblems.members_down(broker),
             "rights": _rights(broker.definitions()),
             "own_rights": _rights(topology.definitions(cluster, secret_store.of(cluster))),
             "workers": _ask_workers(cluster, app, brokers, queues),
@@ -181,7 +184,9 @@ def _rights(definitions: dict[str, Any]) -> dict[str, list[Answer]]:
     return {section: definitions[section] for section in _RIGHTS}
 
 
-def _ask_workers(cluster: Cluster, app: Celery, brokers: list[Answer], queues: list[Answer]) -> dict[str, dict[str, Any]]:
+def _ask_workers(
+    cluster: Cluster, app: Celery, brokers: list[Answer], queues: list[Answer]
+) -> dict[str, dict[str, Any]]:
     """Ask all worker nodes that are there, also strange ones: each has a control queue."""
     listening = _control_queues(queues)
     asked = ("stats", "active_queues", "active", "reserved", "registered")

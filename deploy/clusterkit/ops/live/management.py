@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import httpx
 
+from clusterkit.runtime.base import quorum
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ _TIMEOUT = 5.0
 _LEAST = 0.01
 #: Seconds that declaring may take: the broker answers when all is on its disks.
 _DECLARING = 120.0
+_CHECK_FAILED: Final = httpx.codes.SERVICE_UNAVAILABLE
 #: What ends an alarm, by its kind.
 ENDS_ALARM: Final = {
     "memory": "let the workers empty the queues, or give the host more memory",
@@ -192,6 +194,25 @@ class Broker:
     def alarms(self) -> tuple[str, ...]:
         """Return each alarm, which holds all publishers back: at which node, why, and what ends it."""
         return tuple(alarm for node in self._get("nodes") for alarm in _alarms(node))
+
+    def members_down(self) -> dict[str, list[str]]:
+        """Return running node -> the quorum queues whose member on it is down at this moment.
+
+        Raises:
+            ClusterUnreachableError: no broker answers.
+        """
+        running = [node["name"] for node in self.items("nodes", "name", "running") if node.get("running")]
+        return quorum.members_down(
+            self.items("queues/%2F", "name", "members", "online"), running, self._query
+        )
+
+    def _query(self, path: str) -> Any:
+        try:
+            return self._ask_at(self._urls[0], "GET", path).json()
+        except httpx.HTTPStatusError as error:  # a health check that fails says why in its body
+            return error.response.json() if error.response.status_code == _CHECK_FAILED else None
+        except httpx.HTTPError:
+            return None
 
     def holdings(self) -> Holdings:
         """Return what it holds."""

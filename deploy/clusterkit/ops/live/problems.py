@@ -73,6 +73,14 @@ def restart(cluster: Cluster, *services: str) -> str:
     return f"{logs} says why, {cluster.make('cluster-restart', SERVICE=' '.join(services))} helps"
 
 
+def restart_broker(cluster: Cluster, node: str) -> str:
+    """Return the command that restarts the broker node with the Erlang name ``node``."""
+    if cluster.service_backend == "compose":
+        return _anew(cluster)
+    hosts = [member["name"] for member in topology.members(cluster) if member["node"] == node]
+    return cluster.make("broker-restart", HOST=hosts[0]) if hosts else up(cluster)
+
+
 def of_missing(cluster: Cluster, probes: Probes) -> str:
     """Return what helps when worker nodes did not answer ``probes``; to control commands they may answer."""
     names = {node.partition("@")[0] for nodes in probes.missing.values() for node in nodes}

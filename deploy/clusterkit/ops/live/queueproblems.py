@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.live.problems import Problem, restart, up
+from clusterkit.ops.live.problems import Problem, restart, restart_broker, up
 from clusterkit.ops.plan import topology
 from clusterkit.ops.plan.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.base.capabilities import fitted
 from clusterkit.runtime.base.deaths import DEAD_LETTERS, NOTICES
+from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -52,6 +53,7 @@ def look(cluster: Cluster, broker: Broker, holdings: Holdings, consumed: Collect
             *_notices(cluster, queues),
             *_full(cluster, queues, there["policies"]),
             *_held(cluster, broker, queues),
+            *_degraded(cluster, broker),
             *(problem for problem, waits in old if waits),
         ],
         [*([wait] if letters else []), *(problem for problem, waits in old if not waits)],
@@ -173,6 +175,38 @@ def _held(cluster: Cluster, broker: Broker, queues: dict[str, Queue]) -> list[Pr
         for name in sorted(suspects & again.keys())
         if again[name].held
     ]
+
+
+def members_down(broker: Broker) -> dict[str, list[str]]:
+    """Return running node -> the quorum queues whose member on it stays down.
+
+    Takes COUNTED seconds if any is down: members are also down briefly while a node starts or a queue is
+    created or grown, and the statistics lag.
+
+    Raises:
+        ClusterUnreachableError: no broker answers.
+    """
+    first = broker.members_down()
+    if not first:
+        return {}
+    time.sleep(COUNTED)
+    again = broker.members_down()
+    return {node: both for node in first if (both := sorted({*first[node]} & {*again.get(node, ())}))}
+
+
+def of_members(cluster: Cluster, node: str, queues: list[str]) -> Problem:
+    """Return the problem of a running broker ``node`` whose members of ``queues`` are down."""
+    return Problem(
+        f"broker node {node} runs, but its replica of queue {_some(queues)} down",
+        f"if its disk is full, free up space first; {restart_broker(cluster, node)}",
+    )
+
+
+def _degraded(cluster: Cluster, broker: Broker) -> list[Problem]:
+    try:
+        return [of_members(cluster, node, queues) for node, queues in members_down(broker).items()]
+    except ClusterUnreachableError as error:
+        return [Problem(f"the queues' replicas could not be checked: {error}", "try again")]
 
 
 def _old(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem, bool]]:

@@ -334,6 +334,16 @@ def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
         status,
     )
     yield Alert(
+        "ClusterkitQueueReplicasDown",
+        "ticket",
+        # A stuck member looks healthy for a moment every 30 s, which must not reset the timer.
+        "max_over_time(clusterkit_broker_replicas_down[2m]) > 0",
+        "10m",
+        "queue replicas are down on the broker {{ $labels.broker }}",
+        "It runs, but {{ $value }} queues have no working member on it. One more failure may stop them.",
+        status,
+    )
+    yield Alert(
         "ClusterkitSchedulerMissing",
         "page",
         "clusterkit_scheduler_up == 0",

@@ -69,8 +69,8 @@ FOUND = {
     "schedule-overdue": ("scheduled tasks are not sent", "overdue by 60 min"),
     "next-up-refused": ("the next cluster-up would be refused", "/srv/reports"),
 }
-#: They go by the inventory, and by what is on the control machine: tests of their own.
-OF_HOSTS = {"drift", "no-backup", "one-host-has-all", "workers-may-starve-servers"}
+#: They need several hosts, or go by what is on the control machine: tests of their own.
+OF_HOSTS = {"drift", "no-backup", "one-host-has-all", "replicas-down", "workers-may-starve-servers"}
 
 
 def recorded(name: str, inventory: Inventory, hosts: str = ONE_HOST, **settings: Any) -> Facts:

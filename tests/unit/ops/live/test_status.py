@@ -129,6 +129,9 @@ class FakeBroker:
     def nodes(self) -> tuple[Node, ...]:
         return self._nodes
 
+    def members_down(self) -> dict[str, list[str]]:
+        return {}
+
     def holdings(self) -> Holdings:
         return Holdings(VERSION, self._queues, self._declared)
 

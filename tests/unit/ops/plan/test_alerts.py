@@ -174,6 +174,13 @@ CASES = (
         {"broker": "rabbit@h1"},
         'clusterkit_broker_up{broker="rabbit@h1"} 0x39 1x900',
     ),
+    # A stuck member looks healthy now and then.
+    Case(
+        "ClusterkitQueueReplicasDown",
+        ("9m", "11m", "25m"),
+        {"broker": "rabbit@h1"},
+        'clusterkit_broker_replicas_down{broker="rabbit@h1"} 3x9 0x1 3x27 0x900',
+    ),
     Case(
         "ClusterkitDiskFull",
         ("4m", "6m", "21m"),
@@ -301,6 +308,7 @@ QUIET = {
     "a lot of tasks at once": 'clusterkit_queue_messages_ready{queue="io"} 0x20 100000-300x330 0x900',
     "a broker that is restarted": """
         clusterkit_broker_up{broker="rabbit@h1"} 1x20 0x6 1x900
+        clusterkit_broker_replicas_down{broker="rabbit@h1"} 0x18 39x1 stale _x5 39x2 0x900
         clusterkit_source_up{source="broker"} 1x20 0x6 1x900
         clusterkit_queue_consumers{queue="cpu"} 2x20 stale _x6 0x1 2x900
         clusterkit_queue_messages_ready{queue="cpu"} 0x20 stale _x6 50x1 0x900

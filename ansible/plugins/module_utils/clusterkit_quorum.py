@@ -1,0 +1,1 @@
+../../../deploy/clusterkit/runtime/base/quorum.py

@@ -1,0 +1,62 @@
+"""Finds quorum queue members that do not work although their broker node runs.
+
+RabbitMQ 4.0.5 leaves two kinds after a node's disk was full, and both last until the node is restarted: a
+member whose process is gone, and one that runs but never catches up. Each is a missing replica.
+
+Uses only the standard library: the Ansible modules import this file as `clusterkit_quorum`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Mapping
+
+    #: Returns the JSON body of a path of the HTTP API, whatever its status; None if there is none.
+    Query = Callable[[str], Any]
+
+#: Raft states of a member that stores nothing. Others, such as `pre_vote`, may be another node's fault.
+_BROKEN: Final = ("noproc", "await_condition")
+#: The fewest members with which a queue survives the loss of one.
+_REDUNDANT: Final = 3
+
+
+def critical_queues(query: Query) -> list[str]:
+    """Return the queues that would lose their quorum if one more member stopped."""
+    answer = query("health/checks/node-is-quorum-critical") or {}
+    return [queue["name"] for queue in answer.get("queues", ())]
+
+
+def members_down(
+    queues: Iterable[Mapping[str, Any]], running: Collection[str], query: Query
+) -> dict[str, list[str]]:
+    """Return node -> names of the queues whose member on that node is down, for the ``running`` nodes.
+
+    ``queues`` are items of ``/api/queues``. A member that is starting or catching up is also down for some
+    seconds, so callers look twice.
+
+    `online` lists a member that is stuck, and is not updated without a leader. So the Raft state is also
+    queried (RabbitMQ 4.0 and later). That takes a request per queue, so it is limited to the queues that
+    RabbitMQ reports as critical, plus one that reveals a node on which all members are gone.
+    """
+    quorum = {queue["name"]: queue for queue in queues if queue.get("members") and "online" in queue}
+    down = {
+        (node, name)
+        for name, queue in quorum.items()
+        for node in queue["members"]
+        if node not in queue["online"]
+    }
+    members = {node for queue in quorum.values() for node in queue["members"]}
+    if quorum and members.issubset(running):  # otherwise each request may wait for the missing node
+        suspects = {min(quorum), *(critical_queues(query) if len(members) >= _REDUNDANT else ())}
+        for name in sorted(suspects - {name for _, name in down}):
+            states = query(f"queues/quorum/%2F/{quote(name, safe='')}/status")
+            if isinstance(states, list):
+                down |= {(one["Node Name"], name) for one in states if one.get("Raft State") in _BROKEN}
+    found: dict[str, list[str]] = {}
+    for node, name in sorted(down):
+        if node in running:
+            found.setdefault(node, []).append(name)
+    return found
