@@ -79,6 +79,11 @@ def restart(
         return _done(hosts, outcome, progress.seconds)
 
 
+def restart_locked(cluster: Cluster, host: str) -> None:
+    """Restart the broker on ``host`` as `restart` does, for a command that already holds the lock."""
+    playbook.run(cluster, _RESTART, _variables(cluster, (host,), GATE_TIMEOUT))
+
+
 def upgrade(
     cluster: Cluster,
     bundle: Path | None,

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from rich.console import Console
 
-from clusterkit.ops.change import restart, rollout, scale
+from clusterkit.ops.change import brokers, restart, rollout, scale
 from clusterkit.ops.common.errors import DeployError
-from clusterkit.ops.drills import scheduler_checks
-from clusterkit.ops.live import session
+from clusterkit.ops.drills import disks, scheduler_checks
+from clusterkit.ops.live import queueproblems, session
+from clusterkit.ops.plan import topology
 from clusterkit.ops.record import releases
 from clusterkit.ops.supply import release
-from clusterkit.runtime.errors import NoClusterError
+from clusterkit.runtime.errors import ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -35,6 +36,8 @@ _CHILDREN: Final = 8
 #: Seconds a producer is gone, and how often it is killed at most until a publish was under way.
 _PRODUCER_AWAY: Final = 3.0
 _PRODUCER_KILLS: Final = 10
+#: Seconds that a broker node may take to start: `rabbitmq_start_timeout` of the role.
+_BROKER_BACK: Final = 300
 
 
 def _at_once(context: FaultContext, run: ScriptRun) -> None:
@@ -223,6 +226,32 @@ def memory_alarm(context: FaultContext) -> AbstractContextManager[None]:
 def disk_alarm(context: FaultContext) -> AbstractContextManager[None]:
     """Set a broker node's disk alarm."""
     return _alarm(context, "disk")
+
+
+@contextlib.contextmanager
+def broker_disk_full(context: FaultContext) -> Iterator[None]:
+    """Fill a broker's disk, free it, and restart the node if it needs that, as `cluster-status` advises."""
+    (host,) = disks.hosts_of(context.cluster, "brokers")
+    context.say(f"the disk of the broker node on {host} is filled, and freed later")
+    with disks.full(context, "brokers", host):
+        yield
+    (node,) = (one["node"] for one in topology.members(context.cluster) if one["name"] == host)
+    give_up_at = time.monotonic() + _BROKER_BACK
+    while True:
+        # The node may have crashed and be starting, and the alarm takes some seconds to clear.
+        with contextlib.suppress(ClusterUnreachableError), session.monitor(context.cluster) as broker:
+            if all(one.running and not one.disk_alarm for one in broker.nodes()):
+                time.sleep(queueproblems.COUNTED)  # statistics from after the fault
+                down = queueproblems.members_down(broker).get(node)
+                break
+        if time.monotonic() > give_up_at:
+            raise DeployError(
+                f"the broker node on {host} is not back {_BROKER_BACK} s after its disk was freed"
+            )
+        time.sleep(1)
+    if down:
+        context.say(f"members of {len(down)} queues stayed down: make broker-restart HOST={host}")
+        brokers.restart_locked(context.cluster, host)
 
 
 @contextlib.contextmanager

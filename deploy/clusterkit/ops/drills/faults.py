@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.drills import context, fault_actions, message_faults
+from clusterkit.ops.drills import context, disks, fault_actions, message_faults
 from clusterkit.runtime.base.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
@@ -172,6 +172,15 @@ class Fault(Enum):
         "the same as in a memory alarm",
         fault_actions.disk_alarm,
         lasts=25,
+    )
+    BROKER_DISK_FULL = Spec(
+        "broker-disk-full",
+        "a broker node's disk is full for 25 s; the node is restarted if queue members stay down",
+        "producers wait or get an error, as in an alarm; afterwards every queue has all its members again",
+        fault_actions.broker_disk_full,
+        lasts=25,
+        obstacle=disks.obstacle,
+        isolates="brokers",
     )
     STORE_MASTER = Spec(
         "store-killed",
