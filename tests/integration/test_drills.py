@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from harness import BIN, ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, eventually, new_cluster
 
+from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.malformed import KINDS
 from clusterkit.ops.plan import clusterfiles
 from clusterkit.ops.record import secrets
@@ -112,6 +113,16 @@ def test_malformed_messages_of_each_kind_are_dead_letters_with_the_field_that_is
     log = "".join(path.read_text(errors="replace") for path in (cluster.home / "log").glob("worker-*.log"))
     for field in ("eta", "retries", "timelimit [hard, soft]", "callbacks", "chord", "kwargs"):
         assert f"{field} must be" in log
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["reused-ids", "store-disk-full"])
+def test_every_task_runs_and_has_its_own_result(cluster: LocalCluster, name: str) -> None:
+    if reason := Fault.of(name).value.obstacle(cluster.model):
+        pytest.skip(reason)
+    ledger = drill(cluster, name)["ledger"]
+    assert ledger["confirmed"] == ledger["sent"] >= 120
+    assert (ledger["lost"], ledger["results_missing"], ledger["results_wrong"]) == ([], 0, 0)
 
 
 def test_of_what_a_killed_producer_was_sending_nobody_knows(cluster: LocalCluster) -> None:

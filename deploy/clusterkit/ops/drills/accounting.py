@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
+from clusterkit.runtime.builtin.drill import ON_PURPOSE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -85,11 +86,13 @@ class Account:
     """Seconds; see RECOVERY."""
     revoked: int = 0
     revoked_but_ran: int = 0
+    results_wrong: int = 0
+    """Completed, but the stored result is not what the task returned or raised."""
 
     @property
     def well(self) -> bool:
-        """Whether nothing is lost or left, nothing revoked ran, and dead letters are what a fault sent."""
-        return not (self.lost or self.waiting or self.revoked_but_ran) and all(
+        """Whether nothing is lost, wrong or left, nothing revoked ran, and only a fault's messages died."""
+        return not (self.lost or self.results_wrong or self.waiting or self.revoked_but_ran) and all(
             number >= SPECIAL for number in self.dead
         )
 
@@ -112,15 +115,15 @@ def make(  # noqa: PLR0913 - what a drill left behind, each of another origin
     executions: Iterable[Execution],
     *,
     dead_letters: Iterable[str],
-    results: Iterable[str],
+    results: Mapping[str, Mapping[str, Any]],
     window: Window,
     work: Callable[[int], float] = lambda _: 0.0,
     waiting: int = 0,
 ) -> Account:
     """Draw up the account of the drill ``drill``.
 
-    ``dead_letters`` and ``results`` are ids of tasks; ``work`` returns for how many seconds a task works;
-    ``waiting`` is the number of messages left in queues.
+    ``dead_letters`` are task ids, and ``results`` maps task ids to stored results; ``work`` returns for how
+    many seconds a task works; ``waiting`` is the number of messages left in queues.
     """
     runs: dict[int, list[Execution]] = defaultdict(list)
     for execution in executions:
@@ -159,7 +162,19 @@ def make(  # noqa: PLR0913 - what a drill left behind, each of another origin
         recovery=recovery,
         revoked=len(revoked),
         revoked_but_ran=sum(bool(runs[number]) for number in revoked),
+        results_wrong=sum(
+            not _is_right(number, result)
+            for number in completed.keys() - set(dead)
+            if (result := results.get(task_id(drill, number)))
+        ),
     )
+
+
+def _is_right(number: int, result: Mapping[str, Any]) -> bool:
+    """Return whether ``result`` is what the drill task ``number`` returns, or raises on purpose."""
+    if result["status"] == "SUCCESS":
+        return bool(result["result"] == number)
+    return result["status"] == "FAILURE" and ON_PURPOSE in str(result["result"])
 
 
 def _delays(

@@ -6,6 +6,8 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from celery.backends.base import decompress_payload
+
 from clusterkit.runtime import results
 from clusterkit.runtime.base.clusterfile import ClusterFile
 from clusterkit.runtime.builtin import drill
@@ -67,11 +69,15 @@ class Store:
             self._notes += [json.loads(note) for note in found]
         return collect(self._notes)
 
-    def results(self, tasks: list[str]) -> set[str]:
-        """Return those of ``tasks`` that have a result in the store."""
-        found: set[str] = set()
+    def results(self, tasks: list[str]) -> dict[str, dict[str, Any]]:
+        """Return task id -> stored result (``status``, ``result``, ...) for the ``tasks`` that have one."""
+        found: dict[str, dict[str, Any]] = {}
         for at in range(0, len(tasks), _SLICE):
             part = tasks[at : at + _SLICE]
             answers = self._client.mget([f"celery-task-meta-{task}" for task in part])
-            found |= {task for task, answer in zip(part, answers, strict=True) if answer is not None}
+            found |= {
+                task: json.loads(decompress_payload(answer))
+                for task, answer in zip(part, answers, strict=True)
+                if answer is not None
+            }
         return found

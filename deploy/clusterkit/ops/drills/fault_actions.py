@@ -263,6 +263,13 @@ def store_master(context: FaultContext) -> Iterator[None]:
     yield
 
 
+def store_disk_full(context: FaultContext) -> AbstractContextManager[None]:
+    """Fill the disk of the result store's master, and free it."""
+    host = session.store_master(context.cluster)
+    context.say(f"the disk of the result store's master on {host} is filled, and freed later")
+    return disks.full(context, "results", host)
+
+
 @contextlib.contextmanager
 def scheduler_host(context: FaultContext) -> Iterator[None]:
     """Shut down the host of the scheduler that holds the schedule's lock."""

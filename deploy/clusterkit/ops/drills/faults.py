@@ -188,6 +188,15 @@ class Fault(Enum):
         "tasks end later, as results have to be stored first; none is lost where there is a replica",
         fault_actions.store_master,
     )
+    STORE_DISK_FULL = Spec(
+        "store-disk-full",
+        "the disk of the result store's master is full for 25 s",
+        "tasks wait until the disk is freed or a replica takes over; every task keeps its result",
+        fault_actions.store_disk_full,
+        lasts=25,
+        obstacle=disks.obstacle,
+        isolates="results",
+    )
     SCHEDULER_HOST = Spec(
         "scheduler-host-stopped",
         "the host of the active scheduler is shut down for 45 s; a task is due every second",
@@ -259,6 +268,13 @@ class Fault(Enum):
         "100,000 tasks are revoked, some of them delayed, and all worker nodes replaced",
         "no task is held up, no worker node waits for the list; nothing that was revoked runs",
         message_faults.revokes,
+        obstacle=_no_loss,
+    )
+    REUSED_IDS = Spec(
+        "reused-ids",
+        "200 tasks reuse the ids of tasks that succeeded, and are redelivered before they run",
+        "every task runs, and its result replaces the earlier one",
+        message_faults.reused_ids,
         obstacle=_no_loss,
     )
     PRODUCER = Spec(

@@ -102,6 +102,16 @@ class Sender:
         with self._noted(queue, number):
             self._app.send_task(name, **self._call(number, queue, kind), **options)
 
+    def use_id(self, number: int, queue: str) -> str:
+        """Publish a task that has the id of task ``number`` and returns 0; return the id. It is not counted.
+
+        Raises:
+            PublishTimeoutError: the broker did not confirm it.
+        """
+        call = self._call(number, queue)
+        self._app.send_task(DRILL, **call | {"args": [f"{self._options.drill}-earlier", 0, 0]})
+        return str(call["task_id"])
+
     def send_with_callback(self, number: int, queue: str, name: str) -> None:
         """Publish the task ``number``; its error callback is the task of the next number, sent with it."""
         callback = self._app.signature(DRILL, immutable=True, **self._call(number + 1, queue))

@@ -9,7 +9,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.drills.context import pool_queues, prefork_queue
+from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.fault_actions import rolling_release
 from clusterkit.ops.drills.malformed import KINDS, content
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
@@ -31,6 +33,8 @@ _UNKNOWN: Final = "clusterkit.drill.unknown"
 _KILLS, _BETWEEN = 3, 0.05
 #: How many ids are revoked, those of tasks that wait among them, and seconds that these are delayed.
 _REVOKED, _DELAYED, _DELAY = 100_000, 20, 60.0
+#: Task ids that are used twice, and seconds that their first use may take.
+_REUSED, _FIRST_USE = 200, 300.0
 
 
 @contextlib.contextmanager
@@ -169,3 +173,26 @@ def revokes(context: FaultContext) -> Iterator[None]:
             store.zrem(
                 revoked.KEY, *(note for one in ids[at : at + revoked.PART] for note in revoked.asked(one))
             )
+
+
+@contextlib.contextmanager
+def reused_ids(context: FaultContext) -> Iterator[None]:
+    """Send tasks whose ids have succeeded before, to nodes of each pool; each is requeued once."""
+    numbers = range(SPECIAL, SPECIAL + _REUSED)
+    queues = dict(zip(numbers, itertools.cycle(pool_queues(context.cluster).values())))
+    context.say(f"{_REUSED} tasks succeed; their ids are then reused by tasks that are redelivered")
+    context.began()
+    ids = [context.sender.use_id(number, queue) for number, queue in queues.items()]
+    store = Store(context.cluster.state_dir / "operator.json", context.drill)
+    give_up_at = time.monotonic() + _FIRST_USE
+    while (done := sum(one["status"] == "SUCCESS" for one in store.results(ids).values())) < _REUSED:
+        if time.monotonic() > give_up_at:
+            raise DeployError(
+                f"only {done} of {_REUSED} tasks succeeded within {_FIRST_USE:g} s, so no id was reused",
+                next_step="run the drill with a lower RATE",
+            )
+        time.sleep(0.5)
+    for number, queue in queues.items():
+        context.sender.send(number, queue, "requeue")
+    context.ended()
+    yield

@@ -129,6 +129,7 @@ def _seen(outcome: Outcome) -> str:
         (book.refused, f"refused with an error, of which {book.refused_but_ran} ran"),
         (book.unknown, f"of unknown fate to the producer, of which {book.unknown_but_ran} ran"),
         (book.results_missing, "completed without a result"),
+        (book.results_wrong, "completed with a wrong result"),
         (book.waiting, "still in the queues when the drill gave up"),
     ):
         if count:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 _NOTHING: Final = "-"
 #: Characters of the widest table on a terminal.
-_WIDTH: Final = 210
+_WIDTH: Final = 225
 
 
 def _errors(outcome: Outcome) -> str:
@@ -66,12 +66,13 @@ COLUMNS: Final[dict[str, Callable[[Outcome], str]]] = {
     "unknown": _unknown,
     "producer's errors": _errors,
     "no result": lambda outcome: _count(outcome.ledger.results_missing),
+    "wrong result": lambda outcome: str(outcome.ledger.results_wrong),
     "delay p50 / p95 / max, s": _delays,
     "recovery, s": lambda outcome: f"{outcome.ledger.recovery:.0f}",
     "healthy, s": _healthy,
 }
 #: What colour a column has when it is not 0: a lost result is no lost task.
-_COLORS: Final = {"lost": "bold red", "no result": "yellow"}
+_COLORS: Final = {"lost": "bold red", "wrong result": "bold red", "no result": "yellow"}
 
 
 def show(run: Run, console: Console) -> None:

@@ -17,6 +17,8 @@ import time
 import uuid
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from celery.exceptions import Reject
+
 from clusterkit.runtime import results
 
 if TYPE_CHECKING:
@@ -27,12 +29,15 @@ if TYPE_CHECKING:
 #: The drill task's name.
 DRILL: Final = "clusterkit.drill"
 #: What the task does besides waiting; `poison` and `os_exit` end their process: for prefork nodes alone.
-Kind = Literal["ok", "memory_error", "system_exit", "keyboard_interrupt", "poison", "os_exit"]
+#: `requeue` returns its first delivery to the queue without running.
+Kind = Literal["ok", "requeue", "memory_error", "system_exit", "keyboard_interrupt", "poison", "os_exit"]
 _RAISED: Final[dict[Kind, type[BaseException]]] = {
     "memory_error": MemoryError,
     "system_exit": SystemExit,
     "keyboard_interrupt": KeyboardInterrupt,
 }
+#: The message of the exceptions that the task raises on purpose.
+ON_PURPOSE: Final = "a drill asked for it"
 #: Seconds the notes of a drill are kept.
 KEPT: Final = 86_400
 #: Milliseconds a replica has to take over the note of an end.
@@ -85,6 +90,8 @@ def register(app: Celery) -> None:
         task: celery.Task, drill_id: str, number: int, milliseconds: int = 10, kind: Kind = "ok"
     ) -> int:
         """Work for ``milliseconds``, note down begin and end, and return ``number``."""
+        if kind == "requeue" and not task.request.delivery_info["redelivered"]:
+            raise Reject(requeue=True)
         note = {
             "task": task.request.id,
             "number": number,
@@ -102,5 +109,5 @@ def register(app: Celery) -> None:
         time.sleep(milliseconds / 1_000)
         notes.write(drill_id, {**note, "what": "end", "at": time.time()}, safely=True)
         if kind in _RAISED:
-            raise _RAISED[kind]("a drill asked for it")
+            raise _RAISED[kind](ON_PURPOSE)
         return number

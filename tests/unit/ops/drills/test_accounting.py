@@ -11,6 +11,7 @@ import pytest
 from clusterkit.ops.drills import accounting, executions, publish_log, scheduler_checks
 from clusterkit.ops.drills.accounting import Account, Window
 from clusterkit.ops.drills.publish_log import PublishLog, Sent, task_id
+from clusterkit.runtime.builtin.drill import ON_PURPOSE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -54,7 +55,10 @@ def book(
         {one.number: one for one in sent},
         found,
         dead_letters={task_id(DRILL, number) for number in dead},
-        results={task_id(DRILL, number) for number in numbers - set(without_result)},
+        results={
+            task_id(DRILL, number): {"status": "SUCCESS", "result": number}
+            for number in numbers - set(without_result)
+        },
         window=window,
     )
 
@@ -64,6 +68,24 @@ def test_a_task_that_ran_once_is_nothing_else() -> None:
     assert (made.sent, made.confirmed, made.once) == (1, 1, 1)
     assert not any((made.lost, made.dead, made.begun_again, made.completed_again, made.results_missing))
     assert made.well
+
+
+@pytest.mark.parametrize(
+    ("status", "result", "wrong"),
+    [
+        ("SUCCESS", 1, 0),
+        ("SUCCESS", 0, 1),
+        ("FAILURE", {"exc_message": [ON_PURPOSE]}, 0),
+        ("FAILURE", {"exc_message": ["MISCONF"]}, 1),
+        ("RETRY", None, 1),
+    ],
+)
+def test_counts_results_that_the_task_did_not_produce(status: str, result: Any, wrong: int) -> None:
+    stored = {task_id(DRILL, 1): {"status": status, "result": result}}
+    made = accounting.make(
+        DRILL, {1: confirmed(1)}, executions.collect(run(1)), dead_letters=[], results=stored, window=BLOW
+    )
+    assert (made.results_wrong, made.well) == (wrong, not wrong)
 
 
 def test_a_confirmed_task_that_never_ran_is_lost() -> None:
@@ -141,7 +163,7 @@ def test_a_result_without_an_execution_does_not_save_a_task() -> None:
 
 
 def test_messages_that_are_left_are_not_well() -> None:
-    made = accounting.make(DRILL, {}, [], dead_letters=[], results=[], window=BLOW, waiting=1)
+    made = accounting.make(DRILL, {}, [], dead_letters=[], results={}, window=BLOW, waiting=1)
     assert not made.well
 
 
@@ -174,11 +196,11 @@ def test_a_task_that_works_for_long_is_not_late_for_that() -> None:
     found = executions.collect(notes)
     numbered = {one.number: one for one in sent}
     made = accounting.make(
-        DRILL, numbered, found, dead_letters=[], results=[], window=BLOW, work=lambda number: number > 1
+        DRILL, numbered, found, dead_letters=[], results={}, window=BLOW, work=lambda number: number > 1
     )
     assert made.recovery == 8.0
     del numbered[3]
-    made = accounting.make(DRILL, numbered, found, dead_letters=[], results=[], window=BLOW, work=float)
+    made = accounting.make(DRILL, numbered, found, dead_letters=[], results={}, window=BLOW, work=float)
     assert made.recovery == 0
 
 

@@ -140,7 +140,12 @@ def test_what_celerys_own_settings_do_not_have_is_not_drilled(inventory: Invento
     impossible = runs.obstacles(inventory.load())
     inventory.settings(celery_settings="celery_settings: stock\ndrills: true")
     stock = runs.obstacles(inventory.load())
-    assert stock.keys() - impossible.keys() == {Fault.TASK_EXITS, Fault.NOTIFIER, Fault.REVOKES}
+    assert stock.keys() - impossible.keys() == {
+        Fault.TASK_EXITS,
+        Fault.NOTIFIER,
+        Fault.REVOKES,
+        Fault.REUSED_IDS,
+    }
 
 
 def test_stock_settings_have_classic_queues_without_dead_letters_and_a_warning(inventory: Inventory) -> None:
@@ -158,7 +163,7 @@ def run() -> Run:
     sent = {number: Sent(number, "cpu", began + number, began + number + 0.1) for number in range(4)}
     sent[3] = Sent(3, "cpu", began + 3, began + 4, "Angry<Error>", "no")
     window = Window(began + 1, began + 2)
-    book = make("d", sent, [], dead_letters=[task_id("d", 2)], results=[], window=window)
+    book = make("d", sent, [], dead_letters=[task_id("d", 2)], results={}, window=window)
     made = Outcome(
         fault="poison",
         does="a & b",
