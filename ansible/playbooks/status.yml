@@ -3,7 +3,7 @@
 # clusterkit.ops.live.services reads the answer.
 # With a shell, which costs a host nothing, and not with a module: people ask for the status all the time.
 - name: Status
-  hosts: "{{ status_hosts }}"
+  hosts: "{{ status_hosts | default('all') }}"
   gather_facts: false
   tasks:
     - name: Ask how the units are

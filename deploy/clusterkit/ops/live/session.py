@@ -63,7 +63,7 @@ def _hosts(cluster: Cluster, seconds: int) -> Hosts:
         return of_supervisor(cluster)
     # The task outlasts the connection's timeout, so that ssh can report a host that is down.
     limits = {"status_connect_seconds": seconds, "status_seconds": seconds + 2}
-    outcome = ask(cluster, "status", {"status_hosts": "all", **limits})
+    outcome = ask(cluster, "status", limits)
     if slow := timed_out(outcome):
         limits = {"status_connect_seconds": _RECONNECT, "status_seconds": _PATIENCE}
         # A shared connection to a host that lost power hangs; a new one fails.
