@@ -292,7 +292,8 @@ class Systemd:
         """Mark services as the ones that serve, and have them started when the host boots."""
         names = list(names)
         _mark(names, ACTIVE)
-        systemctl("enable", "--no-reload", *map(unit_name, names))
+        # With a reload: the next run would otherwise find the rewritten unit and report a change.
+        systemctl("enable", *map(unit_name, names))
 
     def retire(self, names: Iterable[str]) -> None:
         """Ask services to end, once and for all, and do not wait: each may take its whole stop time-out."""
