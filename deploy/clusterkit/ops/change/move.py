@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
 
-from clusterkit.ops.change import down, schedule, storemove
+from clusterkit.ops.change import down, rollout, schedule, storemove
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.live import playbook, queueproblems, session
@@ -127,7 +127,9 @@ def _missing_queues(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]
 
 
 def _missing_tasks(old: Cluster, new: Cluster) -> Iterator[str]:
-    if missing := sorted(releases.tasks_of_clients(old).keys() - releases.tasks_of_clients(new).keys()):
+    offered = releases.tasks_of_clients(new)
+    required = rollout.required_tasks(releases.tasks_of_clients(old))
+    if missing := [name for name in required if name not in offered]:
         yield f"its app lacks tasks: {', '.join(missing)}; with FORCE=yes those that wait become dead letters"
 
 

@@ -11,11 +11,14 @@ import pytest
 from redbeat.decoder import RedBeatJSONEncoder
 from resultstore import Store, running
 
-from clusterkit.ops.change import schedule, storemove
+from clusterkit.ops.change import move, schedule, storemove
 from clusterkit.ops.change.schedule import ScheduleEntry
+from clusterkit.ops.plan import clusterfiles
+from clusterkit.ops.record import secrets
 from clusterkit.runtime.base import counts, revoked
 from clusterkit.runtime.base.schedule import LOCK, STATICS
 from clusterkit.runtime.results import NotConfirmedError
+from tests.unit.ops.conftest import Inventory
 
 RESULT, CHORD = "celery-task-meta-1", "celery-taskset-meta-1"
 DAY = 86_400
@@ -106,3 +109,13 @@ def test_an_entry_that_a_program_added_moves_once(server: Store) -> None:
     assert (old.dbsize(), schedule.read(new)) == (0, [weekly("old", 1, 9)])
     schedule.write(old, [weekly("changed", 2, 0)])
     assert schedule.hand_over(old, new, replicated=False) == ([], ["weekly"])
+
+
+def test_the_new_cluster_needs_the_apps_tasks_but_not_those_of_an_older_kit(inventory: Inventory) -> None:
+    old = inventory.load()
+    new = old.model_copy(update={"name": "green"})
+    for cluster, names in ((old, ["app.kept", "app.gone", "clusterkit.drill"]), (new, ["app.kept"])):
+        file = clusterfiles.cluster_file(cluster, secrets.of(cluster), "producer", dict.fromkeys(names))
+        clusterfiles.write(file, cluster.state_dir / "client.json")
+    (problem,) = move._missing_tasks(old, new)
+    assert "lacks tasks: app.gone;" in problem
