@@ -240,7 +240,8 @@ def run(
                     next_step="running it again goes on where it stopped",
                 )
     finally:
-        for left in work.glob("variables-*.json"):  # by a killed command of an earlier version
+        # Left by a killed command of an earlier version: its variables, and its environment.
+        for left in (*work.glob("variables-*.json"), *work.glob("artifacts/*/command")):
             left.unlink(missing_ok=True)
         _forget_old_runs(work)
         lock.note(outcome.changed_hosts())

@@ -198,6 +198,18 @@ def test_finished_run_leaves_no_secret_on_disk(inventory: Inventory, monkeypatch
     assert files_with_secret(cluster.root) == []
 
 
+def test_run_removes_the_secrets_that_a_killed_command_of_an_earlier_version_left(
+    inventory: Inventory,
+) -> None:
+    cluster = with_playbook(inventory)
+    work = cluster.state_dir / "ansible"
+    (work / "artifacts" / "killed").mkdir(parents=True)
+    for name in ("variables-killed.json", "artifacts/killed/command"):
+        (work / name).write_text(SECRET)
+    playbook.run(cluster, "look", {})
+    assert files_with_secret(cluster.root) == []
+
+
 def test_large_result_is_not_dropped(inventory: Inventory) -> None:
     cluster = with_playbook(inventory, {"name": "Print", "raw": "printf %0800000d 0"})
     assert [len(result.get("stdout", "")) for result in playbook.run(cluster, "look", {}).all()] == [800_000]
