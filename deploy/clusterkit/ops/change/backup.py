@@ -8,10 +8,11 @@ ever on a disk unencrypted, but where it belongs; the inventory also, while a re
 from __future__ import annotations
 
 import base64
+import fcntl
 import io
 import json
+import os
 import shutil
-import tempfile
 import time
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
@@ -213,10 +214,17 @@ def loaded(backup: Backup, root: Path) -> Cluster:
     """
     state = root / ".cluster"
     state.mkdir(mode=0o700, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="restore-", dir=state) as scratch:
-        directory = Path(scratch) / backup.cluster
-        _write_inventory(backup, directory)
-        return loader.load(directory, root)
+    # One fixed name, used under a lock: the next restore removes what a killed one left.
+    scratch, lock = state / ".restore", os.open(state, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        shutil.rmtree(scratch, ignore_errors=True)
+        scratch.mkdir(mode=0o700)
+        _write_inventory(backup, scratch / backup.cluster)
+        return loader.load(scratch / backup.cluster, root)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+        os.close(lock)
 
 
 def in_the_way(
@@ -257,7 +265,8 @@ def put_in_place(backup: Backup, cluster: Cluster, directory: Path, *, keep_inve
     ``cluster`` says which; its state directory is the place of the secrets.
     """
     aside = None
-    with alone(cluster.model_copy(update={"directory": directory})):
+    # The deployment that follows compares the home with the restored secrets.
+    with alone(cluster.model_copy(update={"directory": directory}), state_only=True):
         state_dir = cluster.state_dir
         found = in_the_way(backup, directory, state_dir, keep_inventory=keep_inventory)
         if found:

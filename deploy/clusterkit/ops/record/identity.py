@@ -52,14 +52,17 @@ def check_inventory(cluster: Cluster) -> None:
         )
 
 
-def claim(cluster: Cluster) -> None:
+def claim(cluster: Cluster, *, state_only: bool = False) -> None:
     """Record the inventory as the owner of the state; the caller holds the cluster's lock.
+
+    With ``state_only`` the caller changes nothing in the cluster's home, so the home is not checked.
 
     Raises:
         PreflightError: the state belongs to another inventory, or a private cluster's home to other state.
     """
     check_inventory(cluster)
-    _check_home(cluster)
+    if not state_only:
+        _check_home(cluster)
     inside = cluster.directory.is_relative_to(cluster.root)
     path = cluster.directory.relative_to(cluster.root) if inside else cluster.directory
     if _read(cluster.state_dir / INVENTORY_FILE) != f"{path}\n":
@@ -104,7 +107,8 @@ def _check_home(cluster: Cluster) -> None:
         raise PreflightError(
             f"the cluster in {cluster.home} was deployed from another checkout or inventory:"
             f" its Erlang cookie is not the one in {cluster.state_dir}; nothing was changed",
-            next_step=f"run the command there, or set another `home`; to take it over: rm {quote(str(path))}",
+            next_step="run the command there, restore its backup here, or set another `home`;"
+            f" if its checkout and backups are lost: rm {quote(str(path))}",
         )
 
 

@@ -40,11 +40,11 @@ _descriptors: ContextVar[tuple[int, ...]] = ContextVar("descriptors", default=()
 
 
 @contextlib.contextmanager
-def alone(cluster: Cluster) -> Iterator[AuditEntry]:
+def alone(cluster: Cluster, *, state_only: bool = False) -> Iterator[AuditEntry]:
     """Keep two commands from changing a cluster at the same time; leave a line of this one in its record.
 
     Yields what the record will say, so that the command may add to it; playbooks add the hosts they changed.
-    Within itself it does nothing: a command may be made of others.
+    Within itself it does nothing: a command may be made of others. See `identity.claim` for ``state_only``.
 
     Raises:
         PreflightError: another one is at it; the message says who, since when and with what. Or the
@@ -57,7 +57,7 @@ def alone(cluster: Cluster) -> Iterator[AuditEntry]:
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file:
         _acquire(cluster, file)
-        identity.claim(cluster)
+        identity.claim(cluster, state_only=state_only)
         _record_killed(cluster, _read(file))
         entry = _this_command()
         _write(file, json.dumps(entry.to_json()))

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import shutil
+import signal
+import subprocess
+import sys
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -11,9 +17,12 @@ import pytest
 from clusterkit.ops.change import backup
 from clusterkit.ops.change.schedule import ScheduleEntry
 from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.record import secrets
+from clusterkit.ops.record.lock import alone
 from clusterkit.ops.record.vault import Vault
 from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.conftest import Inventory
+from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 VAULT = Vault(typed="of the backup")
 BACKUP = backup.Backup(
@@ -96,6 +105,43 @@ def test_an_inventory_is_checked_below_the_state_and_nothing_of_it_stays(invento
     found = backup.loaded(backup.Backup(**{**vars(BACKUP), "inventory": files}), inventory.root)
     assert found.directory.is_relative_to(inventory.root / ".cluster")
     assert list((inventory.root / ".cluster").iterdir()) == []
+
+
+#: Is killed while it checks the inventory of the backup in its standard input.
+KILLED_RESTORE = """
+import os, pathlib, signal, sys
+from clusterkit.ops.change import backup
+backup.loader.load = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+root = pathlib.Path(sys.argv[1])
+backup.loaded(backup.Backup.from_bytes(sys.stdin.buffer.read(), root), root)
+"""
+
+
+def test_a_restore_removes_the_inventory_that_a_killed_restore_left(inventory: Inventory) -> None:
+    content = replace(BACKUP, inventory=backup._files(inventory.directory))
+    command = [sys.executable, "-c", KILLED_RESTORE, str(inventory.root)]
+    assert subprocess.run(command, input=content.to_bytes(), check=False).returncode == -signal.SIGKILL
+    backup.loaded(content, inventory.root)
+    assert list((inventory.root / ".cluster").iterdir()) == []
+
+
+@pytest.mark.parametrize("own", [True, False], ids=["its own backup", "another cluster's backup"])
+def test_a_fresh_checkout_takes_over_a_private_home_only_with_its_backup(
+    inventory: Inventory, own: bool
+) -> None:
+    inventory.hosts(ONE_HOST)
+    inventory.settings(**PRIVATE)
+    cluster = inventory.load().model_copy(update={"home": inventory.root / "shared"})
+    cookie = cluster.home / "rabbitmq" / ".erlang.cookie"
+    cookie.parent.mkdir(parents=True)
+    kept = secrets.of(cluster)
+    cookie.write_text(kept.erlang_cookie if own else "another")
+    content = replace(BACKUP, state=backup._state_files(cluster.state_dir))
+    shutil.rmtree(cluster.state_dir)
+    backup.put_in_place(content, cluster, cluster.directory, keep_inventory=True)
+    refused = pytest.raises(PreflightError, match="another checkout")
+    with contextlib.nullcontext() if own else refused, alone(cluster):  # as the deployment that follows does
+        pass
 
 
 def test_a_backup_from_before_permissions_were_kept_is_read() -> None:
