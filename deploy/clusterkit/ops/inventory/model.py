@@ -311,8 +311,9 @@ AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
     "solo": AutoConcurrency(per_core=0, plus=1),
 }
 
-#: Tasks after which a prefork pool's process is replaced unless the inventory says otherwise.
-DEFAULT_TASKS_PER_CHILD: Final = 1_000
+#: Tasks after which a prefork pool's process is replaced unless the inventory says otherwise. With 1,000, a
+#: node with short tasks forks several times a second, and `make bench BENCH=drain` loses 10 to 30 %.
+DEFAULT_TASKS_PER_CHILD: Final = 10_000
 
 
 class WorkerNode(Model):
@@ -361,7 +362,7 @@ class WorkerNode(Model):
 
     max_tasks_per_child: int | None = Field(default=None, ge=1)
     """Tasks after which a pool process is replaced by a fresh one. Only for prefork, where the default
-    is 1000."""
+    is 10000."""
 
     max_memory_per_child: Size | None = None
     """Memory above which a pool process is replaced after its task, such as `512M`. What counts is all that

@@ -43,7 +43,7 @@ def test_defaults_are_filled_in(inventory: Inventory) -> None:
         1,
         3_600,
     )
-    assert (cpu.max_tasks_per_child, io.max_tasks_per_child) == (1_000, None)
+    assert (cpu.max_tasks_per_child, io.max_tasks_per_child) == (10_000, None)
     assert cluster.warnings == ()
 
 
