@@ -49,7 +49,6 @@ class Workers:
 
     def start(self, *options: str, profile: str = "latency") -> str:
         """Start a worker and return its node name."""
-        # The broker allows control queues only for the inventory's nodes and their handover slots.
         name = f"cpu.{'zy'[len(self._processes)]}@localhost"
         command = [f"{BIN}/celery", "--app", "batchapp", "worker", "--hostname", name, "--queues", QUEUE]
         command += ["--concurrency", "1", "--without-gossip", "--without-mingle", "--loglevel", "INFO"]

@@ -34,6 +34,7 @@ POLICY = {
     "priority": 9,
     "definition": {"max-length": 5000},
 }
+USER = {"name": "visitor", "password_hash": "", "tags": []}
 #: The node `io` has another name, and the others another limit.
 CHANGED = [
     {"name": "default", "queues": ["default"], "time_limit": 600},
@@ -52,7 +53,7 @@ def ill(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluster]:
     no_directory.touch()
     with session.administrator(cluster.model) as broker:
         try:
-            broker.add_definitions({"policies": [POLICY]})
+            broker.add_definitions({"policies": [POLICY], "users": [USER]})
             schedule.write(store, [ScheduleEntry("old", {"definition": json.dumps(ENTRY)}, None)])
             store.config_set("maxmemory-policy", "volatile-lru")
             limit(app, 90_000)
@@ -72,6 +73,7 @@ def ill(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluster]:
             store.config_set("maxmemory-policy", "noeviction")
             store.delete(f"{PREFIX}old")
             broker.remove_policy("ours")
+            broker.remove_user("visitor")
 
 
 def limit(app: Celery, seconds: int | None) -> None:
@@ -94,7 +96,7 @@ def test_the_doctor_finds_what_was_done_to_the_cluster(ill: LocalCluster) -> Non
     found = findings(ill, code=7)
     assert {finding["rule"] for finding in found} == {
         "foreign-policy",
-        "foreign-rights",  # those of the node that has another name now
+        "foreign-rights",
         "next-up-refused",
         "schedule-to-nowhere",
         "settings-not-applied",

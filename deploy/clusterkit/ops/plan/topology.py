@@ -64,7 +64,7 @@ _NOTHING: Final = "^$"
 _NO_KEY: Final = "(?!)"
 _UUID = "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _DELAYED = "celery_delayed_([0-9]|1[0-9]|2[0-7]|delivery)"
-_HOST = "[A-Za-z0-9._-]+"
+_NODE, _HOST = "[a-z][a-z0-9_-]*", "[A-Za-z0-9._-]+"
 _PIDBOX, _REPLIES, _EVENTS = r"celery\.pidbox", r"reply\.celery\.pidbox", "celeryev"
 
 
@@ -116,8 +116,9 @@ def matrix(cluster: Cluster) -> tuple[Rights, ...]:
 
 def _worker(cluster: Cluster) -> Rights:
     queues = _either(cluster.queues)
-    nodes = _either({node.name: None for node in cluster.worker_nodes})
-    control = rf"{nodes}{SLOT_PATTERN}@{_HOST}\.{_PIDBOX}"
+    # Any node name, not only the inventory's: a removed node runs until its replacement serves, and
+    # `cluster-release` starts nodes without changing permissions. All nodes share this user anyway.
+    control = rf"{_NODE}{SLOT_PATTERN}@{_HOST}\.{_PIDBOX}"
     return Rights(
         "worker",
         "worker nodes: take tasks, publish tasks (retries, chords), send events, answer control commands",

@@ -157,7 +157,14 @@ def test_a_password_hash_is_what_rabbitmq_computes() -> None:
 
 
 ALLOWED = {
-    ("worker", "configure"): ["celery", "cpu", "celeryev", "celery.pidbox", "cpu.b@h1.celery.pidbox"],
+    ("worker", "configure"): [
+        "celery",
+        "cpu",
+        "celeryev",
+        "celery.pidbox",
+        "cpu.b@h1.celery.pidbox",
+        "removed-node.b@h1.celery.pidbox",
+    ],
     ("worker", "write"): [
         "celery",
         "celery.dead",
@@ -187,12 +194,11 @@ FORBIDDEN = {
         "amq.default",
         "other",
         "celery_delayed_28",
-        "other@h1.celery.pidbox",
+        "other.celery.pidbox",
         "cpu.bc@h1.celery.pidbox",
-        "other.b@h1.celery.pidbox",
     ],
     ("worker", "write"): ["celery.dead.notices", "celery.pidbox", "amq.default", "amq.topic"],
-    ("worker", "read"): ["celery.dead", "celeryev", "xcpu", "cpux", "evil@h1.celery.pidbox"],
+    ("worker", "read"): ["celery.dead", "celeryev", "xcpu", "cpux", "cpu@h1.celery.pidbox.x"],
     ("producer", "configure"): ["celery", "cpu", "amq.gen-1"],
     ("producer", "write"): ["amq.default", "celery.pidbox", "celery.dead", "cpu", "celery_delayed_2"],
     ("producer", "read"): ["cpu", "celery", "amq.gen-1"],
