@@ -554,7 +554,8 @@ class Backend(celery_redis.SentinelBackend):
         try:
             return super().store_result(task_id, result, state, *args, **options)
         except SoftTimeLimitExceeded as error:
-            if state == states.STARTED:
+            # The tracer's own write for `task_track_started`; a running task may report STARTED too.
+            if state == states.STARTED and isinstance(result, dict) and result.keys() == {"pid", "hostname"}:
                 raise Reject("the result store used up the soft time limit", requeue=True) from error
             if state not in {states.SUCCESS, states.FAILURE, states.RETRY}:  # progress of a running task
                 raise

@@ -48,6 +48,11 @@ class Worker:
                 raise ValueError(value)
             if value == "retry" and not task.request.retries:
                 raise task.retry(countdown=0)
+            if value == "progress":
+                try:
+                    task.update_state(state="STARTED", meta={"done": 1})
+                except SoftTimeLimitExceeded:
+                    return "cleaned up"
             return value
 
         self.task = echo
@@ -238,14 +243,18 @@ def test_a_result_that_the_store_refuses_permanently_requeues_the_message(
 
 
 @pytest.mark.parametrize(
-    ("track_started", "outcome", "result"),
-    [(False, "ack", ("SUCCESS", "kept")), (True, "requeue", ("PENDING", None))],
+    ("value", "track_started", "expected"),
+    [
+        ("kept", False, ("ack", "SUCCESS", "kept")),
+        ("kept", True, ("requeue", "PENDING", None)),
+        ("progress", False, ("ack", "SUCCESS", "cleaned up")),
+    ],
 )
 def test_a_soft_time_limit_while_waiting_for_the_store_does_not_fail_the_task(
-    worker: Worker, store: Store, track_started: bool, outcome: str, result: tuple[str, Any]
+    worker: Worker, store: Store, value: str, track_started: bool, expected: tuple[str, str, Any]
 ) -> None:
     worker.task.track_started = track_started
-    admin, message = store.admin(ADDRESSES[0]), worker.publish("kept")
+    admin, message = store.admin(ADDRESSES[0]), worker.publish(value)
 
     def on_limit(*_: Any) -> None:
         """Raise in the main thread, as billiard's handler in a pool process does."""
@@ -266,11 +275,11 @@ def test_a_soft_time_limit_while_waiting_for_the_store_does_not_fail_the_task(
     faulty.start()
     try:
         assert began.wait(120)
-        assert worker.run(message) == outcome
+        outcome = worker.run(message)
     finally:
         faulty.join()
         signal.signal(signal.SIGUSR1, handler)
-    assert worker.result == result
+    assert (outcome, *worker.result) == expected
 
 
 # Hidden arguments.
