@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import difflib
+import functools
 import json
 import os
 import stat
@@ -334,15 +335,30 @@ def _wait_for_group(
 ) -> list[Any]:
     children: list[AsyncResult] = result.results
     values: dict[str, Any] = {}
-    # A group without tasks has nothing to subscribe to.
-    completed = result.iter_native(timeout=timeout, interval=POLL_INTERVAL) if children else ()
-    for task_id, meta in completed:
-        if meta["status"] in celery.states.PROPAGATE_STATES:
+    if not children:  # there is nothing to subscribe to
+        return []
+    deadline = None if timeout is None else time.monotonic() + timeout
+    check = functools.partial(_raise_if_never_started, result)
+    for task_id, meta in result.iter_native(timeout=timeout, interval=POLL_INTERVAL, on_interval=check):
+        if isinstance(meta, list):  # a nested group, whose tasks may still be running
+            nested = next(child for child in children if child.id == task_id)
+            remaining = None if deadline is None else max(deadline - time.monotonic(), POLL_INTERVAL)
+            values[task_id] = _wait_for_group(nested, remaining, None)
+        elif meta["status"] in celery.states.PROPAGATE_STATES:
             raise meta["result"]
-        values[task_id] = meta["result"]
+        else:
+            values[task_id] = meta["result"]
         if on_progress:
             on_progress(len(values), len(children))
     return [values[child.id] for child in children]
+
+
+def _raise_if_never_started(group: GroupResult) -> None:
+    """Raise the error of a task before ``group`` in its chain; the group's own tasks then stay PENDING."""
+    parent = group.parent
+    while parent is not None:
+        parent.maybe_throw()
+        parent = parent.parent
 
 
 def argument_parser(description: str | None, **options: Any) -> argparse.ArgumentParser:

@@ -69,7 +69,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
         yield one
 
 
-@pytest.mark.parametrize("shape", ["task", "group", "chain"])
+@pytest.mark.parametrize("shape", ["task", "group", "chain", "nested group", "group in a chain"])
 @pytest.mark.parametrize(
     "error",
     [
@@ -90,8 +90,20 @@ def test_whatever_a_task_raised_is_reported_as_its_failure(
         result = app.GroupResult(uuid(), [failed])
     elif shape == "chain":
         result = app.AsyncResult(uuid(), parent=failed)
+    elif shape == "nested group":
+        result = app.GroupResult(uuid(), [app.GroupResult(uuid(), [failed])])
+    elif shape == "group in a chain":
+        result = app.GroupResult(uuid(), [app.AsyncResult(uuid())], parent=failed)
     with pytest.raises(TaskFailedError, match=f"failed: {type(error).__name__}: of the task"):
-        client.wait(result)
+        client.wait(result, timeout=120)
+
+
+def test_a_nested_group_gives_a_nested_list(store: Store) -> None:
+    app = store.app("producer")
+    first, *others = tasks = [app.AsyncResult(uuid()) for _ in range(3)]
+    for number, task in enumerate(tasks):
+        store.app("worker").backend.mark_as_done(task.id, number)
+    assert client.wait(app.GroupResult(uuid(), [first, app.GroupResult(uuid(), others)])) == [0, [1, 2]]
 
 
 def test_a_timeout_of_the_wait_is_not_the_tasks_failure(store: Store) -> None:
