@@ -23,7 +23,7 @@ from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 from clusterkit.ops.live.session import operator_app
 from clusterkit.ops.queues import transport
 from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE
-from clusterkit.runtime.base.profiles import PROFILE_VARIABLE
+from clusterkit.runtime.base.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
 
 QUEUE = "cpu"
 #: Enough short tasks for a node to raise its prefetch and to fill its batches.
@@ -68,6 +68,11 @@ class Workers:
         """Begin a warm shutdown."""
         self._processes[name].terminate()
 
+    def quit(self, name: str) -> None:
+        """Perform a cold shutdown."""
+        self._processes[name].send_signal(signal.SIGQUIT)
+        self._processes[name].wait(PATIENCE)
+
     def close(self) -> None:
         """Kill all workers, and remove their control queues and the remaining tasks."""
         for process in self._processes.values():
@@ -101,7 +106,7 @@ class Workers:
         return {number: times for number, times in runs.items() if times > 1}
 
     def release(self, number: int) -> None:
-        """Let a task with the action `block` finish."""
+        """Unblock a task with the action `block` or `retry`."""
         (self._folder / f"release-{number}").touch()
 
     def inspect(self, name: str, command: str) -> Any:
@@ -158,6 +163,48 @@ def test_a_task_that_kills_its_process_reruns_no_other(workers: Workers) -> None
     eventually(lambda: sum(run["number"] == WARM for run in workers.runs()) == 2, what="the task ran again")
     assert workers.repeated(WARM + 100) == {WARM: 2}
     assert [run["number"] for run in workers.runs() if run["redelivered"]] == [WARM]
+
+
+def test_a_process_that_survived_a_terminate_does_not_lose_a_later_task(workers: Workers) -> None:
+    workers.send(5, {0: "block", 2: "crash"})
+    workers.start()
+    workers.wait_for(0)
+    workers.control.revoke(workers.ids[0], terminate=True, signal="SIGUSR1")
+    assert workers.repeated(5) == {2: 2}
+
+
+def test_a_cold_shutdown_reruns_only_the_running_task(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(ENVIRONMENT, WAIT_VARIABLE, "3600")  # the timer does not stop the batch first
+    workers.send(WARM + 20, {WARM: "block"})
+    first = workers.start(profile="throughput")
+    workers.wait_for(WARM)
+    workers.quit(first)
+    workers.release(WARM)
+    workers.start()
+    assert workers.repeated(WARM + 20) == {WARM: 2}
+
+
+def test_a_retry_can_be_terminated_before_its_first_run_is_settled(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(ENVIRONMENT, WAIT_VARIABLE, "3600")
+    retried = WARM - 1
+    workers.send(WARM + 60, {retried: "retry", WARM: "block"})
+    node = workers.start("--concurrency", "2", profile="throughput")
+    eventually(lambda: sum(run["number"] == retried for run in workers.runs()) == 2, what="the retry runs")
+    workers.control.revoke(
+        workers.ids[retried], [node], terminate=True, reply=True, timeout=PATIENCE, limit=1
+    )
+    assert workers.ids[retried] not in {task["id"] for task in workers.inspect(node, "active")}
+
+
+def test_an_exception_class_that_only_the_pool_process_has_fails_only_its_task(workers: Workers) -> None:
+    workers.send(WARM + 100, dict.fromkeys((0, WARM), "plugin"))  # alone, and in a batch
+    node = workers.start(profile="throughput")
+    assert workers.repeated(WARM + 100) == {}
+    eventually(lambda: not workers.inspect(node, "active"), what="every task is settled")
 
 
 def test_max_tasks_per_child_counts_tasks(workers: Workers) -> None:

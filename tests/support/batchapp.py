@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import signal
+import sys
 import time
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from celery import Celery
@@ -33,7 +35,9 @@ def step(task: Any, number: int, action: str = "") -> int:
     with runs.open("a", encoding="utf-8") as file:
         file.write(json.dumps(run) + "\n")
     released = runs.with_name(f"release-{number}")
-    if action == "block":
+    if action == "retry" and not task.request.retries:
+        raise task.retry(countdown=0)
+    if action in {"block", "retry"}:
         while not released.exists():
             time.sleep(0.02)
     elif action == "crash" and not released.exists():
@@ -41,6 +45,10 @@ def step(task: Any, number: int, action: str = "") -> int:
         os.kill(os.getpid(), signal.SIGKILL)
     elif action == "fail":
         raise ValueError(number)
+    elif action == "plugin":  # a module that only this process has loaded
+        plugin = sys.modules["plugin"] = ModuleType("plugin")
+        vars(plugin)["PluginError"] = type("PluginError", (Exception,), {"__module__": "plugin"})
+        raise plugin.PluginError(number)
     elif action == "sleep":
         time.sleep(0.4)
     elif action == "leak":

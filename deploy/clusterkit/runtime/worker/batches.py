@@ -18,7 +18,6 @@ import math
 import mmap
 import os
 import pickle
-import sys
 import time
 from collections import deque
 from dataclasses import dataclass, field
@@ -113,13 +112,14 @@ def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
     """
     pid = os.getpid()
     begin = started = time.monotonic()
+    outcome: Any
     for job in jobs:
         try:
             outcome = (True, fast_trace_task(*job))
         except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
             outcome = (False, ExceptionInfo())
         if not outcome[0] or outcome[1][0]:
-            outcome = _transferable(outcome)
+            outcome = _Failure(outcome)
         now = time.monotonic()
         if slot is None or job is jobs[-1] or now - begin > SPAN or replacement.limits.reached():
             break
@@ -130,21 +130,39 @@ def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
     return now - begin, outcome
 
 
-def _transferable(outcome: Outcome) -> Outcome:
-    """Return an unsuccessful ``outcome``, with a stand-in for an exception that does not survive pickling."""
-    try:
-        pickle.loads(pickle.dumps(outcome))  # noqa: S301 - our own data
-    except Exception:  # noqa: BLE001 - an exception's constructor may raise anything
-        returned, value = outcome
-        error = exception_of(value[1] if returned else value)
+class _Failure:
+    """An unsuccessful outcome, which can always be pickled and unpickles as an `Outcome`.
+
+    If the exception cannot be transferred, a stand-in with the same effect on the message replaces it. Only
+    the main process can tell: the exception's class may exist in the pool process alone.
+    """
+
+    def __init__(self, outcome: Outcome) -> None:
+        self._outcome = outcome
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        returned, value = self._outcome
+        info = value[1] if returned else value
+        error = exception_of(info)
         stand_in: Exception = RuntimeError(safe_repr(error))
         if isinstance(error, Reject):
             stand_in = Reject(safe_repr(error.reason), error.requeue)
         elif isinstance(error, Retry | Ignore):
             stand_in = (Retry if isinstance(error, Retry) else Ignore)(safe_repr(error))
-        info = ExceptionInfo((type(stand_in), stand_in, error.__traceback__ or sys.exc_info()[2]))
-        return returned, (value[0], info, value[2]) if returned else info
-    return outcome
+        try:
+            pickled = pickle.dumps(self._outcome)
+        except Exception:  # noqa: BLE001 - an exception's `__reduce__` may raise anything
+            pickled = b""
+        return _load_failure, (pickled, returned, stand_in, info.traceback)
+
+
+def _load_failure(pickled: bytes, returned: bool, stand_in: Exception, traceback: str) -> Any:  # noqa: FBT001
+    try:
+        return pickle.loads(pickled)  # noqa: S301 - from our own pool process
+    except Exception as error:  # noqa: BLE001 - an exception's constructor may raise anything
+        info = ExceptionInfo((type(stand_in), stand_in, error.__traceback__))
+        info.traceback = traceback
+        return returned, (1, info, None) if returned else info
 
 
 @dataclass(eq=False)
@@ -201,8 +219,10 @@ class Batches:
 
     def synchronize(self) -> None:
         """Stop all batches, so that Celery's worker state shows exactly the tasks that are running."""
-        for batch in tuple(self._running.values()):
-            self._again(self._stop(batch))
+        # Returning unstarted tasks can start a new batch in an idle process.
+        while unsettled := [each for each in self._running.values() if each.finished or each.requests[1:]]:
+            for batch in unsettled:
+                self._again(self._stop(batch))
 
     def withdraw(self) -> None:
         """Stop all batches and drop the tasks that have not started: the broker redelivers them."""
@@ -344,8 +364,10 @@ class Batches:
         """Reduce ``batch`` to its last started task, and return the later tasks."""
         if batch.slot is None or len(batch.requests) == 1:
             return []
+        # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
+        requests, batch.requests = batch.requests, batch.requests[:1]
         records = _progress[batch.slot].stop()
-        requests, count = batch.requests, len(records)
+        count = len(records)
         batch.finished = list(zip(requests, records, strict=False))
         batch.requests = [requests[count]]
         return requests[count + 1 :]

@@ -39,10 +39,10 @@ from clusterkit.runtime.worker.depths import Depths
 from clusterkit.runtime.worker.drain import Drain, end_task
 from clusterkit.runtime.worker.events import GATHER, Dispatcher, Together, without_confirms
 from clusterkit.runtime.worker.greenlets import Greenlets
-from clusterkit.runtime.worker.guard import Guard, held
+from clusterkit.runtime.worker.guard import Guard
 from clusterkit.runtime.worker.rates import Limiter, Rate
 from clusterkit.runtime.worker.reporter import Reporter
-from clusterkit.runtime.worker.request import Request
+from clusterkit.runtime.worker.request import Request, held
 from clusterkit.runtime.worker.requeues import Requeues
 from clusterkit.runtime.worker.slots import Slots
 from clusterkit.runtime.worker.surplus import Surplus
@@ -286,6 +286,12 @@ class Consumer(celery.worker.consumer.Consumer):
         if self.batches:
             self.batches.withdraw()
         return self.slots.withdraw() if self.slots else self.guard.withdraw()
+
+    def cancel_active_requests(self) -> None:
+        """Cancel the running tasks for a cold shutdown, after settling those that have finished."""
+        if self.batches:
+            self.batches.withdraw()
+        super().cancel_active_requests()
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
         """End what the lost connection had delivered; what waits would begin in its place."""

@@ -15,7 +15,7 @@ from celery.concurrency.prefork import _run_ready_callbacks
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests
 
-from clusterkit.runtime.worker.guard import held
+from clusterkit.runtime.worker.request import held
 
 if TYPE_CHECKING:
     import logging

@@ -13,7 +13,7 @@ from celery.utils.log import get_logger
 from celery.worker.control import control_command
 from celery.worker.state import reserved_requests, task_ready
 
-from clusterkit.runtime.worker.guard import held
+from clusterkit.runtime.worker.request import held
 
 if TYPE_CHECKING:
     import logging

@@ -24,6 +24,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.base.counts import counters
 from clusterkit.runtime.worker import collector, revokes
 from clusterkit.runtime.worker.failures import OverLimit, greenlet_is_ended_by_node, is_ended_by_node
+from clusterkit.runtime.worker.request import held
 
 if TYPE_CHECKING:
     import logging
@@ -228,15 +229,6 @@ class Guard:
         for state, handle in handlers.items():
             if not isinstance(handle, _Covered):
                 handlers[state] = _Covered(handle, self.connection_trouble)
-
-
-def held(requests: weakref.WeakSet[Any]) -> set[Any]:
-    """Return the requests of one of Celery's sets, which threads of the pool add to and take away from."""
-    while True:
-        try:
-            return set(requests)
-        except RuntimeError:  # one did so at this very moment
-            continue
 
 
 class Run:

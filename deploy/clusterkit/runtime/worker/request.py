@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import celery.worker.request
 from billiard.einfo import ExceptionWithTraceback
+from billiard.exceptions import Terminated
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.base import publishes, sizes
@@ -15,6 +16,7 @@ from clusterkit.runtime.publishing import rejections
 
 if TYPE_CHECKING:
     import logging
+    import weakref
     from collections.abc import Callable
 
     from billiard.einfo import ExceptionInfo
@@ -51,7 +53,15 @@ class Request(celery.worker.request.Request):
         send_failed_event: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
         return_ok: bool = False,  # noqa: FBT001, FBT002
     ) -> Any:
-        """Handle a failed task, and keep why it failed."""
+        """Handle a failed task, and keep why it failed.
+
+        Celery 5.7 acknowledges a task as revoked if its process dies and was ever signalled by the worker,
+        even if the signal was meant for an earlier task. Such a task is treated as lost, so it runs again.
+        """
+        if isinstance(exception_of(exc_info), Terminated) and not (
+            self._already_revoked or self._already_cancelled
+        ):
+            exc_info = self._worker_lost_info(exception_of(exc_info))
         self._failure = exception_of(exc_info)
         try:
             return super().on_failure(exc_info, send_failed_event, return_ok)
@@ -109,6 +119,15 @@ class Request(celery.worker.request.Request):
         if not requeue and not self.acknowledged and self._failure:
             rejections.notes(self.app, self.hostname).write(self.message, self._failure, ran=True)
         super().reject(requeue)
+
+
+def held(requests: weakref.WeakSet[Any]) -> set[Any]:
+    """Return the requests of one of Celery's sets, which threads of the pool add to and take away from."""
+    while True:
+        try:
+            return set(requests)
+        except RuntimeError:  # one did so at this very moment
+            continue
 
 
 def exception_of(exc_info: ExceptionInfo) -> BaseException:

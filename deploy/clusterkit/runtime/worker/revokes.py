@@ -31,7 +31,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime import results
 from clusterkit.runtime.base import revoked
-from clusterkit.runtime.worker.request import exception_of
+from clusterkit.runtime.worker.request import exception_of, held
 
 if TYPE_CHECKING:
     import logging
@@ -184,11 +184,13 @@ def _revoke(
 ) -> dict[str, str]:
     _mark(name.encode() for name in names)
     wanted = set(names)
-    here = [
-        request
-        for request in list(worker_state.requests.values())
-        if not wanted.isdisjoint(names_of(request.id, request.stamps))
-    ]
+    # `requests` has one entry per id, which the end of a task removes even if its retry has already started.
+    known = {
+        *list(worker_state.requests.values()),
+        *held(worker_state.reserved_requests),
+        *held(worker_state.active_requests),
+    }
+    here = [request for request in known if not wanted.isdisjoint(names_of(request.id, request.stamps))]
     backend = state.app.backend
     if isinstance(backend, results.Backend):
         # A program without the kit has noted nothing. Of what may run here nobody shall say that it does not.

@@ -16,7 +16,7 @@ from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests, task_ready
 
-from clusterkit.runtime.worker.guard import held
+from clusterkit.runtime.worker.request import held
 
 if TYPE_CHECKING:
     import logging

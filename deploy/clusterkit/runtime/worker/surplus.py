@@ -17,7 +17,7 @@ from celery.worker.state import active_requests
 from clusterkit.runtime.base import profiles
 from clusterkit.runtime.base.queues import named
 from clusterkit.runtime.worker import giveback, resize
-from clusterkit.runtime.worker.guard import held
+from clusterkit.runtime.worker.request import held
 from clusterkit.runtime.worker.workload import slots
 
 if TYPE_CHECKING:

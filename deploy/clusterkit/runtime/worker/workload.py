@@ -19,7 +19,7 @@ from clusterkit.runtime.base import memory
 from clusterkit.runtime.base.counts import counters
 from clusterkit.runtime.base.nodename import logical
 from clusterkit.runtime.worker.autosize import Look, share
-from clusterkit.runtime.worker.guard import held
+from clusterkit.runtime.worker.request import held
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

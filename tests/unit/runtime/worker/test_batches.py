@@ -265,6 +265,16 @@ def test_a_long_task_delays_neither_earlier_nor_later_tasks_of_its_batch() -> No
     assert worker.pool.jobs[-1].ids == ["c", "d"]
 
 
+def test_no_batch_is_in_progress_during_a_control_command() -> None:
+    worker = Worker(processes=2)
+    first = worker.batch_of(Request("second"), *(Request(each) for each in "abcdefgh"))
+    worker.batches.waiting.clear()
+    worker.next_slot()  # the other process is idle
+    worker.batches.synchronize()
+    assert (first.ids, worker.pool.jobs[-1].ids) == (["a", "b", "c", "d"], ["b", "c"])
+    assert not advance(worker.pool.jobs[-1], 1)
+
+
 def test_the_timer_leaves_batches_alone_during_shutdown() -> None:
     """Celery fires timers from another thread then."""
     worker, requests = Worker(), [Request(each) for each in "ab"]
