@@ -74,10 +74,12 @@ def dead_letters(folder: Path) -> set[str]:
 
 
 def running_releases(folder: Path) -> set[str]:
-    """Return the ids of the releases that have running processes."""
+    """Return the ids of the releases that have running processes, apart from the metrics exporter."""
     commands = (" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"]))
     pattern = re.compile(rf"{re.escape(str(folder))}/\.cluster/local/releases/(\w+)/venv/")
-    return {release for command in commands for release in pattern.findall(command)}
+    return {
+        one for command in commands if "runtime.exporter" not in command for one in pattern.findall(command)
+    }
 
 
 def test_an_upgrade_and_the_way_back_lose_no_task(
