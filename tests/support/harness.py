@@ -305,7 +305,7 @@ class LocalCluster:
 
 
 def disown(name: str) -> None:
-    """Let an inventory in a new temporary folder use the state that an interrupted run may have left."""
+    """Allow an inventory in a new temporary folder to use the state that an interrupted run may have left."""
     (ROOT / ".cluster" / name / identity.INVENTORY_FILE).unlink(missing_ok=True)
 
 

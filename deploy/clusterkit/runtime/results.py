@@ -69,7 +69,7 @@ _SENTINEL_TIMEOUT = 1.5
 #: Milliseconds within which a replica has to confirm what was stored.
 _CONFIRM_TIMEOUT = 2_000
 #: Arguments: the expected value (empty for none), the new value, its lifetime in seconds (0: unlimited).
-_COMPARE_AND_SET: Final = """
+COMPARE_AND_SET: Final = """
 if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
 if ARGV[3] == '0' then redis.call('SET', KEYS[1], ARGV[2])
 else redis.call('SET', KEYS[1], ARGV[2], 'EX', ARGV[3]) end
@@ -597,7 +597,7 @@ class Backend(celery_redis.SentinelBackend):
             if before["status"] == states.SUCCESS and not publishes.supersedes(request, before):
                 return
             with self.client.pipeline(transaction=False) as commands:
-                commands.eval(_COMPARE_AND_SET, 1, key, found or b"", value, self.expires or 0)
+                commands.eval(COMPARE_AND_SET, 1, key, found or b"", value, self.expires or 0)
                 self._confirm(commands)
                 answers = commands.execute()
             if answers[0]:

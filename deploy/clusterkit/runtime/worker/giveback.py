@@ -6,14 +6,13 @@ would first work off a backlog that others could have.
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 from celery.worker.control import control_command
-from celery.worker.state import reserved_requests, task_ready
+from celery.worker.state import task_ready
 
-from clusterkit.runtime.worker.request import held
+from clusterkit.runtime.worker.request import unacknowledged_by_consumer
 
 if TYPE_CHECKING:
     import logging
@@ -73,10 +72,7 @@ def requeue(consumer: Any, requests: Sequence[Any]) -> None:
 
 def consumers_here(consumer: Any, queue: str) -> int:
     """Return how many of the consumers that the broker counts for ``queue`` belong to this node."""
-    unacknowledged = Counter(
-        each.message.delivery_info.get("consumer_tag") for each in held(reserved_requests)
-    )
-    return int(consumer.task_consumer.consumers_of(queue, unacknowledged))
+    return int(consumer.task_consumer.consumers_of(queue, unacknowledged_by_consumer()))
 
 
 def _lines(consumer: Any) -> list[Any]:

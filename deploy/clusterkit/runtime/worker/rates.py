@@ -71,12 +71,6 @@ PREFIX: Final = "clusterkit:executions:rate:"
 #: Seconds that the store may take to answer, and in which it is not asked after it did not.
 _TIMEOUT: Final = 1.0
 _PAUSE: Final = 10.0
-#: Replace the schedule, unless another node has.
-_REPLACE: Final = """
-if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
-redis.call('SET', KEYS[1], ARGV[2], 'EX', ARGV[3])
-return 1
-"""
 
 
 class DeliveredTooOftenError(RuntimeError):
@@ -161,7 +155,8 @@ class ClusterRate(Rate):
             schedule = Schedule(*json.loads(found or "[]"))
             begins, at = schedule.ask(now, self.per_second, **task)
             kept = math.ceil(max(schedule.end - now, 0) + _MOST_TOGETHER / self.per_second + _LATE)
-            if self.store.eval(_REPLACE, 1, key, found or b"", json.dumps(astuple(schedule)), kept):
+            updated = json.dumps(astuple(schedule))
+            if self.store.eval(results.COMPARE_AND_SET, 1, key, found or b"", updated, kept):
                 return now, begins, at
 
 

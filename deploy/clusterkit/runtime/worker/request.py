@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import celery.worker.request
 from billiard.einfo import ExceptionWithTraceback
 from billiard.exceptions import Terminated
 from celery.utils.log import get_logger
+from celery.worker.state import reserved_requests
 
 from clusterkit.runtime.base import publishes, sizes
 from clusterkit.runtime.base.counts import SENT, counters
@@ -17,7 +19,7 @@ from clusterkit.runtime.publishing import rejections
 if TYPE_CHECKING:
     import logging
     import weakref
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from billiard.einfo import ExceptionInfo
     from kombu import Message
@@ -128,6 +130,12 @@ def held(requests: weakref.WeakSet[Any]) -> set[Any]:
             return set(requests)
         except RuntimeError:  # one did so at this very moment
             continue
+
+
+def unacknowledged_by_consumer(excluding: Collection[Any] = ()) -> Counter[str]:
+    """Return the number of this node's unsettled requests for each consumer tag."""
+    requests = held(reserved_requests).difference(excluding)
+    return Counter(request.message.delivery_info.get("consumer_tag") for request in requests)
 
 
 def exception_of(exc_info: ExceptionInfo) -> BaseException:

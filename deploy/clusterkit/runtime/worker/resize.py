@@ -13,20 +13,19 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import bootsteps
 from celery.utils.log import get_logger
-from celery.worker.state import reserved_requests
 
 from clusterkit.runtime.base import apps
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.publishing.prefetch import TaskConsumer
 from clusterkit.runtime.worker import reading
 from clusterkit.runtime.worker.autosize import Bounds, Sizer
+from clusterkit.runtime.worker.request import unacknowledged_by_consumer
 from clusterkit.runtime.worker.workload import Host, Process, Workload
 
 if TYPE_CHECKING:
@@ -199,9 +198,7 @@ def set_prefetch(consumer: Any, leaving: Collection[Any] = ()) -> None:
     consumer.qos.value = consumer.initial_prefetch_count
     if consumer.qos_global:
         return  # classic queues: the loop tells the broker
-    kept = set(reserved_requests).difference(leaving)
-    held = Counter(request.message.delivery_info.get("consumer_tag") for request in kept)
-    tasks.fit(consumer.initial_prefetch_count, held)
+    tasks.fit(consumer.initial_prefetch_count, unacknowledged_by_consumer(leaving))
     if consumer.hub:
         consumer.call_soon(reading.read, consumer.connection.connection, consumer.hub)
 
