@@ -577,6 +577,8 @@ class Backend(celery_redis.SentinelBackend):
             return result
         if state != states.SUCCESS:
             traceback = traceback and sizes.shortened(str(traceback))
+        if request and not hasattr(request, "get"):  # Celery accepts any object, such as a worker's `Request`
+            request = Context(getattr(request, "request_dict", None) or vars(request))
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         stored = self.encode(meta)

@@ -294,6 +294,14 @@ def test_hidden_arguments_are_stored_as_their_replacement_text(worker: Worker, v
     assert (json.loads(stored)["args"], json.loads(stored)["kwargs"]) == ([value], "{'card': '****'}")
 
 
+def test_a_custom_request_can_store_its_own_failure(worker: Worker) -> None:
+    worker.run(worker.publish("an earlier call"))
+    request = worker.hold(worker.publish("4111-secret", argsrepr="(hidden)"))
+    worker.app.backend.store_result(worker.id, ValueError("timed out"), "FAILURE", request=request)
+    stored = json.loads(worker.app.backend.get(worker.app.backend.get_key_for_task(worker.id)))
+    assert (stored["status"], stored["args"]) == ("FAILURE", "(hidden)")
+
+
 def test_hidden_arguments_of_a_failed_chains_next_task_are_not_stored(worker: Worker) -> None:
     follower = worker.task.si("4111-secret").set(argsrepr="(hidden)", task_id=f"{worker.id}-next")
     worker.run(worker.publish("fail", chain=[follower]))
