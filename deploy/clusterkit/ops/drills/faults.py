@@ -44,6 +44,12 @@ def _several_brokers(cluster: Cluster) -> str:
     return "" if len(cluster.group("brokers")) >= _MAJORITY else "needs three brokers: two have to go on"
 
 
+def _broker_disk(cluster: Cluster) -> str:
+    if len(cluster.group("brokers")) < _MAJORITY:
+        return "needs three brokers: a full disk can corrupt the only copy of a queue"
+    return disks.obstacle(cluster)
+
+
 def _broker_network(cluster: Cluster) -> str:
     return _hosts_with_nftables(cluster) or _several_brokers(cluster)
 
@@ -179,7 +185,7 @@ class Fault(Enum):
         "producers wait or get an error, as in an alarm; afterwards every queue has all its members again",
         fault_actions.broker_disk_full,
         lasts=25,
-        obstacle=disks.obstacle,
+        obstacle=_broker_disk,
         isolates="brokers",
     )
     STORE_MASTER = Spec(

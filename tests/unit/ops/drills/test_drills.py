@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
+from harness import ROOT
 from rich.console import Console
 from typer.testing import CliRunner
 
@@ -24,6 +25,7 @@ from clusterkit.ops.drills.onhosts import Hosts
 from clusterkit.ops.drills.outcome import Outcome, Run
 from clusterkit.ops.drills.producer import Producer
 from clusterkit.ops.drills.publish_log import PublishLog, Sent, task_id, unanswered
+from clusterkit.ops.inventory import loader
 from clusterkit.ops.plan.topology import definitions
 from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.plan.test_topology import SECRETS
@@ -76,6 +78,11 @@ def test_one_broker_cannot_be_cut_off_from_the_others(inventory: Inventory) -> N
     why = runs.obstacles(inventory.load())
     assert "three brokers" in why[Fault.BROKER_PARTITION]
     assert "lab" in why[Fault.WORKER_HOST_OFF]
+
+
+def test_the_disk_of_a_single_broker_is_not_filled(inventory: Inventory) -> None:
+    for cluster in (inventory.load(), loader.load("local", ROOT)):
+        assert "three brokers" in runs.obstacles(cluster)[Fault.BROKER_DISK_FULL]
 
 
 def test_long_tasks_go_to_every_queue() -> None:
