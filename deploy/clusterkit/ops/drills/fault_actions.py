@@ -230,7 +230,7 @@ def disk_alarm(context: FaultContext) -> AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def broker_disk_full(context: FaultContext) -> Iterator[None]:
-    """Fill a broker's disk, free it, and restart the node if it needs that, as `cluster-status` advises."""
+    """Fill a broker's disk, free it, and restart the node, as docs/howto/brokers.md advises."""
     (host,) = disks.hosts_of(context.cluster, "brokers")
     context.say(f"the disk of the broker node on {host} is filled, and freed later")
     with disks.full(context, "brokers", host):
@@ -242,16 +242,16 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
         with contextlib.suppress(ClusterUnreachableError), session.monitor(context.cluster) as broker:
             if all(one.running and not one.disk_alarm for one in broker.nodes()):
                 time.sleep(queueproblems.COUNTED)  # statistics from after the fault
-                down = queueproblems.members_down(broker).get(node)
+                down = queueproblems.members_down(broker).get(node, [])
                 break
         if time.monotonic() > give_up_at:
             raise DeployError(
                 f"the broker node on {host} is not back {_BROKER_BACK} s after its disk was freed"
             )
         time.sleep(1)
-    if down:
-        context.say(f"members of {len(down)} queues stayed down: make broker-restart HOST={host}")
-        brokers.restart_locked(context.cluster, host)
+    # Also if none is down: a member with a corrupt log works until its next start, and this rebuilds it.
+    context.say(f"members of {len(down)} queues stayed down; make broker-restart HOST={host}")
+    brokers.restart_locked(context.cluster, host)
 
 
 @contextlib.contextmanager

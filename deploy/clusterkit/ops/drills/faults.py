@@ -181,7 +181,7 @@ class Fault(Enum):
     )
     BROKER_DISK_FULL = Spec(
         "broker-disk-full",
-        "a broker node's disk is full for 25 s; the node is restarted if queue members stay down",
+        "a broker node's disk is full for 25 s; then the node is restarted, which repairs its queue members",
         "producers wait or get an error, as in an alarm; afterwards every queue has all its members again",
         fault_actions.broker_disk_full,
         lasts=25,
