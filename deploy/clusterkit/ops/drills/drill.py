@@ -6,7 +6,7 @@ import contextlib
 import functools
 import random
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -78,8 +78,13 @@ def run(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: P
     _must_be_healthy(cluster, progress.doing)
     if not (server := fault.value.isolates):
         return _under_load(cluster, fault, plan, directory, progress)
-    with disks.isolated(cluster, server, lambda: _wait_for_health(cluster, progress.doing)):
-        return _under_load(cluster, fault, plan, directory, progress)
+    after_moves: list[tuple[str, ...]] = []
+    with disks.isolated(
+        cluster, server, lambda: after_moves.append(_wait_for_health(cluster, progress.doing))
+    ):
+        ended = _under_load(cluster, fault, plan, directory, progress)
+    # Moving the data back restarts the server, and damaged files may show only then.
+    return replace(ended, healthy=None, problems=after_moves[-1]) if after_moves[-1] else ended
 
 
 def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: Progress) -> Outcome:

@@ -17,7 +17,8 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.drills import outcome, publish_log, report, runs, tables
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.drills import drill, outcome, publish_log, report, runs, tables
 from clusterkit.ops.drills.accounting import Window, make
 from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.load import LONG, SHORT, Options, milliseconds
@@ -205,6 +206,20 @@ def test_a_run_that_was_ended_before_all_drills_is_not_well(run: Run) -> None:
     assert ended.missing == ("poison", "malformed")
     assert not ended.well
     assert "not all is well" in report.page(ended)
+
+
+@pytest.mark.parametrize("problems", [(), ("a replica is down",)])
+def test_a_disk_drill_reports_problems_that_appear_when_the_data_is_moved_back(
+    problems: tuple[str, ...], run: Run, inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scripts: list[str] = []
+    monkeypatch.setattr(Hosts, "run", lambda _, by_host, *__: scripts.extend(by_host.values()))
+    monkeypatch.setattr(drill, "_under_load", lambda *_: run.outcomes[0])
+    monkeypatch.setattr(drill, "_problems", lambda _: problems if len(scripts) == 2 else ())
+    monkeypatch.setattr(drill, "_HEALTHY", 0)
+    with Progress("drill", drill.PHASES, Console(quiet=True)) as progress:
+        ended = drill.run(inventory.load(), Fault.STORE_DISK_FULL, drill.Plan(1, 1, 1), ROOT, progress)
+    assert (ended.problems, ended.healthy) == (problems, None if problems else 3.0)
 
 
 def test_an_error_with_brackets_is_printed_as_it_is(run: Run) -> None:
