@@ -75,7 +75,12 @@ def listed(names: Sequence[str]) -> str:
 
 def repair(options: Mapping[str, Any], node: str) -> str:
     """Return how to repair the queue members on `node`."""
-    return f"{remedy(options, 'restart', node)}; if that does not help: {remedy(options, 'replace', node)}"
+    otherwise = (
+        remedy(options, "replace", node)
+        if len(options["members"]) > 1
+        else "recreate the queue (docs/howto/brokers.md#a-single-broker)"
+    )
+    return f"{remedy(options, 'restart', node)}; if that does not help: {otherwise}"
 
 
 def called(options: Mapping[str, Any], command: str, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -67,6 +67,11 @@ def test_a_member_that_does_not_answer_is_named(settle: Call, broker: Broker) ->
     assert "replace h3" in message
 
 
+def test_the_only_broker_is_not_advised_to_be_replaced(settle: Call, broker: Broker) -> None:
+    broker.queues = [{**quorum("q0", [H1]), "online": []}]
+    assert "if that does not help: recreate the queue" in settle(members=[H1])["msg"]
+
+
 def test_leaders_are_spread_when_one_node_has_most_of_them(settle: Call, broker: Broker) -> None:
     broker.queues = [quorum(f"q{number}", ALL, H1) for number in range(9)]
     assert settle()["changes"] == ["leaders of quorum queues are spread over the nodes"]

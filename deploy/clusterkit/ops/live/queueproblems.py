@@ -196,10 +196,10 @@ def members_down(broker: Broker) -> dict[str, list[str]]:
 
 def of_members(cluster: Cluster, node: str, queues: list[str]) -> Problem:
     """Return the problem of a running broker ``node`` whose members of ``queues`` are down."""
-    return Problem(
-        f"broker node {node} runs, but its replica of queue {_some(queues)} down",
-        f"if its disk is full, free up space first; {restart_broker(cluster, node)}",
-    )
+    repair = f"if its disk is full, free up space first; {restart_broker(cluster, node)}"
+    if len(cluster.group("brokers")) == 1:  # a restart has no other replica to rebuild a corrupt one from
+        repair += "; if it stays down, recreate the queue: docs/howto/brokers.md#a-single-broker"
+    return Problem(f"broker node {node} runs, but its replica of queue {_some(queues)} down", repair)
 
 
 def _degraded(cluster: Cluster, broker: Broker) -> list[Problem]:
