@@ -82,6 +82,7 @@ def run(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: P
     with disks.isolated(
         cluster, server, lambda: after_moves.append(_wait_for_health(cluster, progress.doing))
     ):
+        _must_be_healthy(cluster, progress.doing)
         ended = _under_load(cluster, fault, plan, directory, progress)
     # Moving the data back restarts the server, and damaged files may show only then.
     return replace(ended, healthy=None, problems=after_moves[-1]) if after_moves[-1] else ended
