@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capabilities import of as capabilities_of
-from ansible.module_utils.clusterkit_quorum import critical_queues, members_down
+from ansible.module_utils.clusterkit_quorum import BROKEN, UNKNOWN, critical_queues, members_down
 from ansible.module_utils.clusterkit_rabbitmq import BrokerError, View, version_of
 from ansible.module_utils.clusterkit_rabbitmq_member import MEMBER, remedy, run, wait_until
 from ansible.module_utils.clusterkit_rabbitmq_queues import Queues, called, fill, listed, repair
@@ -128,6 +128,15 @@ lists:append([
     end || Queue <- rabbit_amqqueue:list_by_type(rabbit_quorum_queue)]).
 """.replace("IN_STEP", str(_IN_STEP))
 _MEMBER = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(down|\d+)\}""")
+# The Raft state of every member, from the table on which RabbitMQ bases its check for critical queues.
+_MEMBER_STATES = """
+Tables = rabbit_misc:append_rpc_all_nodes(
+    rabbit_nodes:all_running(), rabbit_quorum_queue, all_replica_states, []),
+[{element(4, amqqueue:get_name(Queue)), Node, maps:get(element(1, amqqueue:get_pid(Queue)), States, noproc)}
+ || Queue <- rabbit_amqqueue:list_by_type(rabbit_quorum_queue), {Node, States} <- Tables,
+    lists:member(Node, rabbit_amqqueue:get_quorum_nodes(Queue))].
+"""
+_STATE = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(\w+)\}""")
 
 
 def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
@@ -174,6 +183,12 @@ def _down(options: Mapping[str, Any], api: Api) -> dict[str, list[str]]:
     if len(options["members"]) == 1:
         return {}
     down: dict[str, list[str]] = members_down(Queues(api).quorum, options["members"], api.query)
+    # RabbitMQ 3.10 tells only a command which member is stuck. `needed` still refuses if that fails.
+    if unknown := down.pop(UNKNOWN, None):
+        done = called(options, "rabbitmqctl", "--quiet", "--timeout", _EVAL, "eval", _MEMBER_STATES)
+        for queue, node, state in _STATE.findall(done.stdout):
+            if queue in unknown and state in BROKEN:
+                down.setdefault(node, []).append(queue)
     return down
 
 

@@ -113,7 +113,10 @@ METRICS: Final[dict[str, Metric]] = {
         "1 if a broker has too little of it, memory or disk: nobody can submit tasks then.",
     ),
     "clusterkit_broker_replicas_down": Metric(
-        "gauge", ("broker",), "Quorum queues whose member on a running broker is down or stuck."
+        "gauge",
+        ("broker",),
+        "Quorum queues whose member on a running broker is down or stuck. With RabbitMQ 3.10, the broker of a"
+        " stuck member is `unknown`.",
     ),
     "clusterkit_broker_disk_free_bytes": Metric("gauge", ("broker",), "What is left of a broker's disk."),
     "clusterkit_broker_memory_bytes": Metric("gauge", ("broker",), "Memory that a broker uses."),
@@ -251,7 +254,7 @@ class Metrics:
         nodes, queues = self._broker.nodes(), self._broker.queues()
         running = [node["name"] for node in nodes if node.get("running")]
         down = quorum.members_down(queues, running, self._broker.query)
-        for name in running:
+        for name in sorted({*running, *down}):
             yield "clusterkit_broker_replicas_down", (name,), (len(down.get(name, ())),)
         for node in nodes:
             yield "clusterkit_broker_up", (node["name"],), (int(node.get("running", False)),)

@@ -123,6 +123,24 @@ def test_a_node_whose_own_members_are_down_may_restart_unless_another_queue_need
     assert "queues would lose their quorum: q2;" in ask("restartable")["msg"]
 
 
+@pytest.mark.parametrize(
+    ("member", "refusal"),
+    [
+        (f"'{H1}',await_condition", ""),
+        (f"'{H2}',await_condition", f"members that are down on {H2}: q1"),
+        (f"'{H1}',pre_vote", "queues would lose their quorum"),
+    ],
+)
+def test_a_stuck_member_is_located_without_the_raft_status_api(
+    ask: Call, broker: Broker, tmp_path: Path, member: str, refusal: str
+) -> None:
+    broker.critical.append("q1")
+    write_eval(tmp_path, f'[{{<<"q1">>,{member}}},\n {{<<"q1">>,\'{H3}\',leader}}]')
+    result = ask("restartable")
+    assert result["failed"] is bool(refusal)
+    assert refusal in result.get("msg", "")
+
+
 def test_a_member_that_stays_down_is_rebuilt_only_if_the_other_members_work(
     ask: Call, broker: Broker, tmp_path: Path
 ) -> None:

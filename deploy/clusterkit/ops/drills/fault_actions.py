@@ -16,7 +16,6 @@ from clusterkit.ops.change import brokers, restart, rollout, scale
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.drills import disks, scheduler_checks
 from clusterkit.ops.live import queueproblems, session
-from clusterkit.ops.plan import topology
 from clusterkit.ops.record import releases
 from clusterkit.ops.supply import release
 from clusterkit.runtime.errors import ClusterUnreachableError, NoClusterError
@@ -235,14 +234,13 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
     context.say(f"the disk of the broker node on {host} is filled, and freed later")
     with disks.full(context, "brokers", host):
         yield
-    (node,) = (one["node"] for one in topology.members(context.cluster) if one["name"] == host)
     give_up_at = time.monotonic() + _BROKER_BACK
     while True:
         # The node may have crashed and be starting, and the alarm takes some seconds to clear.
         with contextlib.suppress(ClusterUnreachableError), session.monitor(context.cluster) as broker:
             if all(one.running and not one.disk_alarm for one in broker.nodes()):
                 time.sleep(queueproblems.COUNTED)  # statistics from after the fault
-                down = queueproblems.members_down(broker).get(node, [])
+                down = set[str]().union(*queueproblems.members_down(broker).values())
                 break
         if time.monotonic() > give_up_at:
             raise DeployError(

@@ -73,10 +73,12 @@ def restart(cluster: Cluster, *services: str) -> str:
     return f"{logs} says why, {cluster.make('cluster-restart', SERVICE=' '.join(services))} helps"
 
 
-def restart_broker(cluster: Cluster, node: str) -> str:
-    """Return the command that restarts the broker node with the Erlang name ``node``."""
+def restart_broker(cluster: Cluster, node: str = "") -> str:
+    """Return the command that restarts the broker node with the Erlang name ``node``, or all of them."""
     if cluster.service_backend == "compose":
         return _anew(cluster)
+    if not node:
+        return cluster.make("broker-restart")
     hosts = [member["name"] for member in topology.members(cluster) if member["node"] == node]
     return cluster.make("broker-restart", HOST=hosts[0]) if hosts else up(cluster)
 

@@ -14,6 +14,7 @@ from clusterkit.ops.plan import topology
 from clusterkit.ops.plan.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.base.capabilities import fitted
 from clusterkit.runtime.base.deaths import DEAD_LETTERS, NOTICES
+from clusterkit.runtime.base.quorum import UNKNOWN
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -180,6 +181,8 @@ def _held(cluster: Cluster, broker: Broker, queues: dict[str, Queue]) -> list[Pr
 def members_down(broker: Broker) -> dict[str, list[str]]:
     """Return running node -> the quorum queues whose member on it stays down.
 
+    The node is UNKNOWN if RabbitMQ does not name it.
+
     Takes COUNTED seconds if any is down: members are also down briefly while a node starts or a queue is
     created or grown, and the statistics lag.
 
@@ -196,6 +199,12 @@ def members_down(broker: Broker) -> dict[str, list[str]]:
 
 def of_members(cluster: Cluster, node: str, queues: list[str]) -> Problem:
     """Return the problem of a running broker ``node`` whose members of ``queues`` are down."""
+    if node == UNKNOWN:
+        return Problem(
+            f"all broker nodes run, but a replica of queue {_some(queues)} down",
+            f"if a broker's disk is full, free up space first; {restart_broker(cluster)} repairs the replica"
+            " or names the host to restart first",
+        )
     repair = f"if its disk is full, free up space first; {restart_broker(cluster, node)}"
     if len(cluster.group("brokers")) == 1:  # a restart has no other replica to rebuild a corrupt one from
         repair += "; if it stays down, recreate the queue: docs/howto/brokers.md#a-single-broker"

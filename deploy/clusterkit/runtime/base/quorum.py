@@ -17,8 +17,10 @@ if TYPE_CHECKING:
     #: Returns the JSON body of a path of the HTTP API, whatever its status; None if there is none.
     Query = Callable[[str], Any]
 
+#: Stands for the node of a member that is down if RabbitMQ does not say which member it is.
+UNKNOWN: Final = "unknown"
 #: Raft states of a member that stores nothing. Others, such as `pre_vote`, may be another node's fault.
-_BROKEN: Final = ("noproc", "await_condition")
+BROKEN: Final = ("noproc", "await_condition")
 #: The fewest members with which a queue survives the loss of one.
 _REDUNDANT: Final = 3
 
@@ -39,7 +41,8 @@ def members_down(
 
     `online` lists a member that is stuck, and is not updated without a leader. So the Raft state is also
     queried (RabbitMQ 4.0 and later). That takes a request per queue, so it is limited to the queues that
-    RabbitMQ reports as critical, plus one that reveals a node on which all members are gone.
+    RabbitMQ reports as critical, plus one that reveals a node on which all members are gone. RabbitMQ 3.10
+    has no such query, so its critical queues are returned for the node UNKNOWN.
     """
     quorum = {queue["name"]: queue for queue in queues if queue.get("members") and "online" in queue}
     down = {
@@ -50,13 +53,15 @@ def members_down(
     }
     members = {node for queue in quorum.values() for node in queue["members"]}
     if quorum and members.issubset(running):  # otherwise each request may wait for the missing node
-        suspects = {min(quorum), *(critical_queues(query) if len(members) >= _REDUNDANT else ())}
-        for name in sorted(suspects - {name for _, name in down}):
+        critical = quorum.keys() & (critical_queues(query) if len(members) >= _REDUNDANT else ())
+        for name in sorted({min(quorum), *critical} - {name for _, name in down}):
             states = query(f"queues/quorum/%2F/{quote(name, safe='')}/status")
             if isinstance(states, list):
-                down |= {(one["Node Name"], name) for one in states if one.get("Raft State") in _BROKEN}
+                down |= {(one["Node Name"], name) for one in states if one.get("Raft State") in BROKEN}
+            elif name in critical and len(quorum[name]["members"]) >= _REDUNDANT:
+                down.add((UNKNOWN, name))
     found: dict[str, list[str]] = {}
     for node, name in sorted(down):
-        if node in running:
+        if node in running or node == UNKNOWN:
             found.setdefault(node, []).append(name)
     return found

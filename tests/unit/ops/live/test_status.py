@@ -26,6 +26,7 @@ from clusterkit.ops.live.services import Hosts
 from clusterkit.ops.plan import topology
 from clusterkit.ops.plan.topology import DELAY_EXCHANGE
 from clusterkit.ops.record import audit, drain_marks, lock, releases
+from clusterkit.runtime.base import quorum
 from clusterkit.runtime.base.capabilities import fitted
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
@@ -189,6 +190,16 @@ def test_a_broker_node_that_is_down_or_missing_is_a_problem() -> None:
 def test_a_replica_that_is_down_on_the_only_broker_has_a_step_after_the_restart() -> None:
     step = queueproblems.of_members(CLUSTER, NODE.name, ["cpu"]).next_step
     assert step.endswith("if it stays down, recreate the queue: docs/howto/brokers.md#a-single-broker")
+
+
+def test_a_critical_queue_is_a_problem_without_the_raft_status_api() -> None:
+    members = ["rabbit@h1", "rabbit@h2", "rabbit@h3"]
+    queues = [{"name": name, "members": members, "online": members} for name in ("cpu", "io")]
+    answers = {"health/checks/node-is-quorum-critical": {"queues": [{"name": "io"}]}}
+    ((node, down),) = quorum.members_down(queues, members, answers.get).items()
+    problem = str(queueproblems.of_members(CLUSTER, node, down))
+    assert problem.startswith("all broker nodes run, but a replica of queue io is down")
+    assert "make broker-restart repairs" in problem
 
 
 def test_a_node_that_does_not_answer_is_a_problem() -> None:
