@@ -137,6 +137,11 @@ Tables = rabbit_misc:append_rpc_all_nodes(
     lists:member(Node, rabbit_amqqueue:get_quorum_nodes(Queue))].
 """
 _STATE = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(\w+)\}""")
+# Removes the registration of this node's member of the queue `_1`: see `Capabilities.keeps_deleted_members`.
+_UNREGISTER = """
+{ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, _1)),
+ok = dets:delete(ra_directory_reverse, element(1, amqqueue:get_pid(Queue))).
+"""
 
 
 def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
@@ -256,8 +261,15 @@ def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
 
     names = sorted(broken.intersection(wait_until(still_down, min(_GRACE, options["timeout"]))))
     for name in names:
-        for step in ("delete_member", "add_member"):
-            done = called(options, "rabbitmq-queues", step, name, node)
+        steps = {
+            "delete_member": ("rabbitmq-queues", "delete_member", name, node),
+            "unregister": ("rabbitmqctl", "--quiet", "--timeout", _EVAL, "eval", _UNREGISTER, name),
+            "add_member": ("rabbitmq-queues", "add_member", name, node),
+        }
+        if not capabilities_of(version_of(api)).keeps_deleted_members:
+            del steps["unregister"]
+        for step, command in steps.items():
+            done = called(options, *command)
             if done.returncode:
                 raise BrokerError(
                     f"the member of queue {name} on {node} could not be rebuilt: {step} failed:"

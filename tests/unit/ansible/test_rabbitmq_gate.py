@@ -141,6 +141,19 @@ def test_a_stuck_member_is_located_without_the_raft_status_api(
     assert refusal in result.get("msg", "")
 
 
+@pytest.mark.parametrize(("version", "unregistered"), [("3.10.8", True), ("4.0.5", False)])
+def test_a_rebuilt_member_is_unregistered_first_on_rabbitmq_3(
+    ask: Call, broker: Broker, tmp_path: Path, version: str, unregistered: bool
+) -> None:
+    broker.version = version
+    commands = write_grow(tmp_path, broker)
+    (tmp_path / "rabbitmqctl").symlink_to("rabbitmq-queues")
+    damage(broker, 1, H1, stuck=False)
+    ask("synced")
+    between = commands.read_text().partition("delete_member")[2].partition("add_member")[0]
+    assert ("dets:delete" in between) is unregistered
+
+
 def test_a_member_that_stays_down_is_rebuilt_only_if_the_other_members_work(
     ask: Call, broker: Broker, tmp_path: Path
 ) -> None:

@@ -40,6 +40,11 @@ class Capabilities:
     """
     policy_keys: frozenset[str] = frozenset()
     """Keys of a queue's policy that earlier versions refuse."""
+    keeps_deleted_members: bool = False
+    """Whether the directory of a deleted queue member that never started stays registered under its name.
+
+    A new member of that queue then works only until the node's next start (`enoent`, 3.10.8).
+    """
 
 
 #: From each version on, the newest first. Tried on 3.10.8, 4.0.5 and 4.3.6.
@@ -63,7 +68,7 @@ TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
         ),
     ),
     ((4, 0, 0), Capabilities(priorities=2)),
-    ((0, 0, 0), Capabilities()),
+    ((0, 0, 0), Capabilities(keeps_deleted_members=True)),
 )
 
 
