@@ -3,8 +3,10 @@
 
 from __future__ import annotations
 
+import http.client
 import re
 import time
+import urllib.error
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
@@ -76,6 +78,10 @@ changes:
 version:
   description: RabbitMQ's version, as the running node says.
   type: str
+  returned: with V(restartable)
+serves:
+  description: False if the node has lost its metadata, so that it has no clients and cannot be drained.
+  type: bool
   returned: with V(restartable)
 member:
   description: Whether the leaving node is a member of the cluster.
@@ -152,12 +158,36 @@ def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     """
     deadline = time.monotonic() + options["timeout"]
     several = len(options["members"]) > 1
+    if _lost_metadata(options, api):
+        # It serves nobody and cannot describe the cluster, so ask another node about the others.
+        peer = next(name for name in options["members"] if name != options["node"])
+        _gate(options, lambda: behind(options, but=options["node"], ask=peer), deadline)
+        version = called(options, "rabbitmqctl", "version").stdout.strip()
+        return {"changes": [], "version": version, "serves": False}
     _gate(options, lambda: in_the_way(options, View.of(api)), deadline)
     # Or queues whose members all are on this node would keep it from being restarted. 3.10 does not do it.
     changes = fill(options, api, check_mode=False, deadline=deadline, online=False) if several else []
     _gate(options, lambda: in_the_way(options, View.of(api)) or needed(options, api), deadline)
     _gate(options, lambda: behind(options, but=options["node"]), deadline)
-    return {"changes": changes, "version": version_of(api)}
+    return {"changes": changes, "version": version_of(api), "serves": True}
+
+
+def _lost_metadata(options: Mapping[str, Any], api: Api) -> bool:
+    """Return whether the node refuses the login because it knows no users, and others can stand in for it.
+
+    After a full disk, RabbitMQ 4.3.6 keeps running without its metadata store until it is restarted.
+    """
+    if len(options["members"]) < _REDUNDANT:
+        return False
+    try:
+        version_of(api)
+    except urllib.error.HTTPError as error:
+        if error.code == http.HTTPStatus.UNAUTHORIZED:
+            users = called(options, "rabbitmqctl", "--quiet", "--timeout", _EVAL, "list_users")
+            return not users.returncode and not users.stdout.strip()
+    except (OSError, http.client.HTTPException):
+        pass  # the usual checks wait for a node that does not answer
+    return False
 
 
 def _gate(options: Mapping[str, Any], problems: Callable[[], Sequence[str]], deadline: float) -> None:
@@ -223,11 +253,15 @@ def critical(api: Api) -> list[str]:
     return [f"queues would lose their quorum: {reason}"] if reason else []
 
 
-def behind(options: Mapping[str, Any], but: str = "") -> list[str]:
-    """Return, in words, which queue members do not answer or are behind, except those on the node `but`."""
+def behind(options: Mapping[str, Any], but: str = "", ask: str = "") -> list[str]:
+    """Return, in words, which queue members do not answer or are behind, except those on the node `but`.
+
+    `ask` is the node to query instead of this one.
+    """
     if len(options["members"]) == 1:
         return []
-    done = called(options, "rabbitmqctl", "--quiet", "--timeout", _EVAL, "eval", _MEMBERS_BEHIND)
+    at = ("--node", ask) if ask else ()
+    done = called(options, "rabbitmqctl", *at, "--quiet", "--timeout", _EVAL, "eval", _MEMBERS_BEHIND)
     if done.returncode:
         return [f"the queues' members cannot be asked: {(done.stdout + done.stderr).strip()}"]
     found = [member for member in _MEMBER.findall(done.stdout) if member[1] != but]

@@ -42,6 +42,7 @@ class Broker(http.server.ThreadingHTTPServer):
         self.critical: list[str] = []
         self.stuck: dict[str, str] = {}
         """Queue -> the node whose member runs but does not catch up."""
+        self.refuses_logins = False
         self.requests: list[str] = []
 
     def answer(self, path: str) -> Any:
@@ -82,7 +83,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         path = self.path.removeprefix("/api/").partition("?")[0]
         check = path.removeprefix("health/checks/")
-        if check == "alarms" and self.server.alarmed:
+        if self.server.refuses_logins:
+            self.reply(401, {"error": "not_authorized"})
+        elif check == "alarms" and self.server.alarmed:
             alarms = [{"node": name, "resource": "disk"} for name in self.server.alarmed]
             self.reply(503, {"status": "failed", "reason": "There are alarms", "alarms": alarms})
         elif check == "node-is-quorum-critical" and self.server.critical:

@@ -97,6 +97,25 @@ def test_a_node_the_cluster_needs_is_not_restarted(
     assert said in ask("restartable")["msg"]
 
 
+@pytest.mark.parametrize(
+    ("answers", "refusal"),
+    [
+        (("", f"[{{<<\"cpu\">>,'{H1}',down}}]"), ""),
+        (("", f"[{{<<\"cpu\">>,'{H3}',down}}]"), f"cpu on {H3} does not answer"),
+        (("operator", "[]"), "401"),
+    ],
+    ids=["the others are in step", "another member is down", "a wrong password"],
+)
+def test_a_node_that_has_lost_its_users_is_restarted_if_the_others_are_in_step(
+    ask: Call, broker: Broker, tmp_path: Path, answers: tuple[str, str], refusal: str
+) -> None:
+    broker.refuses_logins = True
+    write_eval(tmp_path, *answers)
+    result = ask("restartable")
+    assert (result["failed"], result.get("serves", False)) == (bool(refusal), False)
+    assert refusal in result.get("msg", "")
+
+
 def damage(broker: Broker, queue: int, node: str, *, stuck: bool) -> None:
     """Make a member fail in one of the two ways seen after a full disk."""
     broker.critical.append(f"q{queue}")

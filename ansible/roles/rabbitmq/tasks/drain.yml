@@ -20,4 +20,4 @@
   register: __rabbitmq_drained
   # 69: an earlier, interrupted run drained it.
   failed_when: __rabbitmq_drained.rc not in [0, 69]
-  when: rabbitmq_members | length > 1
+  when: rabbitmq_members | length > 1 and __rabbitmq_before.serves
