@@ -112,6 +112,7 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
         settings.write_text(f"{before}\nlog_format: json\n")
         follow(kit, "Roll back only the release")
         eventually(lambda: running_releases(kit) == old_releases, what="only the old release runs", every=2)
+        checkout.succeed(kit, "make cluster-restart SERVICE=metrics")  # `current` has no exporter now
         settings.write_text(before)
         follow(kit, "The way back")
         assert dead_letters(kit) == {unknown}

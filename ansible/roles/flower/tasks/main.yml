@@ -5,7 +5,7 @@
     executable: /bin/sh
     chdir: "{{ flower_release_directory }}"
     cmd: |
-      for id in {{ flower_release | quote }} $(ls -t); do
+      for id in {{ flower_release | quote }} $(ls -t --ignore=current); do
         ls "$id"/venv/lib/python3*/site-packages/clusterkit/runtime/exporter.py >/dev/null 2>&1 && exec echo "$id"
       done
       exit 0
