@@ -60,9 +60,8 @@ class Request(celery.worker.request.Request):
         Celery 5.7 acknowledges a task as revoked if its process dies and was ever signalled by the worker,
         even if the signal was meant for an earlier task. Such a task is treated as lost, so it runs again.
         """
-        if isinstance(exception_of(exc_info), Terminated) and not (
-            self._already_revoked or self._already_cancelled
-        ):
+        intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
+        if isinstance(exception_of(exc_info), Terminated) and not intended:
             exc_info = self._worker_lost_info(exception_of(exc_info))
         self._failure = exception_of(exc_info)
         try:
