@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import difflib
-import functools
 import json
 import os
 import stat
@@ -55,6 +54,8 @@ if TYPE_CHECKING:
 
 #: Seconds between two looks at a result that is not there yet.
 POLL_INTERVAL = 0.1
+#: Seconds between checks of whether a task before a group has failed.
+_PREDECESSOR_INTERVAL = 1.0
 
 
 class ScriptApp(Celery):
@@ -275,7 +276,8 @@ def wait(
         WaitTimeoutError, InterruptedByUserError: it is still running, and goes on.
         ClusterUnreachableError: the result store went away.
     """
-    ignored = [one.id for one in getattr(result, "results", [result]) if getattr(one, "ignored", False)]
+    tasks = results.tasks_of(result) if isinstance(result, ResultSet) else [result]
+    ignored = [one.id for one in tasks if getattr(one, "ignored", False)]
     if ignored:
         raise BadInputError(
             f"task {ignored[0]} ignores its result: there is none to wait for",
@@ -333,32 +335,40 @@ def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> boo
 def _wait_for_group(
     result: GroupResult, timeout: float | None, on_progress: Callable[[int, int], None] | None
 ) -> list[Any]:
-    children: list[AsyncResult] = result.results
+    tasks = ResultSet(list(results.tasks_of(result)), app=result.app)
     values: dict[str, Any] = {}
-    if not children:  # there is nothing to subscribe to
-        return []
-    deadline = None if timeout is None else time.monotonic() + timeout
-    check = functools.partial(_raise_if_never_started, result)
-    for task_id, meta in result.iter_native(timeout=timeout, interval=POLL_INTERVAL, on_interval=check):
-        if isinstance(meta, list):  # a nested group, whose tasks may still be running
-            nested = next(child for child in children if child.id == task_id)
-            remaining = None if deadline is None else max(deadline - time.monotonic(), POLL_INTERVAL)
-            values[task_id] = _wait_for_group(nested, remaining, None)
-        elif meta["status"] in celery.states.PROPAGATE_STATES:
+    due = 0.0
+
+    def check_predecessors() -> None:
+        nonlocal due
+        if time.monotonic() >= due:  # Celery calls this after every result
+            _raise_if_never_started(result)
+            due = time.monotonic() + _PREDECESSOR_INTERVAL
+
+    options = {"timeout": timeout, "interval": POLL_INTERVAL, "on_interval": check_predecessors}
+    # A group without tasks has nothing to subscribe to.
+    for task_id, meta in tasks.iter_native(**options) if tasks.results else ():
+        if meta["status"] in celery.states.PROPAGATE_STATES:
             raise meta["result"]
-        else:
-            values[task_id] = meta["result"]
+        values[task_id] = meta["result"]
         if on_progress:
-            on_progress(len(values), len(children))
-    return [values[child.id] for child in children]
+            on_progress(len(values), len(tasks))
+    return _in_order(result, values)
 
 
-def _raise_if_never_started(group: GroupResult) -> None:
-    """Raise the error of a task before ``group`` in its chain; the group's own tasks then stay PENDING."""
-    parent = group.parent
+def _in_order(group: ResultSet, values: dict[str, Any]) -> list[Any]:
+    return [_in_order(one, values) if isinstance(one, ResultSet) else values[one.id] for one in group.results]
+
+
+def _raise_if_never_started(group: ResultSet) -> None:
+    """Raise the error of a task before ``group`` or a group in it; their own tasks then stay PENDING."""
+    parent = getattr(group, "parent", None)
     while parent is not None:
         parent.maybe_throw()
         parent = parent.parent
+    for one in group.results:
+        if isinstance(one, ResultSet):
+            _raise_if_never_started(one)
 
 
 def argument_parser(description: str | None, **options: Any) -> argparse.ArgumentParser:

@@ -487,10 +487,10 @@ def _ends(signature: Any) -> Iterator[Any]:
         yield signature
 
 
-def _tasks_of(result: Any) -> Iterator[Any]:
+def tasks_of(result: Any) -> Iterator[Any]:
     """Yield the results of all tasks of a group, those of groups in it, too."""
     for one in result.results:
-        yield from _tasks_of(one) if isinstance(one, ResultSet) else [one]
+        yield from tasks_of(one) if isinstance(one, ResultSet) else [one]
 
 
 class Backend(celery_redis.SentinelBackend):
@@ -536,7 +536,7 @@ class Backend(celery_redis.SentinelBackend):
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[Any]:
         """Wait for a group's results, but for none that is ignored: it is None, as that of a single task."""
-        for one in _tasks_of(result):
+        for one in tasks_of(result):
             if one.ignored:
                 one.on_ready(one)
         return super().iter_native(result, **options)  # type: ignore[no-any-return]

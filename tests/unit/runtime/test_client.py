@@ -57,7 +57,8 @@ def test_a_script_asks_for_the_results_of_tasks_that_workers_send_for_it(app: Ce
 def test_waiting_for_a_result_that_will_not_be_is_refused(app: Celery) -> None:
     ignored, kept = AsyncResult("ignored", app=app), AsyncResult("kept", app=app)
     ignored.ignored = True
-    for result in (ignored, GroupResult("both", [kept, ignored], app=app)):
+    both = GroupResult("both", [kept, ignored], app=app)
+    for result in (ignored, both, GroupResult("outer", [both], app=app)):
         with pytest.raises(BadInputError, match="task ignored ignores its result") as refused:
             client.wait(result)
         assert "ignore_result=False" in refused.value.next_step
@@ -86,12 +87,13 @@ def test_whatever_a_task_raised_is_reported_as_its_failure(
     app = store.app("producer")
     result = failed = app.AsyncResult(uuid())
     store.app("worker").backend.mark_as_failure(failed.id, error)
+    pending = app.GroupResult(uuid(), [app.AsyncResult(uuid())])
     if shape == "group":
         result = app.GroupResult(uuid(), [failed])
     elif shape == "chain":
         result = app.AsyncResult(uuid(), parent=failed)
     elif shape == "nested group":
-        result = app.GroupResult(uuid(), [app.GroupResult(uuid(), [failed])])
+        result = app.GroupResult(uuid(), [pending, app.GroupResult(uuid(), [failed])])
     elif shape == "group in a chain":
         result = app.GroupResult(uuid(), [app.AsyncResult(uuid())], parent=failed)
     with pytest.raises(TaskFailedError, match=f"failed: {type(error).__name__}: of the task"):
