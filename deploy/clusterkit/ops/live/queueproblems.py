@@ -207,7 +207,7 @@ def of_members(cluster: Cluster, node: str, queues: list[str]) -> Problem:
         )
     repair = f"if its disk is full, free up space first; {restart_broker(cluster, node)}"
     if len(cluster.group("brokers")) == 1:  # a restart has no other replica to rebuild a corrupt one from
-        repair += "; if it stays down, recreate the queue: docs/howto/brokers.md#a-single-broker"
+        repair += ", but save the messages first: docs/howto/brokers.md#a-single-broker"
     return Problem(f"broker node {node} runs, but its replica of queue {_some(queues)} down", repair)
 
 

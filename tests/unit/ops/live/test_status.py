@@ -187,9 +187,9 @@ def test_a_broker_node_that_is_down_or_missing_is_a_problem() -> None:
     assert problem == "the broker has 0 nodes (), the inventory 1: make cluster-up has the others join"
 
 
-def test_a_replica_that_is_down_on_the_only_broker_has_a_step_after_the_restart() -> None:
+def test_a_replica_that_is_down_on_the_only_broker_has_a_warning_about_the_restart() -> None:
     step = queueproblems.of_members(CLUSTER, NODE.name, ["cpu"]).next_step
-    assert step.endswith("if it stays down, recreate the queue: docs/howto/brokers.md#a-single-broker")
+    assert step.endswith("but save the messages first: docs/howto/brokers.md#a-single-broker")
 
 
 def test_a_critical_queue_is_a_problem_without_the_raft_status_api() -> None:
