@@ -142,6 +142,13 @@ Tables = rabbit_misc:append_rpc_all_nodes(
  || Queue <- rabbit_amqqueue:list_by_type(rabbit_quorum_queue), {Node, States} <- Tables,
     lists:member(Node, rabbit_amqqueue:get_quorum_nodes(Queue))].
 """
+# The same on RabbitMQ 4, where a queue's status includes it.
+_RAFT_STATES = """
+[{Name, proplists:get_value(<<"Node Name">>, Member), proplists:get_value(<<"Raft State">>, Member)}
+ || Queue <- rabbit_amqqueue:list_by_type(rabbit_quorum_queue),
+    {resource, VHost, queue, Name} <- [amqqueue:get_name(Queue)],
+    Member <- rabbit_quorum_queue:status(VHost, Name)].
+"""
 _STATE = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(\w+)\}""")
 # Removes the registration of this node's member of the queue `_1`: see `Capabilities.keeps_deleted_members`.
 _UNREGISTER = """
@@ -159,9 +166,7 @@ def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     deadline = time.monotonic() + options["timeout"]
     several = len(options["members"]) > 1
     if _lost_metadata(options, api):
-        # It serves nobody and cannot describe the cluster, so ask another node about the others.
-        peer = next(name for name in options["members"] if name != options["node"])
-        _gate(options, lambda: behind(options, but=options["node"], ask=peer), deadline)
+        _gate(options, lambda: _problems_of_others(options), deadline)
         version = called(options, "rabbitmqctl", "version").stdout.strip()
         return {"changes": [], "version": version, "serves": False}
     _gate(options, lambda: in_the_way(options, View.of(api)), deadline)
@@ -188,6 +193,29 @@ def _lost_metadata(options: Mapping[str, Any], api: Api) -> bool:
     except (OSError, http.client.HTTPException):
         pass  # the usual checks wait for a node that does not answer
     return False
+
+
+def _problems_of_others(options: Mapping[str, Any]) -> list[str]:
+    """Return why the other nodes cannot stand in for one that cannot describe the cluster itself."""
+    node = options["node"]
+    others = [name for name in options["members"] if name != node]
+
+    def ask(name: str, *arguments: str, command: str = "rabbitmqctl") -> Any:
+        return called(options, command, "--node", name, "--quiet", "--timeout", _EVAL, *arguments)
+
+    for name in others:
+        users = ask(name, "list_users")
+        if users.returncode or not users.stdout.strip():
+            return [f"{name} is down or has lost its metadata too (stop and start the whole cluster)"]
+    if ask(others[0], "check_alarms", command="rabbitmq-diagnostics").returncode:
+        return ["a disk or memory alarm is in effect"]
+    states = _STATE.findall(ask(others[0], "eval", _RAFT_STATES).stdout)
+    if not states:
+        return [f"{others[0]} does not list the queues' members"]
+    stuck = [f"{queue} on {name}" for queue, name, state in states if name != node and state in BROKEN]
+    if stuck:
+        return [f"queues have members that are down: {listed(stuck)}"]
+    return behind(options, but=node, ask=others[0])
 
 
 def _gate(options: Mapping[str, Any], problems: Callable[[], Sequence[str]], deadline: float) -> None:

@@ -100,17 +100,19 @@ def test_a_node_the_cluster_needs_is_not_restarted(
 @pytest.mark.parametrize(
     ("answers", "refusal"),
     [
-        (("", f"[{{<<\"cpu\">>,'{H1}',down}}]"), ""),
-        (("", f"[{{<<\"cpu\">>,'{H3}',down}}]"), f"cpu on {H3} does not answer"),
-        (("operator", "[]"), "401"),
+        (("", "operator", "operator", "", f"[{{<<\"cpu\">>,'{H1}',noproc}}]", "[]"), ""),
+        (("",), f"{H2} is down or has lost its metadata too"),
+        (("", f"[{{<<\"cpu\">>,'{H3}',await_condition}}]"), f"members that are down: cpu on {H3}"),
+        (("operator",), "401"),
     ],
-    ids=["the others are in step", "another member is down", "a wrong password"],
+    ids=["the others are in step", "another has no users", "another member is stuck", "a wrong password"],
 )
 def test_a_node_that_has_lost_its_users_is_restarted_if_the_others_are_in_step(
-    ask: Call, broker: Broker, tmp_path: Path, answers: tuple[str, str], refusal: str
+    ask: Call, broker: Broker, tmp_path: Path, answers: tuple[str, ...], refusal: str
 ) -> None:
     broker.refuses_logins = True
     write_eval(tmp_path, *answers)
+    (tmp_path / "rabbitmq-diagnostics").symlink_to("rabbitmqctl")
     result = ask("restartable")
     assert (result["failed"], result.get("serves", False)) == (bool(refusal), False)
     assert refusal in result.get("msg", "")
