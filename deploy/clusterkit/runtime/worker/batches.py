@@ -172,7 +172,9 @@ class Batch:
     slot: int | None
     """Index of its `Progress`, which the process may write to until the job ends; None for a single task."""
     requests: list[Any]
-    """The tasks that are not settled yet, in order."""
+    """The tasks that are not known to have finished, in order."""
+    finished: list[tuple[Any, Record]] = field(default_factory=list)
+    """The tasks that have finished and are not settled yet."""
     settled: list[str] = field(default_factory=list)
     """The names of the settled tasks."""
     since: float = math.inf
@@ -218,7 +220,7 @@ class Batches:
     def synchronize(self) -> None:
         """Stop all batches, so that Celery's worker state shows exactly the tasks that are running."""
         # Returning unstarted tasks can start a new batch in an idle process.
-        while unsettled := [each for each in self._running.values() if len(each.requests) > 1]:
+        while unsettled := [each for each in self._running.values() if each.finished or each.requests[1:]]:
             for batch in unsettled:
                 self._again(self._stop(batch))
 
@@ -314,11 +316,12 @@ class Batches:
                 self._watch_soon()
 
         def conclude() -> int:
-            self._again(self._stop(batch))
-            return len(batch.settled) + 1
+            # Settle later, in `finish`, when the next batch is queued: this order measured faster.
+            self._again(self._cut(batch))
+            return len(batch.settled) + len(batch.finished) + 1
 
         def finish(outcome: Outcome) -> None:
-            conclude()
+            self._again(self._stop(batch))
             self._running.pop(job, None)
             self._release(batch)
             self._settle(batch.requests[0], outcome)
@@ -357,23 +360,30 @@ class Batches:
             self._free.append(batch.slot)
             batch.slot = None
 
-    def _stop(self, batch: Batch) -> list[Any]:
-        """Reduce ``batch`` to its last started task; settle the earlier tasks and return the later ones."""
+    def _cut(self, batch: Batch) -> list[Any]:
+        """Reduce ``batch`` to its last started task, and return the later tasks."""
         if batch.slot is None or len(batch.requests) == 1:
             return []
         # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
         requests, batch.requests = batch.requests, batch.requests[:1]
         records = _progress[batch.slot].stop()
         count = len(records)
+        batch.finished = list(zip(requests, records, strict=False))
         batch.requests = [requests[count]]
-        for request, (pid, started, _, outcome) in zip(requests, records, strict=False):
+        return requests[count + 1 :]
+
+    def _stop(self, batch: Batch) -> list[Any]:
+        """Do what `_cut` does, and settle the tasks that have finished."""
+        unstarted = self._cut(batch)
+        finished, batch.finished = batch.finished, []
+        for request, (pid, started, _, outcome) in finished:
             batch.settled.append(request.type)
             self._start(request, pid, started)
             self._settle(request, outcome)
-        if records:
-            pid, _, finished, _ = records[-1]
-            self._start(requests[count], pid, finished)
-        return requests[count + 1 :]
+        if finished:
+            pid, _, ended, _ = finished[-1][1]
+            self._start(batch.requests[0], pid, ended)
+        return unstarted
 
     def _start(self, request: Any, pid: int, started: float) -> None:
         if request.time_start is None:
