@@ -235,7 +235,7 @@ def test_a_node_that_joins_later_gets_the_prefetched_tasks_as_first_deliveries(w
     workers.send(WARM + 100, {WARM: "block"})
     workers.start()
     workers.wait_for(WARM)
-    other = workers.start()
+    other = workers.start(profile="throughput")  # a fixed prefetch: lowering it can requeue a message
     runs = workers.wait_for(*range(WARM + 100))
     assert {run["node"] for run in runs if run["number"] > WARM} == {other}
     assert not any(run["redelivered"] for run in runs)
@@ -247,7 +247,7 @@ def test_tasks_requeued_by_a_warm_shutdown_are_first_deliveries(workers: Workers
     first = workers.start("--pool", pool, profile="throughput")
     workers.wait_for(10)
     workers.stop(first)
-    workers.start()
+    workers.start(profile="throughput")
     assert not any(run["redelivered"] for run in workers.wait_for(*range(40)))
 
 

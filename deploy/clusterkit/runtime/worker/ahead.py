@@ -12,6 +12,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
+from celery import bootsteps
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.base import profiles
@@ -52,6 +53,8 @@ class Ahead:
         #: The queues whose consumer count was requested, and the earliest time for the next query.
         self._queried: set[str | None] = set()
         self._next_query = 0.0
+        #: The multiplier to change to when the broker reports another consumer.
+        self._smaller: int | None = None
         consumer.depths.listeners.append(self._counted)
         consumer.timer.call_repeatedly(resize.INTERVAL, self.look)
 
@@ -84,10 +87,20 @@ class Ahead:
         self._rested = False
         now = self._consumer.prefetch_multiplier
         best = next((step for step in _STEPS if step * mean <= self._most_wait), 1)
-        if best > now or now * mean > _SLACK * self._most_wait:
+        self._smaller = None
+        if best > now:
             self._take(best)
+        elif best < now and now * mean > _SLACK * self._most_wait and self._consumes():
+            # A smaller prefetch cancels a consumer, and the broker then requeues what was on its way to it.
+            # That disturbs the order, so it is done only if another node can take the tasks.
+            self._smaller = best
+            self._consumer.depths.ask(queue.name for queue in self._consumer.task_consumer.queues)
+
+    def _consumes(self) -> bool:
+        return bool(self._consumer.blueprint.state == bootsteps.RUN and self._consumer.task_consumer)
 
     def _take(self, multiplier: int) -> None:
+        self._smaller = None
         if multiplier != self._consumer.prefetch_multiplier:
             logger.info("%d messages for each process are taken from now on", multiplier)
             resize.want(self._consumer, self._consumer.controller.concurrency, multiplier)
@@ -108,8 +121,12 @@ class Ahead:
         return leaving if self._consumer.prefetch_multiplier > 1 or len(leaving) > self._fewest() else []
 
     def _counted(self, queue: str, _ready: int, consumers: int) -> None:
-        if queue in self._queried and self.waiting and consumers > consumers_here(self._consumer, queue):
-            self._consumer.call_soon(self._requeue, queue)  # only the loop may wait for the broker
+        requeue = queue in self._queried and self.waiting
+        if (requeue or self._smaller) and consumers > consumers_here(self._consumer, queue):
+            if self._smaller:
+                self._take(self._smaller)
+            if requeue:
+                self._consumer.call_soon(self._requeue, queue)  # only the loop may wait for the broker
         self._queried.discard(queue)
 
     def _requeue(self, queue: str | None = None) -> None:

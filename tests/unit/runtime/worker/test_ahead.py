@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from celery import bootsteps
 from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
 from clusterkit.runtime.base import profiles
@@ -21,6 +22,7 @@ class Node:
     def __init__(self, multiplier: int = 1) -> None:
         self.prefetch_multiplier, self.initial_prefetch_count = multiplier, 2 * multiplier
         self.controller = SimpleNamespace(concurrency=2, semaphore=LaxBoundedSemaphore(2))
+        self.blueprint = SimpleNamespace(state=bootsteps.RUN)
         self.timer = SimpleNamespace(call_repeatedly=lambda *_: None)
         self.connection, self.task_consumer = None, SimpleNamespace(queues=[SimpleNamespace(name="cpu")])
         self.task_consumer.consumers_of = lambda *_: 1
@@ -43,10 +45,12 @@ class Node:
             self.soon.pop()()
         return list(self.ahead.waiting)
 
-    def second(self, tasks: int, each: float) -> int:
+    def second(self, tasks: int, each: float, consumers: int = 2) -> int:
         """Have so many ``tasks`` end in a second; return what the node takes for each process then."""
         self.ahead.ran(tasks, tasks * each)
         self.ahead.look()
+        while self.asked:
+            self.depths.listeners[0](self.asked.pop(), 0, consumers)
         assert self.initial_prefetch_count == 2 * self.prefetch_multiplier
         return self.prefetch_multiplier
 
@@ -103,6 +107,12 @@ def test_tasks_that_get_longer_are_taken_one_by_one_again() -> None:
     node = Node(60)
     assert node.second(20, 0.002) == 60  # a little longer
     assert node.second(20, 0.05) == 1
+
+
+def test_the_prefetch_shrinks_only_when_the_queue_has_another_consumer() -> None:
+    node = Node(60)
+    assert node.second(20, 0.05, consumers=1) == 60
+    assert node.second(20, 0.05, consumers=2) == 1
 
 
 def test_what_waits_behind_long_tasks_goes_back_once() -> None:
