@@ -72,7 +72,7 @@ except (AttributeError, OSError):
 def state() -> str:
     """Return what is another for other modules, or another Ansible."""
     sources = [*_ANSIBLE.glob("library/*.py"), *_ANSIBLE.glob("plugins/module_utils/*.py"), Path(__file__)]
-    found = hashlib.sha256(f"{version('ansible')} {version('ansible-core')}".encode())
+    found = hashlib.sha256(version("ansible-core").encode())
     for path in sorted(sources):
         found.update(path.read_bytes())
     return found.hexdigest()[:16]

@@ -15,7 +15,6 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 #: Parts of others, which ask for the very version that they need.
 BROUGHT_ALONG = {
-    "ansible-core": "ansible",
     "amqp": "celery",
     "billiard": "celery",
     "kombu": "celery",

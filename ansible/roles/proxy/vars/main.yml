@@ -20,7 +20,8 @@ __proxy_own_directories:
   - path: "{{ __proxy_directory }}/tmp"
   - path: "{{ __proxy_tls }}"
 __proxy_temporary_directories: >-
-  {{ __proxy_temporary | map('regex_replace', '^', __proxy_directory ~ '/tmp/') | map('community.general.dict_kv', 'path') }}
+  {{ dict(__proxy_temporary | map('regex_replace', '^', __proxy_directory ~ '/tmp/') | product([proxy_user]))
+  | dict2items(key_name='path', value_name='owner') }}
 __proxy_command: ["{{ proxy_nginx }}", -e, stderr, -c, "{{ __proxy_config }}"]
 __proxy_pid_directive: pid {{ __proxy_pid }};
 # Read by nginx at its start and again at a reload, so none of them is a reason to restart it.

@@ -125,9 +125,10 @@ __rabbitmq_common_files:
     validate: python3 -m json.tool %s
 # One text for all: they look at the name by which they are called.
 __rabbitmq_command_files: >-
-  {{ ['rabbitmqctl', 'rabbitmq-diagnostics', 'rabbitmq-queues', 'rabbitmq-upgrade']
-     | map('regex_replace', '^', rabbitmq_home ~ '/bin/') | map('community.general.dict_kv', 'path')
-     | map('combine', {'content': lookup('ansible.builtin.template', 'command.sh.j2'), 'owner': 'root', 'mode': '0755'}) }}
+  {{ dict(['rabbitmqctl', 'rabbitmq-diagnostics', 'rabbitmq-queues', 'rabbitmq-upgrade']
+          | map('regex_replace', '^', rabbitmq_home ~ '/bin/') | product(['root']))
+     | dict2items(key_name='path', value_name='owner')
+     | map('combine', {'content': lookup('ansible.builtin.template', 'command.sh.j2'), 'mode': '0755'}) }}
 __rabbitmq_distribution_files:
   - path: "{{ __rabbitmq_directory }}/distribution.config"
     content: "{{ lookup('ansible.builtin.template', 'distribution.config.j2') }}"

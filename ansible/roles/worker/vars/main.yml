@@ -8,8 +8,8 @@ __worker_directories:
   - path: "{{ __worker_sizes }}"
 # Somebody may have made them, for others too.
 __worker_writable: >-
-  {{ worker_nodes | map(attribute='writable') | flatten | unique | map('community.general.dict_kv', 'path')
-  | map('combine', {'keep': true}) }}
+  {{ dict(worker_nodes | map(attribute='writable') | flatten | product([true]))
+  | dict2items(key_name='path', value_name='keep') }}
 __worker_files:
   - path: "{{ __worker_config }}"
     content: "{{ worker_cluster_file | to_nice_json }}"
@@ -34,8 +34,8 @@ __worker_common: >-
 __worker_joining: "{{ service_result.joining | default([]) }}"
 # With the nodes that were down: they may take over a queue, too.
 __worker_unproved: >-
-  {{ __worker_joining + service_result.started | default([]) | map('community.general.dict_kv', 'name')
-  | map('combine', {'replaces': ''}) | list }}
+  {{ __worker_joining
+  + dict(service_result.started | default([]) | product([''])) | dict2items(key_name='name', value_name='replaces') }}
 # Whether a running node on any host will be stopped. If not, nothing depends on the new nodes yet.
 __worker_results: "{{ ansible_play_hosts | map('extract', hostvars, 'service_result') }}"
 __worker_replacing: >-

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import platform
+import re
 from dataclasses import asdict, dataclass, field
 from importlib.metadata import version
 from pathlib import Path
@@ -16,8 +17,8 @@ from clusterkit.ops.inventory.model import POOLS
 MEGABYTE: Final = 1_000_000
 #: Part of its time that the plain loop waited for a core from which on the rates are doubtful.
 DISTURBED: Final = 0.15
-#: Packages whose versions decide what is measured.
-_PACKAGES: Final = ("celery", "kombu", "gevent", "eventlet", "ppft")
+#: Packages of the release whose versions decide what is measured.
+_PACKAGES: Final = ("celery", "kombu", "gevent", "eventlet")
 
 
 @dataclass(frozen=True)
@@ -165,13 +166,19 @@ class Comparison:
         return text.getvalue()
 
 
-def machine(brokers: dict[str, str]) -> dict[str, str]:
-    """Return what the figures depend on: processor, system and versions; ``brokers`` has the servers'."""
+def machine(root: Path, brokers: dict[str, str]) -> dict[str, str]:
+    """Return what the figures depend on: processor, system and versions.
+
+    ``root`` is the kit's checkout, and ``brokers`` has the servers' versions by name.
+    """
+    lock = (root / "requirements" / "worker.txt").read_text(encoding="utf-8")
+    pinned = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
     return {
         "processor": _processor(),
         "system": f"{platform.system()} {platform.release()}",
         "Python": platform.python_version(),
-        **{name: version(name) for name in _PACKAGES},
+        **{name: pinned[name] for name in _PACKAGES},
+        "ppft": version("ppft"),
         **brokers,
     }
 
