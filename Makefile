@@ -10,6 +10,8 @@ MAKEFLAGS += --no-print-directory
 # What was typed reaches commands in MAKEFLAGS; in the environment make would have expanded it.
 typed := $(foreach name,$(.VARIABLES),$(if $(findstring command line,$(origin $(name))),$(name)))
 unexport $(typed)
+# Python compiles what a command imports, once. Compiling all of .venv in advance would add 6 s to the first run.
+unexport PYTHONDONTWRITEBYTECODE
 
 COMMANDS := \
   cluster-preflight cluster-up cluster-status cluster-doctor cluster-metrics cluster-top cluster-check cluster-logs \
