@@ -18,7 +18,6 @@ import os
 import shutil
 import time
 import zipfile
-from dataclasses import replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -88,7 +87,7 @@ def staying(package: bytes, folder: str) -> bytes:
     ):
         for info in before.infolist():
             content = before.read(info)
-            if info.filename == _FIRST and lines not in content:  # else another run was first
+            if info.filename == _FIRST:
                 content += lines
             now.writestr(info, content)
     return made.getvalue()
@@ -105,27 +104,27 @@ class CallbackModule(CallbackBase):
         """Put the folder where Ansible has that of the run."""
         name, there = state(), os.environ.get(_VARIABLE, "")
         own = Path(constants.config.get_config_value("ANSIBLE_HOME"), "modules")
-        self._folder = own / f"{name}-{'hosts' if there else 'here'}"
-        self._unpacked = str(Path(there or own / "unpacked", name))
-        if not self._folder.exists():
-            self._folder.mkdir(parents=True, exist_ok=True)  # other clusters have it, too
+        folder = own / f"{name}-{'hosts' if there else 'here'}"
+        unpacked = str(Path(there or own / "unpacked", name))
+        if not folder.exists():
+            folder.mkdir(parents=True, exist_ok=True)  # other clusters have it, too
             for other in own.iterdir():
                 # What is unpacked modules look after themselves: some may run there now.
                 if other.name != "unpacked" and other.stat().st_mtime < time.time() - _KEPT_FOR:
                     shutil.rmtree(other, ignore_errors=True)
-        os.utime(self._folder)  # another run that cleans up sees that it is in use
-        self._before = set(self._folder.iterdir())
-        for path in self._before:
-            if path.suffix != ".lock" and not path.stat().st_size:
+        os.utime(folder)  # another run that cleans up sees that it is in use
+        for path in folder.iterdir():
+            # Another run may be writing or renaming a `-part` file.
+            if not path.name.endswith((".lock", "-part")) and not path.stat().st_size:
                 path.unlink()  # this machine lost its power before all was on its disk
-        Path(constants.DEFAULT_LOCAL_TMP, "ansiballz_cache").symlink_to(self._folder)
+        Path(constants.DEFAULT_LOCAL_TMP, "ansiballz_cache").symlink_to(folder)
+        dump = _CachedModule.dump
 
-    def v2_playbook_on_stats(self, _stats: Any) -> None:
-        """Prepare what is new."""
-        for path in set(self._folder.iterdir()) - self._before:
-            if path.suffix not in {".lock", ".new"} and not path.name.endswith("-part"):
-                package = _CachedModule.load(str(path))
-                data = base64.b64encode(staying(base64.b64decode(package.zip_data), self._unpacked))
-                new = Path(f"{path}.{os.getpid()}.new")
-                replace(package, zip_data=data).dump(str(new))
-                new.replace(path)
+        def prepare_and_dump(package: Any, path: str) -> None:
+            data = base64.b64encode(staying(base64.b64decode(package.zip_data), unpacked))
+            # The instance is frozen. Ansible sends it to the host next, so the first task gains, too.
+            object.__setattr__(package, "zip_data", data)
+            dump(package, path)
+
+        # Ansible has no hook between building a package and sending it. Its workers are forked after this.
+        _CachedModule.dump = prepare_and_dump

@@ -49,8 +49,6 @@ def test_a_package_and_its_compiled_code_stay_for_the_next_run(playbook: Path, h
     assert "kept_modules" not in run(playbook, **given), "Ansible passes it over"
     (package,) = (playbook.parent / "home" / "modules").glob("*/*.ping-*-none")
     written = package.stat().st_mtime_ns
-    assert not code(unpacked), "the first run has Ansible's own package"
-    run(playbook, **given)
     (compiled,) = code(unpacked)
     first = compiled.stat().st_mtime_ns
     in_use = [package.parent, compiled.parents[3]]
@@ -64,8 +62,7 @@ def test_a_package_and_its_compiled_code_stay_for_the_next_run(playbook: Path, h
 
 @pytest.mark.parametrize("lost", ["*-here/*.ping-*-none", "unpacked/*/ansible/module_utils/basic.py"])
 def test_a_file_that_lost_its_content_with_the_power_is_made_anew(playbook: Path, lost: str) -> None:
-    for _ in range(2):
-        run(playbook, CLUSTERKIT_KEPT_MODULES="")
+    run(playbook, CLUSTERKIT_KEPT_MODULES="")
     (file,) = (playbook.parent / "home" / "modules").glob(lost)
     os.truncate(file, 0)
     run(playbook, CLUSTERKIT_KEPT_MODULES="")
@@ -79,13 +76,11 @@ def test_what_is_kept_can_be_removed_also_when_the_command_runs_out_of_it(playbo
     del task["when"]
     ping = {"ansible.builtin.ping": None}
     playbook.write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": [ping, task]}]))
-    for _ in range(2):
-        run(playbook, CLUSTERKIT_KEPT_MODULES=str(kept))
+    run(playbook, CLUSTERKIT_KEPT_MODULES=str(kept))
     assert not kept.exists()
 
 
 def test_a_module_runs_where_nothing_can_be_kept(playbook: Path) -> None:
     file = playbook.parent / "file"
     file.touch()
-    for _ in range(2):
-        run(playbook, CLUSTERKIT_KEPT_MODULES=str(file / "below"))
+    run(playbook, CLUSTERKIT_KEPT_MODULES=str(file / "below"))
