@@ -57,6 +57,8 @@ class Progress:
         self._clock = clock
         self._lock = threading.RLock()
         self._waits = Waits()
+        self._silence = Waits()
+        """The time since the last line, for work that no host does, such as a build."""
         self._over = threading.Event()
         self._teller = threading.Thread(target=self._tell_waits, name="waits", daemon=True)
         self._title = title
@@ -113,6 +115,7 @@ class Progress:
             # One that comes again, for other hosts, goes on.
             phase.started, phase.ended = phase.started or self._clock(), None
             self._current = phase
+            self._restart_silence()
             if not self._live:
                 self._print(f"{name}")
 
@@ -126,6 +129,7 @@ class Progress:
         with self._lock:
             if self._current and changed:
                 self._current.changes += 1
+            self._restart_silence()
             if not self._live:
                 self._print(f"  {'changed' if changed else 'ok':7} {what}")
 
@@ -150,6 +154,7 @@ class Progress:
         """Say that the step of ``host`` has ended, whatever came of it."""
         with self._lock:
             self._waits.end(host)
+            self._restart_silence()
 
     def idle(self) -> None:
         """Say that no step is under way any more."""
@@ -161,6 +166,14 @@ class Progress:
         with self._lock:
             for wait in self._waits.to_say(self._clock()):
                 self._print(f"  {'waits':7} {wait}{f': {wait.hint}' if wait.hint else ''}")
+            if self._current and not self._waits:
+                for wait in self._silence.to_say(self._clock()):
+                    self._print(f"  {'waits':7} {self._current.doing or wait.task} ({wait.seconds:.0f} s)")
+
+    def _restart_silence(self) -> None:
+        self._silence.clear()
+        if self._current:
+            self._silence.begin("", self._current.name, self._clock())
 
     def _tell_waits(self) -> None:
         while not self._over.wait(_LOOK):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 #: Seconds after which a step is said to take long: the first time, and each time after that.
-_PAUSES: Final = (10.0, 30.0, 60.0)
+_PAUSES: Final = (3.0, 7.0, 30.0, 60.0)
 
 
 @dataclass(frozen=True)
@@ -38,6 +38,9 @@ class Waits:
     def __init__(self) -> None:
         self._steps: dict[str, _Step] = {}
         self._said: dict[tuple[str, str], int] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._steps)
 
     def begin(self, host: str, task: str, now: float, hint: str = "") -> None:
         """Note that ``host`` has begun a step."""

@@ -83,18 +83,34 @@ def test_a_step_that_takes_long_gets_a_line_from_time_to_time() -> None:
         progress.start("Stop")
         for host in ("h4", "h5"):
             progress.begin(host, "Stop the units", "to end: worker-cpu")
-        for clock.now in (9, 12, 20, 45):
+        for clock.now in (2, 3, 9, 12, 20, 45):
             progress.say_waits()
         progress.end("h5")
         clock.now = 110
         progress.say_waits()
         progress.end("h4")
-        clock.now = 500
+        clock.now = 112
         progress.say_waits()
     assert [line for line in output.getvalue().splitlines() if "waits" in line] == [
+        "[   3.0 s]   waits   h4, h5: Stop the units (3 s): to end: worker-cpu",
         "[  12.0 s]   waits   h4, h5: Stop the units (12 s): to end: worker-cpu",
         "[  45.0 s]   waits   h4, h5: Stop the units (45 s): to end: worker-cpu",
         "[ 110.0 s]   waits   h4: Stop the units (110 s): to end: worker-cpu",
+    ]
+
+
+def test_long_work_on_the_control_machine_is_reported_too() -> None:
+    output, clock = io.StringIO(), Clock()
+    with Progress("t", ["Build"], Console(file=output, width=80), clock) as progress:
+        progress.start("Build")
+        for clock.now in (2, 3, 4):
+            progress.say_waits()
+        progress.doing("downloading wheels")
+        clock.now = 10
+        progress.say_waits()
+    assert [line for line in output.getvalue().splitlines() if "waits" in line] == [
+        "[   3.0 s]   waits   Build (3 s)",
+        "[  10.0 s]   waits   downloading wheels (10 s)",
     ]
 
 
