@@ -133,6 +133,13 @@ class Run:
         # What services that are discarded had logged.
         self.logged: list[str] = []
 
+    def started(self) -> list[str]:
+        """Wait until the services have stayed up for their `start_seconds`."""
+        if not self.check_mode:
+            names = [name for name in self.names if self.installed[name].mark != RETIRED]
+            self.backend.start(names, set(), self.timeout)
+        return []
+
     def stopped(self) -> list[str]:
         """Stop the services."""
         states = self.backend.states(self.names)

@@ -19,7 +19,7 @@ description:
   - Writes the files that the services read and what the back end knows them by, and has exactly the set run.
     Only services that are new, other or gone are touched.
   - Every service of the set runs at the end and has stayed up for its O(services[].start_seconds), or the
-    module fails with what it logged.
+    module fails with what it logged. With O(wait=false) the services are only started.
   - With systemd the services' users are made, and units are held in tightly. A service writes its own
     directories alone, gains no rights, and sees no devices and no people's homes. A run that changes nothing
     costs one call of C(systemctl).

@@ -27,6 +27,18 @@
         host_control_address: "{{ cluster_control_addresses[inventory_hostname] }}"
       when: cluster.tls
 
+# RabbitMQ takes about 10 s to boot. The result store starts meanwhile.
+- name: Broker
+  hosts: brokers
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Run the nodes
+      ansible.builtin.include_role:
+        name: rabbitmq
+      vars:
+        rabbitmq_wait: false
+
 - name: Result store
   hosts: results
   gather_facts: false
@@ -62,14 +74,16 @@
         tasks_from: restart
       when: __valkey_pending | default([]) | length > 0
 
-- name: Broker
+- name: Broker cluster
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Run the nodes
+    - name: Wait for the nodes
       ansible.builtin.include_role:
         name: rabbitmq
+        tasks_from: join
+        rolespec_validate: false
 
 - name: Broker nodes
   hosts: brokers

@@ -3,6 +3,7 @@
 #   cluster_files        per role: its cluster file (clusterkit.runtime.base.clusterfile)
 #   cluster_release      id of the release to run, and per host the archive for its Python
 #   cluster_handover     the command that waits until new worker nodes serve (role worker)
+#   cluster_cold_start   true: no service runs on any host, so worker nodes, schedulers and Flower start side by side
 #   cluster_footprint    for footprint.yml
 #   cluster_log_environment   for log_shipping.yml
 #   cluster_prometheus   the files of Prometheus and Alertmanager, in base64; none where the cluster has none
@@ -30,6 +31,17 @@
 # After the proxy, whose certificate Alertmanagers show each other.
 - name: Prometheus
   ansible.builtin.import_playbook: prometheus.yml
+
+- name: Start-up check
+  hosts: workers:schedulers
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Check the services that were not waited for
+      ansible.builtin.include_role:
+        name: service
+        tasks_from: wait
+      when: cluster_cold_start | default(false)
 
 - name: What there is now
   ansible.builtin.import_playbook: footprint.yml

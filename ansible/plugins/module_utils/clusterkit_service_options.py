@@ -135,6 +135,11 @@ SERVICES: dict[str, dict[str, Any]] = {
         " RV(leaving), until a run without this option. A service that was not in the set is then returned in"
         " RV(joining), too.",
     ),
+    "wait": _default(
+        True,  # noqa: FBT003 - the default is what it says
+        "Whether to wait until the services have stayed up. If not, check them later with the state"
+        " C(started) of M(service_control).",
+    ),
     "supervisor_bin": _default(
         "",
         "Directory that holds the C(supervisord) command, of an environment that has the kit. Needed with"
@@ -151,6 +156,7 @@ SERVICES: dict[str, dict[str, Any]] = {
 # What `service_control` can be asked for, and what it then does.
 _STATES = {
     "listed": "changes nothing.",
+    "started": "waits until services that were started with C(wait=false) have stayed up.",
     "stopped": (
         "stops services, those of the highest priority number first. When everything is stopped, nothing"
         " comes back when the host boots either, until the services are run again."

@@ -209,7 +209,7 @@ class Run:
         names = [service["name"] for service in self.services]
         self.changes.log_starts = {name: self._backend.log_end(name) for name in self.changes.joining}
         try:
-            self._backend.start(names, again, self._options["timeout"])
+            self._backend.start(names, again, self._options["timeout"], wait=self._options["wait"])
         except ServiceFailedError:
             # The old ones go on.
             discard(self._backend, self.changes.joining)

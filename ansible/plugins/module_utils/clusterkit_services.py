@@ -105,8 +105,8 @@ class Backend(Protocol):
         Services that are in the set no more stay until they are forgotten.
         """
 
-    def start(self, names: Iterable[str], again: set[str], timeout: float) -> None:
-        """Start or restart those in `again`, and wait until all `names` stay up; in the order of priorities.
+    def start(self, names: Iterable[str], again: set[str], timeout: float, *, wait: bool = True) -> None:
+        """Start or restart those in `again`, in the order of priorities; `wait` until all `names` stay up.
 
         Raises:
             ServiceFailedError: one does not stay up.

@@ -281,8 +281,8 @@ class Supervisor:
         for name in removed:
             self._call("removeProcessGroup", name, tolerated=(_BAD_NAME,))
 
-    def start(self, names: Iterable[str], again: set[str], timeout: float) -> None:
-        """Start or restart those in `again`, and wait until all `names` stay up; in the order of priorities.
+    def start(self, names: Iterable[str], again: set[str], timeout: float, *, wait: bool = True) -> None:
+        """Start or restart those in `again`, in the order of priorities; `wait` until all `names` stay up.
 
         Raises:
             ServiceFailedError: one does not stay up.
@@ -297,10 +297,12 @@ class Supervisor:
         for name in again & (added | changed):
             self._call("addProcessGroup", name, tolerated=(_ALREADY_ADDED,))
         for wave in waves(names, self.installed()):
-            self._start_together(wave, timeout)
+            self._start_together(wave)
+            if wait:
+                self._wait_until_up(wave, timeout)
 
-    def _start_together(self, names: list[str], timeout: float) -> None:
-        """Start those that do not run, and wait until all are up."""
+    def _start_together(self, names: list[str]) -> None:
+        """Start those that do not run."""
         installed = self.installed()
         self._logged = {name: size(installed[name].log) for name in names}
         for name, state in self.states(names).items():
@@ -310,6 +312,9 @@ class Supervisor:
                     self._call("startProcess", name, _NO_WAIT, tolerated=(_ALREADY_STARTED, _SPAWN_ERROR))
                 except _FaultError as fault:
                     raise self._failed(name, f"cannot be started: {fault}") from None
+
+    def _wait_until_up(self, names: list[str], timeout: float) -> None:
+        installed = self.installed()
         seconds = max(installed[name].start_seconds for name in names) + timeout
         ends: dict[str, set[int]] = {name: set() for name in names}
         most = {name: attempts(installed[name]) for name in names}

@@ -233,18 +233,23 @@ class Systemd:
             self._states |= {n: dataclasses.replace(self._states[n], enabled=True) for n in disabled}
         return bool(disabled)
 
-    def start(self, names: Iterable[str], again: set[str], timeout: float) -> None:
-        """Start or restart those in `again`, and wait until all `names` stay up; in the order of priorities.
+    def start(self, names: Iterable[str], again: set[str], timeout: float, *, wait: bool = True) -> None:
+        """Start or restart those in `again`, in the order of priorities; `wait` until all `names` stay up.
 
         Raises:
             ServiceFailedError: one does not stay up.
         """
         installed = self.installed()
-        self.states(again - self._states.keys())
+        names = list(names)
+        self.states({*again, *names} - self._states.keys())
         # Some may have been stopped with everything else.
         self._enable(name for name in again if installed[name].mark != NEW)
         for wave in waves(names, installed):
-            if again.intersection(wave) or any(
+            if not wait:
+                if again.intersection(wave):
+                    # A failure is reported, with the journal, by the check that follows.
+                    systemctl("restart", *map(unit_name, sorted(again.intersection(wave))), check=False)
+            elif again.intersection(wave) or any(
                 not self._states[name].up_for(installed[name].start_seconds) for name in wave
             ):
                 self._restart(again.intersection(wave), {name: installed[name] for name in wave}, timeout)

@@ -24,3 +24,4 @@ rabbitmq_package_version: ""
 rabbitmq_package_bundle: ""
 rabbitmq_package_release: ""
 rabbitmq_expected_messages: 0
+rabbitmq_wait: true

@@ -200,6 +200,14 @@ argument_specs:
         description: How many messages C(count) waits for in all queues, for a minute.
         type: int
         default: 0
+      rabbitmq_wait:
+        description: Whether C(main) waits until the node has booted and joined its cluster. If not, run C(join) later.
+        type: bool
+        default: true
+  join:
+    short_description: Wait until the node accepts clients and is in its cluster
+    description: The end of C(main), for when that ran without O(rabbitmq_wait).
+    options: *options
   restart:
     short_description: Restart the node, or upgrade it, when the cluster can do without it
     description:

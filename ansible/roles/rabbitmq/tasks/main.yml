@@ -10,3 +10,4 @@
 
 - name: Wait for the node and its cluster
   ansible.builtin.import_tasks: join.yml
+  when: rabbitmq_wait

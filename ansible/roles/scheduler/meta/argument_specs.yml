@@ -38,6 +38,10 @@ argument_specs:
         type: str
         default: ""
         description: The database whose outbox is sent from here, as C(clusterkit.runtime.outbox) takes it; empty for none.
+      scheduler_wait:
+        type: bool
+        default: true
+        description: Whether to wait until the services have stayed up. If not, follow with C(wait) of role C(service).
       scheduler_user: &scheduler_user
         type: str
         default: clusterkit-scheduler

@@ -7,6 +7,7 @@
     service_set: scheduler
     service_user: "{{ scheduler_user }}"
     service_list: "{{ __scheduler_services }}"
+    service_wait: "{{ scheduler_wait }}"
     service_directories:
       - path: "{{ __scheduler_directory }}"
       - path: "{{ __scheduler_state }}"

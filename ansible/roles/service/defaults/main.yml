@@ -8,6 +8,7 @@ service_start_timeout: 30
 service_user: ""
 service_restart: true
 service_keep_serving: false
+service_wait: true
 service_names: []
 service_log_lines: 50
 service_log_cursors: {}

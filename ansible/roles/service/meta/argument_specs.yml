@@ -74,6 +74,18 @@ argument_specs:
           option. C(service_result.leaving) names them, and new services are in C(service_result.joining).
         type: bool
         default: false
+      service_wait:
+        description: Whether to wait until the services have stayed up. If not, run the entry point C(wait) later.
+        type: bool
+        default: true
+  wait:
+    short_description: Wait until services have stayed up
+    description:
+      - For services that were started without C(service_wait). Fails with the log of a service that keeps exiting.
+    options:
+      service_home: *service_home
+      service_backend: *service_backend
+      service_start_timeout: *service_start_timeout
   stop:
     short_description: Stop services
     description:

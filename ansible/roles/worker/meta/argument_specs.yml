@@ -57,6 +57,12 @@ argument_specs:
         type: str
         default: INFO
         description: Least severe messages the nodes log.
+      worker_wait:
+        type: bool
+        default: true
+        description: >-
+          Whether to wait until the nodes have stayed up. Turn it off only when no node runs on any host, and follow with
+          the entry point C(wait) of role C(service).
       worker_keep_removed:
         type: bool
         default: false

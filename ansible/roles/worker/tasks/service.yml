@@ -11,7 +11,8 @@
         service_set: workers
         service_user: "{{ worker_user }}"
         service_list: "{{ __worker_services }}"
-        service_keep_serving: true
+        service_keep_serving: "{{ worker_wait }}"
+        service_wait: "{{ worker_wait }}"
         service_directories: "{{ __worker_directories + __worker_writable }}"
         service_files: "{{ __worker_files + __worker_size_files }}"
 

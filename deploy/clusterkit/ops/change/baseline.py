@@ -11,7 +11,7 @@ import contextlib
 import hashlib
 import json
 import subprocess
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -111,7 +111,8 @@ def keep(
         return
     # All is done: a broker that is too busy to tell costs the next run its time, and this one nothing.
     with contextlib.suppress(ClusterUnreachableError):
-        Baseline(went_by, hosts, _on_hosts(outcome), _at_broker(cluster)).save(cluster)
+        facts = {name: replace(found, running=True) for name, found in hosts.items()}
+        Baseline(went_by, facts, _on_hosts(outcome), _at_broker(cluster)).save(cluster)
 
 
 def unchanged(

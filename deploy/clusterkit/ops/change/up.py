@@ -107,6 +107,7 @@ def up(  # noqa: PLR0913 - the options of the command
             ready.variables["cluster_bundle"] = str(bundle.resolve())
         went_by = baseline.order(cluster, ready.variables)
         baseline.forget(cluster)
+        ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
         old_tasks = kept.tasks if kept else record.tasks()
         with (
             _gate(cluster, ready, {} if allow_missing else old_tasks),

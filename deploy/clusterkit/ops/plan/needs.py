@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.plan import network
@@ -40,15 +40,17 @@ class HostFacts:
     """Where this host sees the control machine; empty when it is that machine."""
     programs: dict[str, str]
     """What is there of each package, by its first name; empty when it is not installed."""
+    running: bool = True
+    """Whether any service of the cluster runs there."""
 
     @classmethod
     def of(cls, result: dict[str, Any]) -> Self:
         """Take the facts from the task's result."""
-        return cls(result["python"], result["machine"], result["control_address"], result["programs"])
+        return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return the facts as playbooks get them."""
-        return asdict(self)
+        """Return the facts that a deployment does not change, for JSON output."""
+        return {name: value for name, value in asdict(self).items() if name != "running"}
 
 
 def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
