@@ -164,6 +164,19 @@ def test_a_service_that_does_not_stay_up_fails_with_its_log(supervised: Call) ->
     assert supervised([service("a", start_seconds=1)])["started"] == ["a"]
 
 
+def test_a_service_that_was_not_waited_for_fails_the_later_check_with_its_log(
+    supervised: Call, call: Call, home: Path
+) -> None:
+    assert supervised([service("a", start_seconds=1)], wait=False)["started"] == ["a"]
+    assert control(call, home, "started")["changed"] is False
+    assert states(call, home)["a"]["state"] == "RUNNING"
+    failing = service("b", "/bin/sh -c 'echo what is wrong; exit 3'", start_seconds=20)
+    assert supervised([failing], set_name="others", wait=False)["started"] == ["b"]
+    checked = control(call, home, "started")
+    assert "b does not stay up" in checked["msg"]
+    assert "  what is wrong" in checked["msg"]
+
+
 def test_a_command_that_is_not_there_fails_with_its_path(supervised: Call) -> None:
     result = supervised([service("a", "/nowhere/program")])
     assert result["failed"]

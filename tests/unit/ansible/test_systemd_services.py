@@ -273,6 +273,19 @@ def test_a_service_that_does_not_stay_up_fails_with_what_it_logged(
     assert systemd.verbs[restart + 1 :] == ["show"] * looks
 
 
+def test_a_service_that_was_not_waited_for_fails_the_later_check_with_its_log(
+    apply: Call, control: Call, systemd: Systemd
+) -> None:
+    systemd.fails["clusterkit-b.service"] = 3
+    assert apply([service("a")], wait=False)["started"] == ["a"]
+    assert control("started")["changed"] is False
+    assert "restart" not in systemd.verbs
+    assert apply([service("a"), service("b")], wait=False)["started"] == ["b"]
+    checked = control("started")
+    assert "b does not stay up: exit-code, exit status 3" in checked["msg"]
+    assert "  what is wrong" in checked["msg"]
+
+
 def test_a_service_that_has_just_come_back_has_to_stay_up_too(
     apply: Call, systemd: Systemd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
