@@ -21,7 +21,6 @@ from clusterkit.ops.record import scaledhosts
 from clusterkit.runtime.builtin.drill import DRILL, key
 from clusterkit.runtime.bulk import submit_many
 
-pytestmark = pytest.mark.long
 #: The operator's commands. `lab-up` also writes the host into hosts.yml, as no cloud would.
 CLOUD = """\
 set -eu
@@ -130,6 +129,7 @@ def test_a_host_comes_when_tasks_wait_and_goes_without_ending_one(cloud: Cloud, 
     assert address not in cloud.cluster.on("h1", "nft list ruleset")
 
 
+@pytest.mark.long
 def test_a_spare_host_goes_and_a_dry_run_only_says_so(cloud: Cloud, backlog: Backlog) -> None:
     assert "would add     auto1" in cloud.cluster.make("cluster-autoscale", "DRY_RUN=yes").stdout
     assert cloud.calls() == []
@@ -140,6 +140,7 @@ def test_a_spare_host_goes_and_a_dry_run_only_says_so(cloud: Cloud, backlog: Bac
     assert cloud.is_as_before()
 
 
+@pytest.mark.long
 def test_a_host_that_the_cloud_took_back_is_forgotten_and_its_tasks_run(
     cloud: Cloud, backlog: Backlog
 ) -> None:
@@ -158,6 +159,7 @@ def test_a_host_that_the_cloud_took_back_is_forgotten_and_its_tasks_run(
 
 
 @pytest.mark.usefixtures("backlog")
+@pytest.mark.long
 def test_no_machine_is_left_of_a_run_that_was_killed(cloud: Cloud) -> None:
     holder = f"""$(grep -o '"pid": [0-9]*' {cloud.cluster.model.state_dir}/lock | cut -d' ' -f2)"""
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; kill -KILL {holder}; exit 1')
@@ -180,6 +182,7 @@ def test_no_machine_is_left_of_a_run_that_was_killed(cloud: Cloud) -> None:
     ],
     ids=["the command fails", "the machine does not answer"],
 )
+@pytest.mark.long
 def test_no_machine_is_left_of_a_host_that_cannot_join(cloud: Cloud, trouble: str, said: str) -> None:
     command = trouble.format(lab=cloud.cluster.name, machine=cloud.machine)
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; {command}')
