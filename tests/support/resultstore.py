@@ -173,6 +173,7 @@ class Store:
         """A Celery app of ``role``; those of one test share a broker in memory."""
         app = Celery("unit", broker="memory://", set_as_current=False)
         app.conf.update(
+            broker_transport_options={"polling_interval": 0.02},  # by default each task waits up to 1 s
             result_extended=True,
             result_backend_always_retry=True,
             redbeat_key_prefix="clusterkit:redbeat:",

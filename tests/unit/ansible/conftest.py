@@ -86,7 +86,7 @@ def supervised(home: Path, call: Call) -> Iterator[Call]:
 def broker() -> Iterator[Broker]:
     """Return a running node of a RabbitMQ cluster that is as it shall be."""
     with Broker() as running:
-        threading.Thread(target=running.serve_forever, daemon=True).start()
+        threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True).start()
         yield running
         running.shutdown()
 

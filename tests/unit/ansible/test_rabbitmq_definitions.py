@@ -248,7 +248,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 def broker() -> Iterator[Broker]:
     """Return a running broker that has the definitions."""
     with Broker() as running:
-        threading.Thread(target=running.serve_forever, daemon=True).start()
+        threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True).start()
         yield running
         running.shutdown()
 

@@ -48,7 +48,7 @@ class Members(BaseHTTPRequestHandler):
 def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[management.Broker]:
     monkeypatch.setattr(management, "_TIMEOUT", 0.1)
     with HTTPServer(("127.0.0.1", 0), Slow) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         with management.Broker([f"http://127.0.0.1:{server.server_port}"], "guest", "guest") as broker:
             yield broker
         server.shutdown()
@@ -90,7 +90,7 @@ def test_a_node_that_hangs_holds_up_nobody_who_asks_for_all() -> None:
 
     with HTTPServer(("127.0.0.1", 0), Hangs) as hangs, HTTPServer(("127.0.0.1", 0), Members) as well:
         for server in (hangs, well):
-            threading.Thread(target=server.serve_forever, daemon=True).start()
+            threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         urls = [f"http://127.0.0.1:{server.server_port}" for server in (hangs, well)]
         with management.Broker(urls, "monitor", "") as broker, broker.within(60):
             assert [node.name for node in broker.nodes()] == ["rabbit@h2"]
