@@ -23,7 +23,7 @@ COMMANDS := \
   producer-list producer-export producer-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
   drill drill-list drill-table submit flower compare bundle
-.PHONY: targets help $(COMMANDS) test test-quick test-long newest bench bench-deploy lint format reference requirements
+.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format reference requirements
 
 targets:
 	@grep -v '^ \{20\}' docs/reference/targets.txt
@@ -40,15 +40,17 @@ only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$
 yes = $(if $(and $(filter $(1),$(typed)),$(filter 1 yes true,$($(1)))),$(2))
 quoted = $(if $(filter $(1),$(typed)),$(foreach word,$(value $(1)),'$(subst ','\'',$(word))'))
 
-test: .venv/.ready-dev ## Run all tests, from nothing, on clusters of their own; TESTS= names some, as for pytest.
-	$(call only,TESTS)@.venv/bin/python tests/run.py
+test: .venv/.ready-dev ## Run the unit tests and the main promises on a local cluster; needs no root [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
-test-quick: .venv/.ready-dev ## Run lint and the unit tests: minutes, no root, no servers.
-	$(call only)@$(MAKE) lint
-	@.venv/bin/pytest --quiet --numprocesses 2 tests/unit
+test-integration: .venv/.ready-dev ## Run the other one-machine tests; installs system packages [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
-test-long: .venv/.ready-dev ## Run the tests that `make test` leaves out, because they take hours [TESTS=].
-	$(call only,TESTS)@LONG=1 .venv/bin/python tests/run.py --override-ini timeout=5400 -m long
+test-hosts: .venv/.ready-dev ## Run the tests on labs, Compose and pytest-celery; needs Docker [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
+
+test-long: .venv/.ready-dev ## Run the tests that take hours, and record the results in tests/long-runs.md [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; say what is newer and what broke [TESTS=].
 	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py

@@ -1,21 +1,21 @@
-"""What all tests have in common: which may run at the same time, and the figures they measured.
+"""What all tests share: selection by tier, distribution over processes, and the report of measurements.
 
-A whole run (`make test`) has three processes. Tests that share servers or ports are one group: a folder; of
-`integration/` those that want other settings are one more. A file of unit tests is a group, too. A group runs
-in one process, in order.
+Tests that share servers or ports form a group, which runs in one process, in order. Each folder is a group;
+the files of `integration/` that need other settings form another, and each file of unit tests is its own.
 """
 
 from __future__ import annotations
 
-import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import cache
 from pathlib import Path
 
+import longruns
 import pytest
 from labcluster import FIGURES
 from progress import Progress
+from tiers import COLLECTED, TIER, is_selected
 from xdist.scheduler import LoadScopeScheduling
 
 #: Files of those folders that have a cluster of their own, on ports of their own.
@@ -38,25 +38,29 @@ _KEY = "clusterkit_figures"
 
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Tell how a run in several processes goes; let tests interrupt what they start."""
+    """Report progress, record long tests, and let tests interrupt the processes that they start."""
     # A shell has what it starts in the background ignore Ctrl-C, and so would all that is started from there.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     reporter = config.pluginmanager.getplugin("terminalreporter")
-    if reporter and config.getoption("numprocesses", None):
+    if reporter and (TIER or config.getoption("numprocesses", None)):
         config.pluginmanager.register(Progress(reporter))
+    if TIER == "test-long":
+        config.pluginmanager.register(longruns.Recorder(longruns.FILE))
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Have the groups first that take longest, so that the processes end at about the same time.
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Deselect the tests of other tiers, and sort the rest.
 
-    Files of equal settings follow one another: the cluster changes once for all of them. What is marked as
-    `long` runs with LONG=1 alone.
+    The longest groups come first, so that the processes finish at about the same time. Files with equal
+    settings follow one another, so that the cluster is redeployed once for all of them.
     """
+    config.stash[COLLECTED] = items.copy()
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item, TIER)])
+    items[:] = [item for item in items if is_selected(item, TIER)]
+    yield
     for item in items:
-        if item.get_closest_marker("long") and not os.environ.get("LONG"):
-            item.add_marker(pytest.mark.skip(reason="takes long: make test-long"))
         if item.nodeid.startswith("tests/unit/"):
             item.add_marker(pytest.mark.timeout(UNIT_TIMEOUT))
     order = {group: number for number, group in enumerate(LONGEST)}
@@ -69,6 +73,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     )
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Fail a test that `make test` would skip: that tier must prove the same on every machine."""
+    report = yield
+    if TIER == "test" and report.skipped and not hasattr(report, "wasxfail"):
+        report.outcome = "failed"
+        report.longrepr = f"`make test` skips nothing; mark this test `integration`: {report.longrepr}"
+    return report
+
+
 def settings_of(item: pytest.Item) -> str:
     """Return what is the same for files whose cluster has the same settings."""
     return repr(getattr(getattr(item, "module", None), "SETTINGS", item.path))
@@ -78,7 +92,8 @@ class Groups(LoadScopeScheduling):
     """Gives a process a whole group at a time."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return group_of(nodeid)
+        group = group_of(nodeid)
+        return "integration" if TIER == "test" and group == OTHER_SETTINGS else group  # one cluster
 
 
 def group_of(nodeid: str) -> str:

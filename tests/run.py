@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Runs the tests of `make test` or `make test-long`, and first provides what they need of the distribution.
+"""Runs a test tier (`tests/run.py TARGET`), after installing the system packages that the tier needs.
 
-Unit tests need nothing. The others may need a browser, a database, CPython's own tests, Prometheus and, in
-CI, a Docker engine: what cannot be had without root is skipped, with that as the reason; in CI it fails.
+`make test` needs none. The other tiers need a browser, a database, CPython's own tests, Prometheus or a
+Docker engine. A test is skipped if its package cannot be installed; in CI it fails.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shlex
 import shutil
@@ -15,60 +16,84 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from clusterkit.ops.common.makeflags import given
 
 ROOT = Path(__file__).resolve().parents[1]
-WHOLE = ["tests"]
 #: Where `tests/support/prometheus.py` looks for it.
 PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: With cgroup v1 all containers together get as much of the cores as one session, and each server on this
 #: machine is a session. So the lab's seven hosts get seven shares, or its tests wait for all others.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
-#: A whole run has three processes (tests/conftest.py) and says what took longest. It ends at the fifth
-#: failure: on a cluster that one test broke each later one waits out its deadline, and buries the first.
-FOR_A_WHOLE_RUN = ["--numprocesses", "3", "--durations", "40", "--maxfail", "5"]
+#: Processes of a whole tier. CI runs `test-integration` beside `test-hosts`: more than three processes in
+#: total overload two cores, and tests then miss their deadlines.
+PROCESSES = {"test": 3, "test-integration": 2, "test-hosts": 1}
+#: A whole tier stops at the fifth failure: once a test has broken the cluster, each later one waits for its
+#: deadline and buries the first failure.
+WHOLE_TIER = ["--durations=20", "--maxfail=5"]
 
 
 def main() -> None:
-    """Become pytest, with the options of the command line if it has any."""
+    """Replace this process with pytest, for the tier or for the tests that TESTS names."""
     os.chdir(ROOT)
-    wanted = shlex.split(given(os.environ.get("MAKEFLAGS", "")).get("TESTS", "")) or WHOLE
-    places = [word.partition("::")[0].removeprefix("./").rstrip("/") for word in wanted if "tests" in word]
-    if any(not place.startswith("tests/unit") for place in places):
-        _provide(places)
+    target = sys.argv[1]
+    named = shlex.split(given(os.environ.get("MAKEFLAGS", "")).get("TESTS", ""))
+    if target == "test-long":
+        tier, options = target, ["--override-ini=timeout=5400"]
+    elif named:
+        tier, options = "", []
+    else:
+        tier, options = target, [f"--numprocesses={PROCESSES[target]}", *WHOLE_TIER]
+    if "--collect-only" not in named:
+        _provide(target, named)
     pytest = str(Path(sys.executable).parent / "pytest")
-    options = sys.argv[1:] or (FOR_A_WHOLE_RUN if wanted == WHOLE else [])
-    os.execv(pytest, [pytest, *options, *wanted])  # noqa: S606
+    os.execve(pytest, [pytest, *options, *named], {**os.environ, "TEST_TIER": tier})  # noqa: S606
 
 
-def _provide(places: list[str]) -> None:
-    if os.environ.get("CI"):
+def _provide(target: str, named: list[str]) -> None:
+    """Install what the target's tests need, or the named tests of other tiers."""
+    paths = " ".join(named)
+    whole_long = target == "test-long" and "tests/" not in paths
+    if os.environ.get("CI") and (target == "test-hosts" or whole_long):
         _provide_engine()
-    if any(place == "tests" or place.startswith("tests/integration") for place in places):
-        if not shutil.which("chromium"):
-            _install("chromium", "the tests of Flower's pages")
-        if not Path("/usr/lib/postgresql").exists():
-            _install("postgresql", "the tests of a Django project")
-        if not PROMETHEUS.exists():
-            _unpack("prometheus", PROMETHEUS, "the tests of alerts")
-        sys.path.insert(0, str(ROOT / "tests" / "support"))
-        try:
-            import cpython_tests  # noqa: PLC0415 - which is what may be missing
+    if target == "test-integration" or whole_long or "tests/integration" in paths:
+        _provide_packages()
 
-            cpython_tests.modules()
-        except Exception:  # noqa: BLE001 - whatever is missing, the package has it
-            version = f"{sys.version_info.major}.{sys.version_info.minor}"
-            _install(f"libpython{version}-testsuite", "the tests of the executor")
+
+def _provide_packages() -> None:
+    if not shutil.which("chromium"):
+        _install("chromium", "the tests of Flower's pages")
+    if not Path("/usr/lib/postgresql").exists():
+        _install("postgresql", "the tests of a Django project")
+    if not PROMETHEUS.exists():
+        _unpack("prometheus", PROMETHEUS, "the tests of alerts")
+    sys.path.insert(0, str(ROOT / "tests" / "support"))
+    try:
+        import cpython_tests  # noqa: PLC0415 - which is what may be missing
+
+        cpython_tests.modules()
+    except Exception:  # noqa: BLE001 - whatever is missing, the package has it
+        version = f"{sys.version_info.major}.{sys.version_info.minor}"
+        _install(f"libpython{version}-testsuite", "the tests of the executor")
+
+
+@contextlib.contextmanager
+def _apt_lock() -> Iterator[None]:
+    """Keep the other tiers of this checkout from running apt, which fails when it is already running."""
+    with Path(__file__).open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def _provide_engine() -> None:
     """Have an engine and the base image, or two processes of the tests would make it at the same time."""
     from clusterkit.ops.supply import images  # noqa: PLC0415 - unit tests need not wait for it
 
-    images.ensure_engine(ROOT / ".cluster" / "docker.log", _say)
-    images.ensure_base(images.RELEASES[0], _say)
+    with _apt_lock():
+        images.ensure_engine(ROOT / ".cluster" / "docker.log", _say)
+        images.ensure_base(images.RELEASES[0], _say)
     with contextlib.suppress(OSError):  # there is no such group, or it is not ours to change
         CONTAINERS.mkdir(exist_ok=True)
         (CONTAINERS / "cpu.shares").write_text(str(7 * 1024), encoding="ascii")
@@ -102,7 +127,8 @@ def _apt(*arguments: str) -> None:
     as_root = [] if os.geteuid() == 0 else ["sudo", "-n"]
     apt = [*as_root, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-y", "-qq"]
     for pause in (5, 20, 0):
-        done = subprocess.run([*apt, *arguments], check=not pause, capture_output=True)
+        with _apt_lock():
+            done = subprocess.run([*apt, *arguments], check=not pause, capture_output=True)
         if not done.returncode:
             return
         time.sleep(pause)

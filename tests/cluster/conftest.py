@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 from celery import Celery
 from harness import ROOT
 from labcluster import FIGURES, HOSTS, KEPT_LAB, LAB, LabCluster, needs_docker, new_lab
+from tiers import TIER
 
 #: What the app gets; systemd, too, would read these variables otherwise if it could.
 APP_SETTINGS = """
@@ -36,7 +36,7 @@ def cluster() -> Iterator[LabCluster]:
 @pytest.fixture(scope="package")
 def forky() -> Iterator[LabCluster]:
     """A cluster on Debian 14: one host, and five in a long run. Tests leave it healthy."""
-    with new_lab(f"{LAB}-forky", f"HOSTS={5 if os.environ.get('LONG') else 1}", "DEBIAN=forky") as lab:
+    with new_lab(f"{LAB}-forky", f"HOSTS={5 if TIER == 'test-long' else 1}", "DEBIAN=forky") as lab:
         lab.up()
         yield lab
 

@@ -26,15 +26,26 @@ SERVERS: dict[str, tuple[Group, bytes, bytes]] = {
     "sentinel": ("results", b"PING\r\n", b"PONG"),
     "flower": ("monitors", b"GET / HTTP/1.0\r\n\r\n", b"Flower"),
 }
+LABS = ("trixie", "forky")
+#: Only in a long run does the lab of Debian 14 have several result stores, and so Sentinels.
+each_server = pytest.mark.parametrize(
+    ("lab", "server"),
+    [
+        pytest.param(lab, server, marks=[pytest.mark.long] if (lab, server) == ("forky", "sentinel") else [])
+        for lab in LABS
+        for server in SERVERS
+    ],
+    indirect=["lab"],
+)
 
 
-@pytest.fixture(params=["trixie", "forky"])
+@pytest.fixture(params=LABS)
 def lab(request: pytest.FixtureRequest) -> LabCluster:
     found: LabCluster = request.getfixturevalue("forky" if request.param == "forky" else "cluster")
     return found
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@each_server
 def test_who_does_not_speak_tls_gets_no_answer(lab: LabCluster, server: str) -> None:
     _, greeting, answer = SERVERS[server]
     for address in _addresses(lab, server):
@@ -43,7 +54,7 @@ def test_who_does_not_speak_tls_gets_no_answer(lab: LabCluster, server: str) -> 
             assert answer not in _read(plain)
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@each_server
 def test_certificates_are_the_private_authoritys_and_for_this_server(lab: LabCluster, server: str) -> None:
     context = ssl.create_default_context(cafile=lab.model.state_dir / "ca.pem")
     for address, port in _addresses(lab, server):
@@ -65,8 +76,6 @@ def test_a_broken_connection_takes_no_other_with_it(lab: LabCluster, pool: str) 
 def _addresses(lab: LabCluster, server: str) -> list[tuple[str, int]]:
     model = lab.model
     hosts = model.group(SERVERS[server][0])
-    if server == "sentinel" and len(hosts) == 1:
-        pytest.skip("a single result store has no Sentinel: make test-long")
     return [(model.listen_address(host), getattr(model.ports, server)) for host in hosts]
 
 

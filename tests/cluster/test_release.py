@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ import yaml
 from harness import BIN, ENVIRONMENT, MAKE_PATIENCE, ROOT, eventually
 from labcluster import FIGURES, KEPT_LAB, LabCluster
 from load import SOURCE, Execution, Load, began, new_version
+from tiers import TIER
 
 #: Seconds of the long tasks, two on each host, among those of 10 ms.
 LONG = 60.0
@@ -40,7 +40,7 @@ def source(cluster: LabCluster, tmp_path_factory: pytest.TempPathFactory) -> Ite
     cluster.up()
     yield folder
     file.write_text(before)
-    if KEPT_LAB or os.environ.get("LONG"):  # else these were the lab's last tests
+    if KEPT_LAB or TIER != "test-hosts":  # else these were the lab's last tests
         cluster.make("cluster-release", "ALLOW_MISSING=1")
 
 

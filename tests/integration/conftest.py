@@ -19,7 +19,7 @@ from harness import PROCESS, LocalCluster, needs_servers, new_cluster
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """The cluster, with whatever settings it has."""
     needs_servers()
-    cluster = new_cluster(f"itest{PROCESS}", tmp_path_factory.mktemp("clusters"))
+    cluster = new_cluster(f"itest{PROCESS or ''}", tmp_path_factory.mktemp("clusters"))
     cluster.make("cluster-destroy", "YES=1")  # what an interrupted run may have left
     yield cluster
     cluster.make("cluster-destroy", "YES=1")

@@ -120,6 +120,7 @@ BAD: dict[str, tuple[bytes, dict[str, Any], str]] = {
 }
 
 
+@pytest.mark.core
 def test_what_no_worker_can_run_is_listed_with_the_workers_own_reason(cluster: LocalCluster) -> None:
     for body, headers, _ in BAD.values():
         put(cluster, "default", body, **headers, **({"id": str(uuid.uuid4())} if headers else {}))
@@ -144,6 +145,7 @@ def test_what_no_worker_can_run_is_listed_with_the_workers_own_reason(cluster: L
     assert "6 dead letters" in cluster.make("cluster-status").stdout
 
 
+@pytest.mark.core
 def test_a_delayed_unknown_task_dies_in_its_own_queue_not_in_the_delays(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -168,6 +170,7 @@ def test_a_task_that_expired_is_kept_and_runs_when_it_is_forced_to(
     assert listed(cluster) == []
 
 
+@pytest.mark.core
 def test_a_replayed_message_is_what_it_was(cluster: LocalCluster) -> None:
     death = [{"queue": "io", "reason": "delivery_limit", "count": 1}]
     headers = {"task": "tasks.probes.echo", "id": str(uuid.uuid4()), "mine": {"deep": [1, "two", None]}}

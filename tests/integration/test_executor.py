@@ -293,7 +293,7 @@ def of_cpython() -> list[Any]:
     try:
         found = cpython_tests.modules()
     except ModuleNotFoundError:
-        reason = "the interpreter has no tests of its own: make test installs Debian's"
+        reason = "the interpreter has no tests of its own: make test-integration installs Debian's"
         return [pytest.param("", "", marks=pytest.mark.skip(reason=reason))]
     return [
         pytest.param(

@@ -43,16 +43,19 @@ def _healthy_afterwards(cluster: LocalCluster) -> Iterator[None]:
     cluster.healthy()
 
 
+@pytest.mark.core
 def test_a_task_whose_pool_process_is_killed_completes(cluster: LocalCluster, app: Celery) -> None:
     result, process = begun(cluster, app, "default", 8)
     os.kill(process, signal.SIGKILL)
     assert result.get(timeout=PATIENCE) == 8
 
 
+@pytest.mark.core
 def test_a_task_that_kills_its_own_process_runs_again(app: Celery) -> None:
     assert "delivered again" in app.send_task("tasks.probes.crash", queue="default").get(timeout=PATIENCE)
 
 
+@pytest.mark.core
 def test_a_task_whose_worker_node_is_killed_completes_and_the_node_comes_back(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -80,6 +83,7 @@ def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: C
     assert [result.get(timeout=PATIENCE) for result in results] == list(range(len(results)))
 
 
+@pytest.mark.core
 def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Celery) -> None:
     control = operator_app(cluster.model).control
     assert control.ping(timeout=PATIENCE, limit=1), "a connection lies in the pool from here on"
@@ -87,8 +91,11 @@ def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Cel
     cluster.kill_broker()
     assert all(result.get(timeout=PATIENCE) for result in results)
     assert control.ping(timeout=PATIENCE, limit=1), "which has died meanwhile, and is made anew"
+    cluster.healthy()
+    assert "SchedulingError" not in cluster.log_of_schedule()
 
 
+@pytest.mark.core
 def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Celery) -> None:
     began = time.monotonic()
     delayed = app.send_task("tasks.probes.echo", ["later"], countdown=10)
@@ -99,6 +106,7 @@ def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Ce
     assert time.monotonic() - began >= 10
 
 
+@pytest.mark.core
 def test_a_task_that_kills_its_process_each_time_ends_in_the_dead_letters(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -115,6 +123,7 @@ def test_a_task_that_kills_its_process_each_time_ends_in_the_dead_letters(
     assert app.send_task("tasks.probes.echo", [1], queue="io").get(timeout=PATIENCE) == 1
 
 
+@pytest.mark.core
 def test_a_queue_nobody_declared_is_refused(app: Celery) -> None:
     with pytest.raises(NotAllowedError, match="Did you mean 'cpu'"):
         app.send_task("tasks.probes.echo", [1], queue="cpuu")
@@ -157,6 +166,7 @@ def test_a_publisher_of_a_broker_that_is_down_gets_an_error_in_time(
     assert back.get(timeout=PATIENCE) == "back"
 
 
+@pytest.mark.core
 def test_a_chord_survives_the_death_of_its_workers(cluster: LocalCluster, app: Celery) -> None:
     header = group(app.signature("tasks.probes.sleep", [0.5], queue="cpu") for _ in range(8))
     pool = cluster.pool("cpu")
@@ -169,6 +179,7 @@ def test_a_chord_survives_the_death_of_its_workers(cluster: LocalCluster, app: C
     assert len(result.get(timeout=PATIENCE)) == 8
 
 
+@pytest.mark.core
 def test_a_warm_stop_lets_running_tasks_finish(cluster: LocalCluster, app: Celery) -> None:
     result, _ = begun(cluster, app, "io", 10)
     cluster.make("cluster-restart", "SERVICE=worker-io")

@@ -1,4 +1,4 @@
-"""Flower as a person sees it: in a real browser, logged in."""
+"""Flower's API, and its pages in a real browser."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import functools
 import os
 import shutil
 from collections.abc import Iterator
+from typing import Any
 
 import httpx
 import pytest
@@ -14,6 +15,8 @@ from celery import Celery
 from harness import PATIENCE, LocalCluster, eventually
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Page, sync_playwright
+
+from clusterkit.runtime.base.nodename import logical
 
 #: Without these Chromium calls home at every start, into a network that may be closed.
 QUIET = [
@@ -51,6 +54,7 @@ def page(login: tuple[str, str, str]) -> Iterator[Page]:
         browser.close()
 
 
+@pytest.mark.core
 def test_nobody_gets_in_without_the_password(login: tuple[str, str, str]) -> None:
     url, user, _ = login
     for path in ("/", "/workers", "/tasks", "/broker", "/api/workers", "/api/tasks"):
@@ -58,9 +62,37 @@ def test_nobody_gets_in_without_the_password(login: tuple[str, str, str]) -> Non
         assert httpx.get(url + path, auth=(user, "wrong"), trust_env=False).status_code == 401
 
 
+@pytest.mark.core
 def test_its_options_file_is_private(cluster: LocalCluster) -> None:
     options = cluster.home / "flower" / "flower.py"
     assert options.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.core
+def test_the_api_reports_every_node_and_a_finished_task(
+    login: tuple[str, str, str], cluster: LocalCluster, app: Celery
+) -> None:
+    url, user, password = login
+    with httpx.Client(
+        base_url=f"{url}/api/", auth=(user, password), timeout=PATIENCE, trust_env=False
+    ) as api:
+
+        def online() -> set[str]:
+            nodes = api.get("workers", params={"status": 1}).raise_for_status().json()
+            return {logical(node) for node, alive in nodes.items() if alive}
+
+        expected = {name for name, _ in cluster.model.expected_nodes()}
+        eventually(lambda: online() == expected, what=f"{expected} are online", cluster=cluster, every=0.5)
+
+        def succeeded() -> list[dict[str, Any]]:
+            # Events are lost while Flower reconnects after an earlier test's fault, so each try sends a task.
+            app.send_task("tasks.probes.echo", ["seen by the API"]).get(timeout=PATIENCE)
+            tasks = api.get("tasks", params={"state": "SUCCESS"}).raise_for_status().json()
+            return [task for task in tasks.values() if "seen by the API" in (task["args"] or "")]
+
+        task, *_ = eventually(succeeded, what="Flower reports the task", cluster=cluster, every=1)
+    assert (task["name"], logical(task["worker"])) == ("tasks.probes.echo", "default@localhost")
+    assert "seen by the API" in task["result"]
 
 
 def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:

@@ -118,6 +118,7 @@ def assert_results(cluster: LocalCluster, app: Celery, expected: dict[str, Any])
 
 
 @pytest.mark.parametrize("producer", ["kit", "stock"])
+@pytest.mark.core
 def test_a_redelivered_task_runs_although_an_earlier_task_with_its_id_succeeded(
     producer: str, cluster: LocalCluster, app: Celery
 ) -> None:
@@ -138,6 +139,7 @@ def test_a_redelivered_task_runs_although_an_earlier_task_with_its_id_succeeded(
         assert_results(cluster, app, dict.fromkeys(ids, value))
 
 
+@pytest.mark.core
 def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_disk(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
@@ -159,6 +161,7 @@ def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_dis
     nothing_is_held(cluster)
 
 
+@pytest.mark.core
 def test_a_pool_process_that_is_replaced_is_named_with_the_reason_and_counted(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -214,6 +217,7 @@ def test_tasks_that_wait_for_their_rate_hold_up_no_other_and_each_runs_once(
     nothing_is_held(cluster)
 
 
+@pytest.mark.core
 def test_a_rate_of_the_cluster_is_kept_by_all_nodes_together(app: Celery, store: Any) -> None:
     mark, sent_at = str(uuid.uuid4()), time.time()
     sent = group(app.signature("promises.app.limited_together", [mark], queue=name) for name in POOLS)
@@ -224,6 +228,7 @@ def test_a_rate_of_the_cluster_is_kept_by_all_nodes_together(app: Celery, store:
 
 
 @pytest.mark.parametrize("task", ["fail", "fail_in_own_class"])
+@pytest.mark.core
 def test_whatever_a_task_raises_is_its_result_after_one_run_and_ends_no_process(
     task: str, cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
@@ -245,6 +250,7 @@ def test_whatever_a_task_raises_is_its_result_after_one_run_and_ends_no_process(
     assert {name: cluster.pid_of(f"worker-{name}") for name in POOLS} == mains
 
 
+@pytest.mark.core
 def test_a_hard_time_limit_acts_also_when_the_soft_one_is_longer(cluster: LocalCluster, app: Celery) -> None:
     """A node's soft limit is 300 s where the pool knows one; the task's own hard limit is below it."""
     sent = [
@@ -255,6 +261,7 @@ def test_a_hard_time_limit_acts_also_when_the_soft_one_is_longer(cluster: LocalC
     ran_again(cluster, sent)
 
 
+@pytest.mark.core
 def test_a_task_whose_node_loses_its_connection_is_ended_and_runs_again(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
@@ -267,6 +274,7 @@ def test_a_task_whose_node_loses_its_connection_is_ended_and_runs_again(
     cluster.healthy()
 
 
+@pytest.mark.core
 def test_a_running_task_that_is_terminated_is_revoked_and_its_slot_is_free(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
@@ -284,6 +292,7 @@ def test_a_running_task_that_is_terminated_is_revoked_and_its_slot_is_free(
     assert [len(runs(store, result)) for result in sent] == [1] * len(sent)
 
 
+@pytest.mark.core
 def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
@@ -334,6 +343,7 @@ def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
         assert (result.state, runs(store, result)) == ("REVOKED", []), what
 
 
+@pytest.mark.core
 def test_a_chord_ends_whenever_the_process_of_its_last_part_is_lost(app: Celery, store: Any) -> None:
     def sent(queue: str, step: str, *, fails: bool = False) -> AsyncResult:
         part = app.signature("promises.app.lost_before", [step], {"fails": fails}, queue=queue)

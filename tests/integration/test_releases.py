@@ -56,6 +56,7 @@ def current(cluster: LocalCluster) -> dict[str, Any]:
     return next(one for one in listed if one["current"])
 
 
+@pytest.mark.core
 def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "two")
     with Load(cluster, long=(LONG,)) as load:
@@ -202,8 +203,9 @@ def test_an_inventory_with_the_same_name_in_another_folder_is_refused_until_it_i
         record.write_text(content)
 
 
-def test_a_rollback_goes_back_and_an_up_leaves_it_there(cluster: LocalCluster) -> None:
-    deployed = current(cluster)["entry"]["id"]
+def test_a_rollback_goes_back_and_an_up_leaves_it_there(cluster: LocalCluster, source: Path) -> None:
+    new_version(source, "regretted")
+    deployed = release(cluster)["release"]
     rolled = json.loads(cluster.make("cluster-rollback", "JSON=1").stdout)
     assert (rolled["before"], rolled["release"] != deployed) == (deployed, True)
     again = cluster.make("cluster-up", "JSON=1")  # clears away what the hand-over left

@@ -19,6 +19,7 @@ import psutil
 import pytest
 import yaml
 from celery import Celery
+from tiers import TIER
 
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import Cluster
@@ -36,7 +37,7 @@ BIN = ROOT / ".venv" / "bin"
 ENVIRONMENT = {
     name: value
     for name, value in os.environ.items()
-    if name not in {"MAKEFLAGS", "MAKELEVEL", "MFLAGS", "MAKEOVERRIDES", "CLUSTER", "YES"}
+    if name not in {"MAKEFLAGS", "MAKELEVEL", "MFLAGS", "MAKEOVERRIDES", "CLUSTER", "YES", "TEST_TIER"}
 }
 #: How the name of a worker node's control queue ends.
 PIDBOX = ".celery.pidbox"
@@ -44,11 +45,12 @@ PIDBOX = ".celery.pidbox"
 PATIENCE = 300
 #: Seconds for a make target, the slowest of which makes a cluster of seven hosts.
 MAKE_PATIENCE = 1_800
-#: Which of the processes of a whole run this is; each has a cluster of its own.
-PROCESS = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw0")
+#: The number of this test process; each has its own cluster. `test-hosts` runs beside `test-integration`,
+#: whose processes are 0 and 1.
+PROCESS = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) + 2 * (TIER == "test-hosts")
 #: Below the ports of a cluster `local` (24000) that may run from this checkout; each process has its own.
 #: TEST_PORT_BASE moves it for a second checkout; a process uses up to 2,000 ports from there.
-PORT_BASE = int(os.environ.get("TEST_PORT_BASE", "10000")) + 3_000 * int(PROCESS.removeprefix("gw") or 0)
+PORT_BASE = int(os.environ.get("TEST_PORT_BASE", "10000")) + 3_000 * PROCESS
 
 
 @dataclass

@@ -25,7 +25,7 @@ def program(name: str) -> str:
     found = shutil.which(name, path=f"{_PLACE}/usr/bin:{os.environ['PATH']}")
     if found:
         return found
-    reason = f"there is no {name}: make test TESTS=tests/integration/test_metrics.py gets it"
+    reason = f"there is no {name}: `make test-integration` fetches it"
     if os.environ.get("CI"):
         pytest.fail(reason)
     pytest.skip(reason)

@@ -78,6 +78,7 @@ def accounts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusterkit_files, "pwd", SimpleNamespace(getpwnam=known.__getitem__))
 
 
+@pytest.mark.integration
 @needs_root
 @pytest.mark.usefixtures("accounts")
 def test_everything_has_the_owner_and_the_owner_s_group_unless_it_names_its_own(
@@ -100,6 +101,7 @@ def test_an_owner_that_does_not_exist_is_named(call: Call, tmp_path: Path) -> No
     assert call("file_set", check_mode=True, owner="three", **wanted(tmp_path))["failed"] is False
 
 
+@pytest.mark.integration
 @needs_root
 @pytest.mark.usefixtures("accounts")
 def test_a_link_in_somebody_else_s_directory_is_not_followed(call: Call, tmp_path: Path) -> None:

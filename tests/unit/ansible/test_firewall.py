@@ -122,6 +122,7 @@ def test_addresses_of_both_families_have_a_rule_each(firewall: ModuleType) -> No
     assert "ip6 saddr { 2001:db8::/32 } tcp dport 5671 accept" in rules
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not shutil.which("nft") or os.geteuid() != 0, reason="needs nft, and root")
 def test_nft_understands_the_rules(firewall: ModuleType, tmp_path: Path) -> None:
     file = tmp_path / "rules.nft"

@@ -149,6 +149,7 @@ def test_services_under_systemd_are_no_left_overs(
     assert "still run" not in str(result["problems"])
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(Path("/run/systemd/system").is_dir(), reason="this machine runs systemd")
 def test_a_host_whose_services_are_to_run_under_systemd_must_run_it(look: Look) -> None:
     problems = look(service_backend="systemd")["problems"]
@@ -332,6 +333,7 @@ def test_a_directory_that_cannot_be_written_to_is_a_problem_with_the_command(
     assert second["next"] == 'sudo install -d -o "$(id -un)" /srv/reports'
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can ask for another user")
 def test_a_directory_of_somebody_else_is_a_problem_before_the_service_has_its_user(
     look: Look, tmp_path: Path

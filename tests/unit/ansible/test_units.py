@@ -150,6 +150,7 @@ needs_systemd_analyze = pytest.mark.skipif(
 )
 
 
+@pytest.mark.integration
 @needs_systemd_analyze
 def test_systemd_finds_nothing_wrong_with_a_unit() -> None:
     everything = text(
@@ -167,6 +168,7 @@ def test_systemd_finds_nothing_wrong_with_a_unit() -> None:
     verify({"clusterkit-cpu.service": everything})
 
 
+@pytest.mark.integration
 @needs_systemd_analyze
 @pytest.mark.parametrize(
     ("more", "message"),

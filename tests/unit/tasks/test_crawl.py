@@ -258,10 +258,8 @@ def test_robots_txt_is_obeyed(site: Site) -> None:
     [
         Page("", 503),
         Page("x" * 600_000),
-        pytest.param(
-            Page("Disallow: //[\nUser-agent: *\nDisallow: //["),
-            marks=pytest.mark.skipif(sys.version_info >= (3, 14), reason="Python 3.14 can read it"),
-        ),
+        # Python 3.14 can parse this one.
+        *([Page("Disallow: //[\nUser-agent: *\nDisallow: //[")] if sys.version_info < (3, 14) else []),
         Page("", 302, {"Location": "ftp://127.0.0.1/"}),
     ],
 )
@@ -522,6 +520,7 @@ def test_no_proxy_is_taken_from_the_environment(site: Site, monkeypatch: pytest.
 
 
 @pytest.mark.usefixtures("names")
+@pytest.mark.integration
 def test_a_certificate_must_be_the_names_and_known(
     site: Site, certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[4]
 
 
+@pytest.mark.integration
 def test_prometheus_takes_the_configuration_with_all_that_it_names(
     inventory: Inventory, tmp_path: Path
 ) -> None:

@@ -336,6 +336,7 @@ def put_to_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str, 
     }
 
 
+@pytest.mark.integration
 def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Path) -> None:
     tests = []
     for case in CASES:
@@ -350,6 +351,7 @@ def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Pat
     assert promtool(tmp_path, inventory, tests) == ""
 
 
+@pytest.mark.integration
 def test_nothing_fires_for_what_is_usual(inventory: Inventory, tmp_path: Path) -> None:
     ever = {"expr": f"count_over_time({FIRING}[4h])", "eval_time": "200m"}
     assert promtool(tmp_path, inventory, [put_to_test(*quiet, ever) for quiet in QUIET.items()]) == ""

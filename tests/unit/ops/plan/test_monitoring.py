@@ -46,6 +46,7 @@ def test_without_prometheus_in_the_inventory_there_is_none(inventory: Inventory)
     assert urls.pages(cluster).keys() == {"flower", "rabbitmq"}
 
 
+@pytest.mark.integration
 def test_prometheus_takes_its_files_and_asks_the_metrics_beside_it(
     inventory: Inventory, tmp_path: Path
 ) -> None:

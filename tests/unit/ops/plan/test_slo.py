@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 import prometheus
+import pytest
 import yaml
 
 from clusterkit.ops.cli.reference import ROOT
@@ -29,6 +30,7 @@ clusterkit_broker_alarm{broker="rabbit@h2"} 0x194 stale _x4 0x100
 """
 
 
+@pytest.mark.integration
 def test_each_objective_is_the_share_that_kept_it(tmp_path: Path) -> None:
     page = (ROOT / "docs/howto/slo.md").read_text(encoding="utf-8")
     queries = re.findall(r"^\| .+? \| `(.+)` \| [\d.]+ % \|$", page, re.MULTILINE)

@@ -124,6 +124,7 @@ def replaced_authority(directory: Path) -> list[Pki]:
 
 @pytest.mark.parametrize("purpose", ["sslserver", "sslclient"])
 @pytest.mark.parametrize("host", IDENTITIES)
+@pytest.mark.integration
 def test_openssl_accepts_each_certificate_for_both_ends_and_all_its_names(
     directory: Path, host: str, purpose: str
 ) -> None:
@@ -138,6 +139,7 @@ def test_openssl_accepts_each_certificate_for_both_ends_and_all_its_names(
             openssl("verify", "-x509_strict", "-purpose", purpose, "-CAfile", pki.ca_path, option, name, file)
 
 
+@pytest.mark.integration
 def test_a_certificate_is_not_taken_for_another_host_nor_for_an_authority(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     file = directory / "h1.crt"
@@ -149,6 +151,7 @@ def test_a_certificate_is_not_taken_for_another_host_nor_for_an_authority(direct
     assert (basic.critical, basic.value.ca) == (True, False)
 
 
+@pytest.mark.integration
 def test_key_and_certificate_belong_together(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     for host in pki.hosts.values():
