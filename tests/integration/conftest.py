@@ -12,13 +12,12 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
-from harness import PROCESS, LocalCluster, needs_servers, new_cluster
+from harness import PROCESS, LocalCluster, new_cluster
 
 
 @pytest.fixture(scope="package")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """The cluster, with whatever settings it has."""
-    needs_servers()
     cluster = new_cluster(f"itest{PROCESS or ''}", tmp_path_factory.mktemp("clusters"))
     cluster.make("cluster-destroy", "YES=1")  # what an interrupted run may have left
     yield cluster

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, disown, needs_servers
+from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, disown
 
 from tests.benchmarks.__main__ import WORKLOADS
 
@@ -20,7 +20,6 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """The inventory that `make bench` uses, elsewhere."""
-    needs_servers()
     directory = tmp_path_factory.mktemp("clusters") / "benchtest"
     shutil.copytree(ROOT / "deploy/clusters/bench", directory)
     settings = yaml.safe_load((directory / "group_vars/all.yml").read_text())

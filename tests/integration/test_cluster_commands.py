@@ -9,6 +9,7 @@ import socket
 import subprocess
 from pathlib import Path
 
+import psutil
 import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, eventually, new_cluster
@@ -18,7 +19,19 @@ from clusterkit.ops.change.baseline import Baseline
 from clusterkit.ops.live.session import operator_app
 from clusterkit.ops.plan import network
 from clusterkit.ops.queues import transport
+from clusterkit.ops.supply import conda, servers
 from clusterkit.runtime.base.deaths import DEAD_LETTERS
+
+
+def test_a_new_cluster_runs_the_pinned_servers(cluster: LocalCluster) -> None:
+    pinned = str(conda.pinned(ROOT / servers.LOCK))
+    with cluster.broker() as broker:
+        assert f"/rabbitmq-server-{broker.version()}-" in pinned
+    store = operator_app(cluster.model).backend.client
+    assert f"/valkey-server-{store.info('server')['valkey_version']}-" in pinned
+    prefix = conda.prefix_of(conda.pinned(ROOT / servers.LOCK)).resolve()
+    for service in ("epmd", "rabbitmq", "valkey"):
+        assert psutil.Process(cluster.pid_of(service)).exe().startswith(str(prefix)), service
 
 
 def test_a_second_up_changes_nothing_and_says_so(cluster: LocalCluster) -> None:

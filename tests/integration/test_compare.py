@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, needs_servers, new_cluster
+from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, new_cluster
 
 from clusterkit.comparison.app import ALLOWED_FILE, CALL
 from clusterkit.ops.compare import report
@@ -21,7 +21,6 @@ from clusterkit.runtime.errors import TaskFailedError
 @pytest.fixture(scope="module")
 def comparing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """The inventory of the cluster `compare`, on ports of its own."""
-    needs_servers()
     settings = yaml.safe_load((ROOT / "deploy/clusters/compare/group_vars/all.yml").read_text())
     moved = {**settings, "home": ".cluster/itest-compare", "port_base": PORT_BASE + 1000}
     cluster = new_cluster("itest-compare", tmp_path_factory.mktemp("clusters"), **moved)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import amqp
 import pytest
+import testservers
 from brokerrights import ACTS, WORKS, publish
 from celery import Celery, chord
 from celery.result import AsyncResult
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.record.secrets import Secrets
 
 ROOT = Path(__file__).parents[2]
-RABBITMQ = Path("/usr/lib/rabbitmq/bin")
 NODE = "permissions@localhost"
 WITH_POLICY = {"default", "cpu", "idle", "celery.dead", "celery.dead.notices"}
 
@@ -131,7 +130,7 @@ class Broker:
 
     def ctl(self, *arguments: str | Path) -> str:
         """Run rabbitmqctl and return what it says."""
-        command = [RABBITMQ / "rabbitmqctl", "--quiet", "--node", NODE, *arguments]
+        command = [testservers.programs().rabbitmq / "rabbitmqctl", "--quiet", "--node", NODE, *arguments]
         done = subprocess.run(
             command, env=self.environment, capture_output=True, text=True, timeout=PATIENCE, check=False
         )
@@ -215,10 +214,6 @@ class Broker:
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
-    if not (RABBITMQ / "rabbitmq-server").exists() or not shutil.which("epmd"):
-        if os.environ.get("CI"):
-            pytest.fail("rabbitmq-server is not installed")
-        pytest.skip("needs the package rabbitmq-server")
     home = tmp_path_factory.mktemp("broker")
     (home / "app.py").write_text(APP)
     (home / "results").mkdir()
@@ -226,9 +221,14 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     epmd_port = broker.environment["ERL_EPMD_PORT"]
     log = home / "broker.log"
     with log.open("wb") as output:
-        epmd = subprocess.Popen(["epmd", "-address", "127.0.0.1", "-port", epmd_port], stdout=output)
+        epmd = subprocess.Popen(
+            ["epmd", "-address", "127.0.0.1", "-port", epmd_port], env=broker.environment, stdout=output
+        )
         server = subprocess.Popen(
-            [RABBITMQ / "rabbitmq-server"], env=broker.environment, stdout=output, stderr=subprocess.STDOUT
+            [testservers.programs().rabbitmq / "rabbitmq-server"],
+            env=broker.environment,
+            stdout=output,
+            stderr=subprocess.STDOUT,
         )
     try:
         wait_until("RabbitMQ serves", lambda: serves(broker, server), log=log)
@@ -259,7 +259,7 @@ def prepare(home: Path) -> Broker:
     cookie.write_text(secrets.erlang_cookie)
     cookie.chmod(0o400)
     environment = {
-        "PATH": os.environ["PATH"],
+        "PATH": testservers.programs().path,
         "HOME": str(home),
         "ERL_EPMD_PORT": str(epmd),
         "ERL_EPMD_ADDRESS": "127.0.0.1",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import checkout
 import pytest
-from harness import PORT_BASE, ROOT, needs_servers
+from harness import PORT_BASE, ROOT
 
 #: Each block of commands, and what it should print, if that is shown.
 BLOCKS = re.compile(r"^```sh\n(.*?)^```\n(?:\n```\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
@@ -19,7 +19,6 @@ VARIES = re.compile(r"\d+(?=\\ m?s\b)|(?<=127\\\.0\\\.0\\\.1:)\d+")
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
     """A clone without anything that was made in this one."""
-    needs_servers()
     folder = tmp_path / "kit"
     checkout.clone(folder)
     checkout.set_port_base(folder, PORT_BASE + 1000)

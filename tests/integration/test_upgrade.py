@@ -12,7 +12,7 @@ from pathlib import Path
 import checkout
 import psutil
 import pytest
-from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, eventually, needs_servers
+from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, eventually
 from labcluster import FIGURES
 
 from clusterkit.runtime import client
@@ -31,7 +31,6 @@ DELAY = 180
 @pytest.fixture
 def kit(tmp_path: Path) -> Iterator[Path]:
     """The checkout of an operator who has the version before, and whose `git pull` brings this one."""
-    needs_servers()
     folder = tmp_path / "kit"
     checkout.clone(folder)
     if checkout.run(folder, f"git cat-file -e {BEFORE}").returncode:

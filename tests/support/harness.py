@@ -321,13 +321,6 @@ def new_cluster(name: str, directory: Path, **settings: Any) -> LocalCluster:
     return cluster
 
 
-def needs_servers() -> None:
-    """Skip on a machine that cannot have RabbitMQ; in CI that is a failure."""
-    if Path("/usr/lib/rabbitmq/bin/rabbitmq-server").exists() or os.geteuid() == 0 or os.environ.get("CI"):
-        return
-    pytest.skip("rabbitmq-server is not installed, and this user may not install it")
-
-
 @contextlib.contextmanager
 def standing_still(processes: Iterable[psutil.Process]) -> Iterator[None]:
     """Have the tasks of a pool's processes last until a test has seen what it wants, however late."""

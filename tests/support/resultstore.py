@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -12,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import pytest
 import redis.exceptions
+import testservers
 from celery import Celery
 from ports import free_ports
 
@@ -42,16 +41,8 @@ CLUSTER = loader.load("local", ROOT).model_copy(
 
 
 def program() -> str:
-    """Return the server's program; without one the test is skipped, and in CI it fails.
-
-    Not looked for while tests are collected: on a fresh machine the first cluster of a run installs it.
-    """
-    if found := shutil.which("valkey-server") or shutil.which("redis-server"):
-        return found
-    reason = "no valkey-server or redis-server is installed"
-    if os.environ.get("CI"):
-        pytest.fail(reason)
-    pytest.skip(reason)
+    """Return the path of the server that a local cluster runs."""
+    return testservers.programs().valkey
 
 
 def wait_until(what: str, condition: Callable[[], Any], timeout: float = 120.0) -> Any:

@@ -1,5 +1,6 @@
 ---
 rabbitmq_server: /usr/lib/rabbitmq/bin/rabbitmq-server
+rabbitmq_erlang: ""
 rabbitmq_user: ""
 rabbitmq_tls: false
 rabbitmq_ca: ""

@@ -49,6 +49,10 @@ argument_specs:
         description: Path of the server's program; RabbitMQ's commands lie beside it.
         type: path
         default: /usr/lib/rabbitmq/bin/rabbitmq-server
+      rabbitmq_erlang:
+        description: Directory with C(erl), C(escript) and C(epmd); empty for the distribution's Erlang.
+        type: str
+        default: ""
       rabbitmq_user:
         description: User of the system the node runs as, and who owns its files. Only with systemd.
         type: str

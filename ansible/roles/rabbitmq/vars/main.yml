@@ -3,7 +3,7 @@ __rabbitmq_directory: "{{ rabbitmq_home }}/rabbitmq"
 __rabbitmq_tls_directory: "{{ __rabbitmq_directory }}/tls"
 # Not the commands in /usr/sbin: those insist on the user root or rabbitmq.
 __rabbitmq_commands: "{{ rabbitmq_server | dirname }}"
-__rabbitmq_epmd: /usr/bin/epmd
+__rabbitmq_epmd: "{{ rabbitmq_erlang or '/usr/bin' }}/epmd"
 __rabbitmq_epmd_address: "-address {{ __rabbitmq_address }} "
 # Where a supervisor has it; systemd has the journal.
 __rabbitmq_log: "{{ rabbitmq_log_directory }}/rabbitmq.log"
@@ -62,8 +62,12 @@ __rabbitmq_distribution: -proto_dist inet_tls -ssl_dist_optfile {{ __rabbitmq_di
 __rabbitmq_tls_environment:
   RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: "{{ __rabbitmq_distribution }}"
   RABBITMQ_CTL_ERL_ARGS: "{{ __rabbitmq_distribution }}"
+# RabbitMQ's scripts find erl and escript by PATH.
+__rabbitmq_erlang_environment:
+  PATH: "{{ rabbitmq_erlang }}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 __rabbitmq_environment: >-
   {{ __rabbitmq_common_environment
+     | combine(__rabbitmq_erlang_environment if rabbitmq_erlang else {})
      | combine(__rabbitmq_long_names if '.' in __rabbitmq_node else {}, __rabbitmq_tls_environment if rabbitmq_tls else {}) }}
 
 __rabbitmq_server_environment:

@@ -19,6 +19,7 @@ from clusterkit.ops.live import playbook
 from clusterkit.ops.plan import addresses
 from clusterkit.ops.record import brokerupgrade
 from clusterkit.ops.record.lock import alone
+from clusterkit.ops.record.servers import Servers
 from clusterkit.ops.supply import bundle as bundles
 from clusterkit.ops.supply import ownpackages
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
@@ -101,6 +102,12 @@ def upgrade(
         PreflightError: that version may not follow the one that runs; nothing was changed.
         DeployError: the cluster cannot do without a node, or one did not come back; those after it are left.
     """
+    if Servers.load(cluster):
+        raise PreflightError(
+            f"cluster {cluster.name!r} runs RabbitMQ from conda-forge, and keeps its first version",
+            next_step=f"to get the pinned version, save what you need ({cluster.make('queue-dump')}),"
+            f" then {cluster.make('cluster-destroy')} and {cluster.make('cluster-up')}",
+        )
     if bundle:
         bundles.read(bundle)
     cluster = addresses.resolved(cluster)

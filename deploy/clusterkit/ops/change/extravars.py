@@ -20,7 +20,7 @@ from clusterkit.ops.plan import (
     topology,
 )
 from clusterkit.ops.record.appenvironment import COMMON
-from clusterkit.ops.supply import ownpackages, release
+from clusterkit.ops.supply import ownpackages, release, servers
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -84,6 +84,7 @@ def for_servers(cluster: Cluster, keys: Keys, hosts: dict[str, HostFacts]) -> di
     """Return what the playbooks need that set servers up: brokers, result stores, Flower, the network."""
     return {
         **session.base_variables(cluster),
+        **servers.role_variables(cluster),
         "cluster_secrets": keys.secrets.to_ansible(),
         "cluster_pki": keys.pki.to_ansible() if keys.pki else {"ca": "", "hosts": {}},
         # As a text: Ansible copies all variables for each template, and a structure part by part.

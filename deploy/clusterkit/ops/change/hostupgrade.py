@@ -80,7 +80,7 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
     """
     if not cluster.tls:
         raise PreflightError(
-            f"cluster {cluster.name!r} runs on this machine, with its packages",
+            f"cluster {cluster.name!r} runs on this machine, which the kit does not upgrade",
             next_step=f"{cluster.make('cluster-down')}, upgrade that, then {cluster.make('cluster-up')}",
         )
     brokerupgrade.refuse(cluster)

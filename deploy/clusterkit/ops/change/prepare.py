@@ -17,7 +17,7 @@ from clusterkit.ops.plan import addresses, needs
 from clusterkit.ops.plan.needs import HostFacts
 from clusterkit.ops.record import appenvironment, brokerupgrade, variablechanges
 from clusterkit.ops.record.releases import Record
-from clusterkit.ops.supply import ownpackages, release
+from clusterkit.ops.supply import ownpackages, release, servers
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -57,6 +57,7 @@ def prepare(
         PreflightError, ReleaseError: nothing was changed.
     """
     hosts = look(cluster, progress)
+    progress.tell(*servers.provide(cluster, progress.doing))
     progress.start(BUILD)
     keys = Keys.load(cluster)
     targets = {extravars.target(host) for host in hosts.values()}
@@ -137,7 +138,7 @@ def look(cluster: Cluster, progress: Progress) -> dict[str, HostFacts]:
     variables = {
         **session.base_variables(cluster),
         "cluster_ports": needs.ports(cluster),
-        "cluster_packages": needs.packages(cluster),
+        "cluster_packages": needs.preflight_packages(cluster),
         "cluster_writable": needs.writable(cluster),
         "cluster_variables_file": cluster.ports_place,
         "cluster_stop_command": cluster.make("cluster-down"),

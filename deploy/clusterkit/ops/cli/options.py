@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,6 +13,7 @@ import typer
 from rich.console import Console
 from rich.markup import escape
 
+from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.record import drain_marks, identity
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, NoClusterError
@@ -78,6 +80,8 @@ def load(name: str, *, containers: bool = False) -> Cluster:
             f"cluster {cluster.name!r} is a Compose project",
             next_step="make compose-up, compose-status, compose-down",
         )
+    if cluster.service_backend == "supervisor" and platform.system() != "Linux":
+        raise PreflightError("a private cluster needs Linux: on macOS, run `make compose-up` instead")
     for warning in cluster.warnings:
         stderr.print(f"[yellow]warning[/] {escape(str(warning))}", highlight=False, soft_wrap=True)
     return cluster

@@ -275,7 +275,7 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
     },
     "systemd": {
         "client_networks": "a private cluster has no firewall",
-        "rabbitmq_packages": "a private cluster runs what is installed",
+        "rabbitmq_packages": "a private cluster gets its servers from conda-forge",
         "autoscale": "a private cluster has one host",
         "firewall": "a private cluster has none",
         "prometheus": "`make cluster-metrics OUT=` writes what one of your own needs",

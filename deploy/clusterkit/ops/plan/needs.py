@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.plan import network
+from clusterkit.ops.record import servers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -14,10 +15,10 @@ if TYPE_CHECKING:
 
 #: Packages by group: the first of `names` that the distribution has; any of `provides` will do.
 _PACKAGES: Final[dict[Group, dict[str, list[str]]]] = {
-    "brokers": {"names": ["rabbitmq-server"], "provides": ["/usr/lib/rabbitmq/bin/rabbitmq-server"]},
+    "brokers": {"names": ["rabbitmq-server"], "provides": [*servers.SYSTEM_PATHS["rabbitmq-server"]]},
     "results": {
         "names": ["valkey-server", "redis-server"],
-        "provides": ["/usr/bin/valkey-server", "/usr/bin/redis-server"],
+        "provides": [*servers.SYSTEM_PATHS["valkey-server"]],
     },
 }
 _PROXY: Final = {"names": ["nginx"], "provides": ["/usr/sbin/nginx"]}
@@ -72,11 +73,24 @@ def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 
 def packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
     """Return host -> the packages it must have, or be able to install."""
-    return {name: list(_packages(cluster, host)) for name, host in cluster.hosts.items()}
+    return {name: [*_servers(cluster, host), *_others(cluster, host)] for name, host in cluster.hosts.items()}
 
 
-def _packages(cluster: Cluster, host: Host) -> Iterator[dict[str, list[str]]]:
-    yield from (_PACKAGES[group] for group in host.groups if group in _PACKAGES)
+def preflight_packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
+    """Return `packages` without the servers of a private cluster, which `supply.servers` checks itself."""
+    if cluster.service_backend != "supervisor":
+        return packages(cluster)
+    return {name: list(_others(cluster, host)) for name, host in cluster.hosts.items()}
+
+
+def _servers(cluster: Cluster, host: Host) -> Iterator[dict[str, list[str]]]:
+    programs = servers.programs(cluster)
+    for package in (_PACKAGES[group] for group in host.groups if group in _PACKAGES):
+        program = programs.get(package["names"][0])
+        yield {**package, "provides": [program]} if program else package
+
+
+def _others(cluster: Cluster, host: Host) -> Iterator[dict[str, list[str]]]:
     if cluster.tls and "monitors" in host.groups:
         yield _PROXY
     if cluster.prometheus and "monitors" in host.groups:

@@ -1,0 +1,37 @@
+"""The RabbitMQ and Valkey that a new local cluster runs, for tests that start a server themselves."""
+
+from __future__ import annotations
+
+import functools
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from clusterkit.ops.record.servers import system_programs
+from clusterkit.ops.supply import conda, servers
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@dataclass(frozen=True)
+class Programs:
+    """Where the servers are."""
+
+    valkey: str
+    rabbitmq: Path
+    """The directory of `rabbitmq-server` and `rabbitmqctl`."""
+    path: str
+    """The PATH that RabbitMQ's scripts need; it has `epmd`, too."""
+
+
+@functools.cache
+def programs() -> Programs:
+    """Return the pinned servers, downloaded if needed, or the machine's own; raise if there are none."""
+    try:
+        found = servers.cached(conda.pinned(ROOT / servers.LOCK), lambda _: None)
+    except conda.UnavailableError:
+        own = system_programs()
+        if not all(own.values()):
+            raise
+        return Programs(own["valkey-server"], Path(own["rabbitmq-server"]).parent, os.environ["PATH"])
+    return Programs(str(found.valkey), found.rabbitmq.parent, f"{found.erlang}:{os.environ['PATH']}")
