@@ -164,6 +164,15 @@ def test_client_and_broker_have_the_same_limit_for_a_message(
     assert len(parked(1)) == 1
 
 
+#: By the broker's number of priority levels. With two, every third delivery of a queue is of the lower level,
+#: and the queue's earlier deliveries determine which of the first three that is.
+ORDERS = {
+    0: [[0, 1, 2, 3, 4]],
+    2: [[3, 4, 0, 1, 2], [3, 0, 4, 1, 2], [0, 3, 4, 1, 2]],
+    32: [[4, 3, 0, 2, 1]],
+}
+
+
 def test_a_priority_counts_or_is_said_to_be_ignored(app: Celery, parked: Callable[[int], list[Any]]) -> None:
     with app.connection_for_write() as connection:
         connection.connect()
@@ -185,7 +194,7 @@ def test_a_priority_counts_or_is_said_to_be_ignored(app: Celery, parked: Callabl
         ]
         assert len(ignored) == (0 if levels else 1), "once for all"
         order = [json.loads(message.body)[0][0] for message in parked(5)]
-        assert order == {0: [0, 1, 2, 3, 4], 2: [3, 4, 0, 1, 2], 32: [4, 3, 0, 2, 1]}[levels]
+        assert order in ORDERS[levels]
 
 
 def test_results_are_there_when_they_are_asked_for(app: Celery) -> None:
