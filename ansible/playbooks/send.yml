@@ -28,7 +28,6 @@
       release_directory: "{{ cluster.home }}/releases"
       # The app is imported once to see whether it can be: not as root.
       release_user: "{{ 'nobody' if cluster.tls else '' }}"
-      release_python: "{{ ansible_python_interpreter | default('/usr/bin/python3') }}"
       release_switch: "{{ not cluster_release_sent | default(false) }}"
   tasks:
     # Here, where nothing runs the release yet: its processes would be replaced after each task.
@@ -45,4 +44,4 @@
           {{ cluster.worker_nodes | selectattr('hosts', 'contains', inventory_hostname)
           | map(attribute='max_memory_per_child') | select | map('human_to_bytes') | list }}
         least: "{{ limits | min | int // 1024 }}"
-        needed: "{{ (release_manifest.stdout | from_json).memory | default(0) }}"
+        needed: "{{ release_result.manifest.memory | default(0) }}"

@@ -30,7 +30,7 @@ DELAYED = 50
 #: The steps after which Ctrl-C is pressed, in their order.
 BEFORE_BROKERS_STOP = ("Fetch the package", "Shut its port for clients", "Have the cluster kept in Khepri")
 WHILE_CLIENTS_WAIT = ("Stop them", "Copy its data", "Replace the package", "cluster is whole", "Open it")
-OF_A_HOST = ("Fetch the package", "Drain the node", "Stop them", "Replace the package", "Unpack the wheels")
+OF_A_HOST = ("Fetch the package", "Drain the node", "Stop them", "Replace the package", "Install the release")
 
 
 @pytest.fixture

@@ -47,6 +47,7 @@ def source(cluster: LabCluster, tmp_path_factory: pytest.TempPathFactory) -> Ite
 def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> None:
     new_version(source, "two")
     workers = cluster.model.group("workers")
+    monitoring = running(cluster, "flower", "metrics")
     with Load(cluster, queue="cpu", rate=10, long=(LONG,) * (2 * len(workers))) as load:
         eventually(lambda: began(load, 50), what="tasks run", cluster=cluster)
         released = subprocess.Popen(
@@ -72,11 +73,13 @@ def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> N
     assert (load.lost(), load.twice()) == ([], [])
     assert lowest >= of - 1, FIGURES[-1]
     assert {one.version for one in executions if one.number > through} == {"two"}
+    assert monitoring
+    assert running(cluster, "flower", "metrics") == monitoring, "only the app's code changed"
     cluster.healthy()
 
 
 def test_a_release_that_does_not_come_up_stays_on_the_canary(cluster: LabCluster, source: Path) -> None:
-    before = running(cluster)
+    before = running(cluster, "worker-")
     new_version(
         source,
         "broken",
@@ -86,15 +89,15 @@ def test_a_release_that_does_not_come_up_stays_on_the_canary(cluster: LabCluster
     canary = cluster.model.group("workers")[-1]
     refused = cluster.make("cluster-release", f"CANARY={canary}", code=8)
     assert f"does not serve on the canary {canary}" in refused.stderr
-    assert running(cluster) == before
+    assert running(cluster, "worker-") == before
 
 
-def running(cluster: LabCluster) -> dict[tuple[str, str], int]:
-    """The processes of the worker nodes that serve."""
+def running(cluster: LabCluster, *prefixes: str) -> dict[tuple[str, str], int]:
+    """The processes of the running services whose names begin with one of ``prefixes``."""
     return {
         (service["host"], service["name"]): service["pid"]
         for service in cluster.status()["services"]
-        if service["name"].startswith("worker-") and service["state"] == "running"
+        if service["name"].startswith(prefixes) and service["state"] == "running"
     }
 
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 from load import SOURCE, Load, began, new_version
@@ -56,9 +57,20 @@ def current(cluster: LocalCluster) -> dict[str, Any]:
     return next(one for one in listed if one["current"])
 
 
+def environment(cluster: LocalCluster, release_id: str) -> Path:
+    return (cluster.home / "releases" / release_id / "environment").resolve(strict=True)
+
+
+def monitoring(cluster: LocalCluster) -> tuple[int, int]:
+    """Return the process ids of Flower and the metrics exporter."""
+    running = cluster.running()
+    return running["flower"], running["metrics"]
+
+
 @pytest.mark.core
 def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "two")
+    before = monitoring(cluster)
     with Load(cluster, long=(LONG,)) as load:
         eventually(lambda: began(load, 20), what="tasks run", cluster=cluster)
         rolled = release(cluster)
@@ -71,6 +83,8 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
     assert next(e for e in executions if (e.number, e.what) == (0, "end")).version == "one"
     assert current(cluster)["entry"]["id"] == rolled["release"] != rolled["before"]
     cluster.healthy()
+    assert environment(cluster, rolled["release"]) == environment(cluster, rolled["before"])
+    assert monitoring(cluster) == before, "a release that changes only code does not restart Flower"
 
 
 @pytest.mark.long
@@ -203,11 +217,25 @@ def test_an_inventory_with_the_same_name_in_another_folder_is_refused_until_it_i
         record.write_text(content)
 
 
-def test_a_rollback_goes_back_and_an_up_leaves_it_there(cluster: LocalCluster, source: Path) -> None:
-    new_version(source, "regretted")
-    deployed = release(cluster)["release"]
+def test_a_rollback_undoes_a_change_of_dependencies_and_an_up_leaves_it_there(
+    cluster: LocalCluster, source: Path, settings: dict[str, Any]
+) -> None:
+    project = source / "pyproject.toml"
+    original, before = project.read_text(), monitoring(cluster)
+    project.write_text(original.replace('["celery"]', '["celery", "iniconfig"]'))
+    try:
+        changed = release(cluster)
+    finally:
+        project.write_text(original)
+    old, new = (environment(cluster, changed[key]) for key in ("before", "release"))
+    assert not list(old.glob("venv/lib/*/site-packages/iniconfig"))
+    assert list(new.glob("venv/lib/*/site-packages/iniconfig"))
+    assert set(monitoring(cluster)).isdisjoint(before)
+    assert psutil.Process(monitoring(cluster)[0]).cmdline()[0].startswith(f"{new}/")
+
     rolled = json.loads(cluster.make("cluster-rollback", "JSON=1").stdout)
-    assert (rolled["before"], rolled["release"] != deployed) == (deployed, True)
+    assert (rolled["before"], rolled["release"]) == (changed["release"], changed["before"])
+    assert psutil.Process(monitoring(cluster)[0]).cmdline()[0].startswith(f"{old}/")
     again = cluster.make("cluster-up", "JSON=1")  # clears away what the hand-over left
     assert json.loads(again.stdout)["release"] == rolled["release"]
     assert "the release stays" in again.stderr

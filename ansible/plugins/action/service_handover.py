@@ -17,6 +17,8 @@ from ansible.plugins.action import ActionBase
 
 # Seconds between two looks at the services. Each starts a module on the host, which then has less for them.
 _PAUSE = 10.0
+# Seconds until the first look: most services serve by then, and most that cannot start have exited.
+_FIRST_PAUSE = 4.0
 
 
 class ActionModule(ActionBase):
@@ -43,10 +45,12 @@ class ActionModule(ActionBase):
             stderr=subprocess.PIPE,
             text=True,
         ) as command:
+            pause = _FIRST_PAUSE
             while True:
                 try:
-                    output, said = command.communicate(timeout=_PAUSE)
+                    output, said = command.communicate(timeout=pause)
                 except subprocess.TimeoutExpired:
+                    pause = _PAUSE
                     if ended := self._ended(task_vars):
                         command.kill()
                         return (
@@ -64,4 +68,6 @@ class ActionModule(ActionBase):
             arguments = {name: self._task.args[name] for name in ("backend", "home")}
             found = self._execute_module("service_control", module_args=arguments, task_vars=task_vars)
         there = {service["name"]: service["pid"] for service in found.get("services", ())}
-        return [name for name, pid in self._task.args["pids"].items() if there.get(name, pid) != pid]
+        return [
+            name for name, pid in self._task.args["pids"].items() if not pid or there.get(name, pid) != pid
+        ]

@@ -133,7 +133,8 @@ SERVICES: dict[str, dict[str, Any]] = {
         False,  # noqa: FBT003 - the default is what it says
         "Whether services with O(services[].handover) that run and are no longer listed keep running, as"
         " RV(leaving), until a run without this option. A service that was not in the set is then returned in"
-        " RV(joining), too.",
+        " RV(joining), too. If a service replaces another, none is waited for: the caller checks"
+        " that they serve.",
     ),
     "wait": _default(
         True,  # noqa: FBT003 - the default is what it says

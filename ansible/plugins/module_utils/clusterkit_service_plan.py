@@ -208,8 +208,11 @@ class Run:
         again = self.changes.started | self.changes.restarted | new
         names = [service["name"] for service in self.services]
         self.changes.log_starts = {name: self._backend.log_end(name) for name in self.changes.joining}
+        # The caller waits until replacements serve, which is sooner than `start_seconds` and proves more.
+        handing_over = self._options["keep_serving"] and any(self.changes.joining.values())
         try:
-            self._backend.start(names, again, self._options["timeout"], wait=self._options["wait"])
+            wait = self._options["wait"] and not handing_over
+            self._backend.start(names, again, self._options["timeout"], wait=wait)
         except ServiceFailedError:
             # The old ones go on.
             discard(self._backend, self.changes.joining)

@@ -1,83 +1,185 @@
-"""The script that installs a release links what the one before has, and takes nothing else over from it."""
+"""Releases share an environment while their dependencies are the same, and pruning spares what is in use."""
 
 from __future__ import annotations
 
-import importlib.metadata
-import os
+import importlib.util
 import subprocess
-import sys
+import tarfile
 import zipfile
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import pytest
 from harness import ROOT
 
-SCRIPT = ROOT / "ansible" / "roles" / "release" / "files" / "install.sh"
+#: Stands in for the kit's runtime, which would need Celery: it imports the app and prints a manifest.
+MANIFEST = "import sys\n__import__(sys.argv[1])\nprint('{\"tasks\": {}}')\n"
 
 
-def wheel(folder: Path, name: str, text: str, version: str = "1") -> None:
-    """Write a wheel with a module and a command, both called ``name``."""
-    info = f"{name}-{version}.dist-info"
+def wheel(folder: Path, name: str, text: str, more: dict[str, str] | None = None) -> Path:
+    """Write a wheel with a module and a command, both called ``name``, and with ``more`` files."""
     files = {
         f"{name}.py": f"def main():\n    print({text!r})\n",
         f"{name}_templates/page.py": "{{ no Python }}",
-        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
-        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
-        f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {name}:main\n",
+        f"{name}-1.dist-info/entry_points.txt": f"[console_scripts]\n{name} = {name}:main [extra]\n",
     }
-    files[f"{info}/RECORD"] = "".join(f"{file},,\n" for file in [*files, f"{info}/RECORD"])
-    with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as archive:
-        for file, content in files.items():
-            archive.writestr(zipfile.ZipInfo(file), content)  # without the time, so that equal ones are equal
+    path = folder / f"{name}-1-py3-none-any.whl"
+    with zipfile.ZipFile(path, "w") as archive:
+        for file, content in (files | (more or {})).items():
+            archive.writestr(file, content)
+    return path
 
 
-@pytest.fixture(scope="module")
-def pip(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a wheel of the pip that is installed here."""
-    distribution = importlib.metadata.distribution("pip")
-    made = tmp_path_factory.mktemp("pip") / f"pip-{distribution.version}-py3-none-any.whl"
-    with zipfile.ZipFile(made, "w") as archive:
-        for file in distribution.files or []:
-            if file.parts[0] != ".." and file.suffix != ".pyc":
-                archive.write(file.locate(), str(file))
-    return made
+def describe(archive: Path) -> dict[str, Any]:
+    """Return the options that the action plugin adds."""
+    path = ROOT / "ansible/plugins/action/release_install.py"
+    spec = importlib.util.spec_from_file_location("release_action", path)
+    assert spec
+    assert spec.loader
+    action = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(action)
+    with tarfile.open(archive) as tar:
+        options: dict[str, Any] = action.describe(tar)
+    return options
 
 
-def install(releases: Path, pip: Path, name: str, **modules: str) -> Path:
-    """Install a release with these modules, and make it the one in use."""
-    release = releases / name
-    (release / "wheels").mkdir(parents=True)
-    (release / "wheels" / pip.name).hardlink_to(pip)
-    for module, text in modules.items():
-        wheel(release / "wheels", module, text)
-    environment = {**os.environ, "PYTHON": sys.executable}
-    subprocess.run(["bash", str(SCRIPT)], cwd=release, env=environment, check=True)
-    (releases / "current").unlink(missing_ok=True)
-    (releases / "current").symlink_to(name)
-    return release
+@dataclass
+class Host:
+    """Installs releases as the action plugin does; ``uploaded`` names the packages of the last upload."""
+
+    releases: Path
+    call: Callable[..., dict[str, Any]]
+    uploaded: set[str] = field(default_factory=set)
+
+    def run(self, name: str, more: dict[str, str] | None = None, **modules: str) -> dict[str, Any]:
+        """Install a release whose app says ``name`` and has ``more`` files; ``modules`` are dependencies."""
+        folder = self.releases.parent / "builds" / name
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "app.txt").write_text(wheel(folder, "app", name, more).name)
+        wheel(folder, "runtime", "", {"clusterkit/runtime/manifest.py": MANIFEST})
+        for module, text in modules.items():
+            wheel(folder, module, text)
+        archive = folder.with_name(f"{name}-cp3.tar")
+        with tarfile.open(archive, "w") as tar:
+            for path in folder.iterdir():
+                tar.add(path, path.name)
+        options = {"directory": str(self.releases), "id": name, "archive": str(archive), "keep": 2}
+        options |= {"app": "app", "cluster_file": "{}", **describe(archive)}
+        result = self.call("release_install", **options)
+        self.uploaded = {file.partition("-")[0] for file in result.get("missing", ())}
+        return self.call("release_install", upload=str(archive), **options) if self.uploaded else result
+
+    def install(self, name: str, more: dict[str, str] | None = None, **modules: str) -> Path:
+        """Install a release, and make it the current one."""
+        result = self.run(name, more, **modules)
+        assert not result["failed"], result
+        (self.releases / "current").unlink(missing_ok=True)
+        (self.releases / "current").symlink_to(name)
+        return self.releases / name
 
 
-def says(release: Path, command: str) -> str:
-    return subprocess.run(
-        [release / "venv" / "bin" / command], capture_output=True, text=True, check=True
-    ).stdout
+@pytest.fixture
+def host(tmp_path: Path, call: Callable[..., dict[str, Any]]) -> Host:
+    return Host(tmp_path / "releases", call)
 
 
-def module(release: Path, name: str) -> Path:
-    return next((release / "venv" / "lib").glob(f"python*/site-packages/{name}.py"))
+def says(release: Path, *commands: str) -> list[str]:
+    programs = (release / "venv" / "bin" / command for command in commands)
+    return [subprocess.check_output([program], text=True).strip() for program in programs]
 
 
-def test_a_release_has_exactly_its_own_wheels_and_links_what_has_not_changed(
-    tmp_path: Path, pip: Path
-) -> None:
-    one = install(tmp_path, pip, "one", app="first", library="same", dropped="old")
-    two = install(tmp_path, pip, "two", app="second", library="same", added="new")
-    assert module(two, "library").samefile(module(one, "library"))
-    assert [says(two, command) for command in ("app", "library", "added")] == ["second\n", "same\n", "new\n"]
-    assert [says(one, command) for command in ("app", "library", "dropped")] == ["first\n", "same\n", "old\n"]
+def installed(release: Path, pattern: str) -> Path:
+    return next(release.glob(f"venv/lib/python*/site-packages/{pattern}"))
+
+
+def environment(release: Path) -> Path:
+    return (release / "environment").resolve(strict=True)
+
+
+def test_a_code_only_release_uploads_only_the_app_and_reuses_the_environment(host: Host) -> None:
+    one = host.install("one", library="same")
+    two = host.install("two", library="same")
+    assert host.uploaded == {"app"}
+    assert environment(two) == environment(one)
+    assert not list(environment(two).glob("venv/**/app*"))
+    for file in ("library.py", "__pycache__/library.*.pyc"):
+        assert installed(two, file).samefile(installed(one, file))
+    assert says(one, "app") + says(two, "app", "library") == ["one", "two", "same"]
+    assert f"{two}/venv/bin/python" in (two / "venv/bin/library").read_text()
+    again = host.run("two", library="same")
+    assert (again["changed"], again["current"], host.uploaded) == (False, True, set())
+
+
+def test_changed_dependencies_get_a_new_environment_that_links_the_unchanged_ones(host: Host) -> None:
+    one = host.install("one", library="same", updated="old", dropped="old")
+    two = host.install("two", library="same", updated="new", added="new")
+    assert host.uploaded == {"app", "updated", "added"}
+    assert environment(two) != environment(one)
+    assert installed(two, "library.py").samefile(installed(one, "library.py"))
+    assert says(two, "library", "updated", "added") == ["same", "new", "new"]
+    assert says(one, "library", "updated", "dropped") == ["same", "old", "old"]
     assert not list(two.glob("venv/**/dropped*"))
-    assert (two / "venv/bin/library").read_text().startswith(f"#!{two}/venv/bin/python")
 
-    module(two, "library").write_text("def main():\n    print('changed by hand')\n")
-    three = install(tmp_path, pip, "three", app="second", library="same", added="new")
-    assert says(three, "library") == "same\n"
+
+def test_a_package_that_was_edited_by_hand_is_installed_again(host: Host) -> None:
+    one = host.install("one", library="same")
+    installed(one, "library.py").write_text("def main():\n    print('changed by hand')\n")
+    two = host.install("two", library="same")
+    assert host.uploaded == {"app", "library"}
+    assert says(two, "library") == ["same"]
+
+
+def test_an_interrupted_installation_is_started_again(host: Host) -> None:
+    one = host.install("one", library="same")
+    for written_last in (environment(one) / "wheels.index", one / "one-cp3.json"):
+        written_last.unlink()
+    installed(one, "app.py").unlink()
+    assert says(host.install("one", library="same"), "app", "library") == ["one", "same"]
+    assert host.uploaded == {"app", "library", "runtime"}
+
+
+def test_an_app_that_cannot_be_imported_leaves_no_manifest(host: Host) -> None:
+    result = host.run("one", {"app.py": "import no_such_module"})
+    assert result["import_failed"]
+    assert "no_such_module" in result["stderr"]
+    assert not list(host.releases.glob("*/*.json"))
+
+
+def test_data_files_and_scripts_are_installed_in_a_path_with_spaces(host: Host) -> None:
+    host.releases = host.releases.with_name("my releases")
+    files = {
+        "app-1.data/purelib/inner.py": "",
+        "app-1.data/data/share/notes.txt": "notes",
+        "app-1.data/scripts/tool": "#!python\nimport inner\nprint('tool')\n",
+    }
+    one = host.install("one", files, library="same")
+    assert says(one, "tool", "library") == ["tool", "same"]
+    assert (one / "venv/share/notes.txt").read_text() == "notes"
+
+
+def test_a_wheel_with_an_unknown_data_folder_is_refused(host: Host) -> None:
+    result = host.run("one", {"app-1.data/elsewhere/notes.txt": ""})
+    assert "app-1-py3-none-any.whl has a file outside of its installation folders" in result["msg"]
+
+
+def test_pruning_keeps_the_environments_of_kept_releases_and_of_running_processes(host: Host) -> None:
+    draining = host.install("draining", library="1")
+    of_flower = environment(host.install("second", library="2"))
+    programs = [place / "venv/bin/python" for place in (draining, of_flower)]
+    processes = [subprocess.Popen([python, "-c", "input()"], stdin=subprocess.PIPE) for python in programs]
+    try:
+        host.install("third", library="3")
+        previous, last = host.install("previous", library="4"), host.install("last", library="5")
+        assert {path.parent for path in host.releases.glob("*/venv")} == {
+            *(draining, previous, last, host.releases / "current")
+        }
+        kept = {of_flower, *map(environment, (draining, previous, last))}
+        assert set(host.releases.glob("environments/*")) == kept
+    finally:
+        for process in processes:
+            process.communicate(b"\n")
+    host.install("next", library="5")
+    assert set(host.releases.glob("environments/*")) == {environment(last)}
+    assert not draining.exists()

@@ -1,15 +1,21 @@
 ---
-# After a rollback to a release that was built before the kit had an exporter, the newest one that has it serves the metrics.
-- name: Find a release that has the metrics exporter
+# Flower and the exporter import nothing of the app. They run in the release's environment, so a release that changes only
+# the app's code restarts neither. A release that an earlier kit installed is its own environment. If it has no exporter,
+# the newest release that has one serves the metrics.
+- name: Find the environments of Flower and the metrics exporter
   ansible.builtin.shell:
     executable: /bin/sh
     chdir: "{{ flower_release_directory }}"
     cmd: |
+      environment() {
+        link=$(readlink "$1/environment") && echo "${link#../}" || echo "$1"
+      }
+      environment {{ flower_release | quote }}
       for id in {{ flower_release | quote }} $(ls -t --ignore=current); do
-        ls "$id"/venv/lib/python3*/site-packages/clusterkit/runtime/exporter.py >/dev/null 2>&1 && exec echo "$id"
+        ls "$id"/venv/lib/python3*/site-packages/clusterkit/runtime/exporter.py >/dev/null 2>&1 && environment "$id" && break
       done
       exit 0
-  register: __flower_exporter
+  register: __flower_found
   check_mode: false
   changed_when: false
   failed_when: false

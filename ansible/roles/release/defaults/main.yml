@@ -1,5 +1,4 @@
 ---
-release_python: /usr/bin/python3
 release_user: ""
 release_app_environment: ""
 release_outbox: ""

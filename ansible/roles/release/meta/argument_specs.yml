@@ -5,7 +5,7 @@ argument_specs:
     description:
       - Installs a release archive (a tar of wheels, built on the control machine for the host's Python) into a
         virtual environment of its own below O(release_directory), imports the app once and notes its task names,
-        which C(release_manifest) holds afterwards. Of the host it needs C(python3) with its standard library, no more.
+        which C(release_result.manifest) holds afterwards. Of the host it needs C(python3) with its standard library, no more.
       - An app that cannot be imported, or that has tasks for a queue that is not there, fails here, before any service
         is touched.
       - Everybody can read and run a release; only who installs it can change it. C(current) in
@@ -53,10 +53,6 @@ argument_specs:
         type: path
         required: true
         description: Directory on the host that holds one directory per release.
-      release_python:
-        type: path
-        default: /usr/bin/python3
-        description: Python the release's virtual environment is made with.
       release_user:
         type: str
         default: ""

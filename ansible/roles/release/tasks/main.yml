@@ -1,14 +1,17 @@
 ---
-- name: Look whether the release is there
-  ansible.builtin.import_tasks: read.yml
-
-- name: Install the release
-  ansible.builtin.include_tasks: install.yml
-  when: release_manifest.stdout | length == 0
-
-- name: Check that the app can be imported
-  ansible.builtin.include_tasks: import.yml
-  when: release_manifest.rc == 2
+# An app that cannot be imported fails here, before any service is switched to it.
+- name: Install the release and import the app
+  release_install:
+    directory: "{{ release_directory }}"
+    id: "{{ release_id }}"
+    archive: "{{ release_archive }}"
+    app: "{{ release_app }}"
+    cluster_file: "{{ release_cluster_file | to_json(sort_keys=true) }}"
+    app_environment: "{{ release_app_environment }}"
+    outbox: "{{ release_outbox }}"
+    user: "{{ release_user }}"
+    keep: "{{ release_keep }}"
+  register: release_result
 
 # Nobody could submit such a task. The command clusterkit says which tasks they are.
 - name: Check that the queues of its tasks are there
@@ -25,5 +28,5 @@
     fail_msg: "The release lacks these tasks: {{ __release_missing | join(', ') }}."
 
 - name: Point at the release
-  ansible.builtin.include_tasks: switch.yml
-  when: release_switch and release_manifest.rc != 0
+  ansible.builtin.import_tasks: switch.yml
+  when: release_switch and not release_result.current

@@ -30,10 +30,14 @@ if TYPE_CHECKING:
 
 #: Seconds new nodes have to come up and run a task.
 DEADLINE: Final = 120.0
-#: Seconds between two looks.
-_PAUSE: Final = 0.3
 #: Seconds an answer to a control command may take.
 _ANSWER: Final = 2.0
+#: A node that is still starting never answers, so the wait for its first answer is also the polling interval.
+#: It begins at these seconds, and grows with the time that the start has taken, for slow hosts and networks.
+_FIRST_ANSWER: Final = 0.2
+_GROWTH: Final = 0.1
+#: Probes for each idle node and look; the broker gives them to all of a queue's consumers in turn.
+_PROBES: Final = 4
 
 
 @dataclass(frozen=True)
@@ -65,21 +69,22 @@ def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict
     lacks = dict.fromkeys(pending, "does not answer")
     connection = app.connection_for_write()  # not opened: it knows which errors mean that it was lost
     passing = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
-    give_up_at = time.monotonic() + deadline
-    while pending and time.monotonic() < give_up_at:
+    began = time.monotonic()
+    while pending and (waited := time.monotonic() - began) < deadline:
+        interval = min(max(_FIRST_ANSWER, waited * _GROWTH), _ANSWER)
         try:
-            _look(app, pending, lacks)
+            _look(app, pending, lacks, interval)
         except passing as error:
             lacks.update(dict.fromkeys(pending, f"cannot be asked: {error}"))
-        time.sleep(_PAUSE if pending else 0)
+        time.sleep(interval / 4 if pending else 0)
     return {name: lacks[name] for name in pending}
 
 
-def _look(app: Celery, pending: dict[str, Pair], lacks: dict[str, str]) -> None:
-    """Ask the pending nodes once; take out of ``pending`` those that serve."""
-    inspect = app.control.inspect(destination=list(pending), timeout=_ANSWER, limit=len(pending))
-    stats: dict[str, Any] = inspect.stats() or {}
-    queues: dict[str, Any] = (inspect.active_queues() or {}) if stats else {}
+def _look(app: Celery, pending: dict[str, Pair], lacks: dict[str, str], timeout: float) -> None:
+    """Ask the pending nodes once, waiting ``timeout`` seconds; take out of ``pending`` those that serve."""
+    stats: dict[str, Any] = app.control.inspect([*pending], timeout=timeout, limit=len(pending)).stats() or {}
+    alive = app.control.inspect([*stats], timeout=_ANSWER, limit=len(stats))
+    queues: dict[str, Any] = (alive.active_queues() or {}) if stats else {}
     for name, found in stats.items():
         pair = pending[name]
         missing = set(pair.queues) - {queue["name"] for queue in queues.get(name, ())}
@@ -87,8 +92,7 @@ def _look(app: Celery, pending: dict[str, Pair], lacks: dict[str, str]) -> None:
             lacks[name] = f"does not consume {', '.join(sorted(missing))}"
         elif not found.get("total"):
             lacks[name] = "consumes its queues, but has begun no task"
-            # The broker gives messages to the consumers in turn; whoever runs them, they are gone at once.
-            for _ in range(2):
+            for _ in range(_PROBES):
                 app.send_task(PROBE, queue=pair.queues[0], ignore_result=True)
         else:
             del pending[name]

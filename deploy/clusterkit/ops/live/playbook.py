@@ -62,8 +62,7 @@ class Task(StrEnum):
     CHECK_TASKS = "Check that the release has the required tasks"
     COUNT_MESSAGES = "Count the messages of each queue"
     FIND_PROBLEMS = "Find all problems of the host"
-    IMPORT_APP = "Import the app once"
-    """It fails when the release's app cannot be imported."""
+    INSTALL_RELEASE = "Install the release and import the app"
     KEEP_RESTART = "Keep how the restart went"
     LIST_FILES = "List what the kit has there"
     LIST_RELEASES = "List the releases"
@@ -72,7 +71,6 @@ class Task(StrEnum):
     ASK_NODE = "Ask the node what it runs"
     READ_AUTHORITY = "Read the host's certificate authority"
     READ_LOGS = "Read the logs"
-    READ_TASK_NAMES = "Read the release's task names"
     RUN_HOOK = "Run the hook"
     RUN_SCRIPT = "Run the host's script"
     SETTLE_QUEUES = "Enable feature flags, and give each queue a member on every node"
@@ -113,8 +111,8 @@ class Outcome:
 
     def manifest(self) -> dict[str, Any]:
         """Return what the release has to offer that was installed, or found installed."""
-        found = next(iter(self.of(Task.READ_TASK_NAMES).values()))
-        manifest: dict[str, Any] = json.loads(found["stdout"])
+        found = next(iter(self.of(Task.INSTALL_RELEASE).values()))
+        manifest: dict[str, Any] = found["manifest"]
         return manifest
 
     def of(self, task: Task) -> dict[str, dict[str, Any]]:
@@ -406,7 +404,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
             problems,
             next_step="mend them and run the command again",
         )
-    if any(failure.task == Task.IMPORT_APP for failure in outcome.failures):
+    if any(failure.result.get("import_failed") for failure in outcome.failures):
         return ReleaseError(
             "the app cannot be used, so nothing was switched to it:\n"
             + redacted(str(outcome.failures[0]), secrets),

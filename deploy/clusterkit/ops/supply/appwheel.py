@@ -7,8 +7,11 @@ import sys
 import tempfile
 import zipfile
 from dataclasses import dataclass
+from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
+
+from packaging.requirements import Requirement
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.supply import plainfolder, project, repository
@@ -121,8 +124,25 @@ def build(folder: Path, target: Path) -> Path:
         # Not --quiet: what the build back end says would be missing. The interpreter is named, or a project's
         # .python-version would ask for the one that its developers have.
         command = ["uv", "build", "--wheel", "--python", sys.executable, "--out-dir", str(target)]
+        if _has_build_requirements(folder):
+            command.append("--no-build-isolation")
         run([*command, str(source)], f"building {folder}")
     return next(target.glob("*.whl"))
+
+
+def _has_build_requirements(folder: Path) -> bool:
+    """Whether the project needs only the setuptools of the kit's environment, and has no build code.
+
+    An isolated environment would install and compile setuptools again, which is most of a small build.
+    """
+    system = plainfolder.pyproject(folder).get("build-system", {})
+    if system.get("build-backend") != "setuptools.build_meta" or (folder / "setup.py").exists():
+        return False
+    try:
+        (wanted,) = map(Requirement, system.get("requires", ()))
+        return wanted.name == "setuptools" and not wanted.extras and version(wanted.name) in wanted.specifier
+    except (ValueError, PackageNotFoundError):
+        return False
 
 
 def _uses_uv(folder: Path) -> bool:

@@ -74,23 +74,31 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         kit = {target: pool.submit(wheels.kit_wheels, lock, cache, target) for target in targets}
         app = making.result()
         _check_fits(app.wheel, targets)
-        built = _release(
-            builds, _digest([*_contents(app), _wheel_digest(own.result()), _file_digest(lock)]), targets
-        )
+        same_kit = [_wheel_digest(own.result()), _file_digest(lock)]
+        built = _release(builds, _digest([*_contents(app), *same_kit]), targets)
         missing = {
             target: work / f"{target}.tar" for target, place in built.archives.items() if not place.exists()
         }
-        if missing:
+        # While the app requires the same, it keeps the dependencies that were resolved for it.
+        resolved = builds / f"requirements-{_digest([wheelhouse.requirements(app), *same_kit])}.json"
+        if earlier := _built_before(resolved, missing):
+            for target, archive in missing.items():
+                wheelhouse.repack(archive, app, earlier.archives[target])
+            beside, pinned = json.loads(resolved.read_text())["beside"], True
+        else:
             report("resolving what the app needs besides")
-        packed = [
-            pool.submit(wheelhouse.pack, archive, app, own.result(), kit[target].result(), target)
-            for target, archive in missing.items()
-        ]
-        beside = {str(folder): tree_digest(folder) for done in packed for folder in done.result()}
+            packed = [
+                pool.submit(wheelhouse.pack, archive, app, own.result(), kit[target].result(), target)
+                for target, archive in missing.items()
+            ]
+            beside = {str(folder): tree_digest(folder) for done in packed for folder in done.result().beside}
+            pinned = all(done.result().pinned for done in packed)
         if beside:
             built = _release(builds, _digest([built.id, *sorted(beside.values())]), targets)
         for target, archive in missing.items():
             archive.rename(built.archives[target])
+        if missing and pinned:
+            resolved.write_text(json.dumps({"release": built.id, "beside": beside}))
     # What was beside it in a git repository is that commit's.
     noted = beside if cluster.app.kind == "path" else {}
     known.write_text(json.dumps({"release": built.id, "beside": noted}))

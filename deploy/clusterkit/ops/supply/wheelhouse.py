@@ -13,7 +13,9 @@ import sys
 import tarfile
 import tempfile
 import tomllib
+import zipfile
 from collections import Counter
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
@@ -45,13 +47,25 @@ _COMPILE: Final = (
 _WHEELS: Final = ["--only-binary", ":all:"]
 #: How uv names a project on this machine: ``-e ../shared``, ``shared @ file:///home/me/shared``.
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")
+_PIN: Final = re.compile(r"[\w.\[\],-]+==")
+#: Another file that a ``requirements.txt`` names.
+_INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S+)", re.MULTILINE)
 
 
-def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> set[Path]:
-    """Make ``archive``, a tar with all wheels for hosts like ``target`` and a ``requirements.txt``.
+@dataclass(frozen=True)
+class Resolved:
+    """Where the app's dependencies came from."""
 
-    ``runtime`` is the kit's own wheel, and ``kit`` a folder with those that the kit was tested with. Returned
-    are the folders of other projects on this machine that the app needs, as in a monorepo.
+    beside: frozenset[Path]
+    """Folders of other projects on this machine that the app needs, as in a monorepo."""
+    pinned: bool
+    """Whether all others are versions of an index. A URL or a file can change without its requirement."""
+
+
+def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> Resolved:
+    """Make ``archive``: a tar of all wheels for hosts like ``target``, ``requirements.txt`` and ``app.txt``.
+
+    ``runtime`` is the kit's own wheel, and ``kit`` a folder with those that the kit was tested with.
 
     Raises:
         ReleaseError: something the app needs cannot be had for ``target``, or not together with the kit.
@@ -60,18 +74,60 @@ def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> s
         folder = Path(temporary)
         for wheel in [*kit.glob("*.whl"), runtime, app.wheel]:
             shutil.copy(wheel, folder)
-        beside = _complete(folder, app, _name(runtime), target)
-        # A host runs pip out of its wheel, and has no need of it in the release.
-        wheels = sorted(wheel for wheel in folder.glob("*.whl") if _name(wheel) != "pip")
-        _write(folder / "requirements.txt", (f"{_name(wheel)}=={_version(wheel)}" for wheel in wheels))
-        with tarfile.open(archive, "w") as tar:
-            for path in sorted(folder.glob("[!.]*")):
-                tar.add(path, arcname=path.name)
-    return beside
+        resolved = _complete(folder, app, _name(runtime), target)
+        _archive(archive, folder, app)
+    return resolved
 
 
-def _complete(folder: Path, app: App, runtime: str, target: Target) -> set[Path]:
-    """Fetch what ``folder`` lacks, and drop versions that the app cannot use; return projects built here."""
+def repack(archive: Path, app: App, earlier: Path) -> None:
+    """Make ``archive`` with the dependencies in ``earlier``, whose app had the same :func:`requirements`."""
+    with tempfile.TemporaryDirectory(dir=archive.parent) as temporary, tarfile.open(earlier) as tar:
+        folder = Path(temporary)
+        for member in tar:
+            wheel, source = folder / Path(member.name).name, tar.extractfile(member)
+            if source and wheel.suffix == ".whl" and _name(wheel) != _name(app.wheel):
+                with wheel.open("wb") as file:
+                    shutil.copyfileobj(source, file)
+        shutil.copy(app.wheel, folder)
+        _archive(archive, folder, app)
+
+
+def _archive(archive: Path, folder: Path, app: App) -> None:
+    # An image runs pip out of its wheel, and has no need of it in the release.
+    wheels = sorted(wheel for wheel in folder.glob("*.whl") if _name(wheel) != "pip")
+    _write(folder / "requirements.txt", (f"{_name(wheel)}=={_version(wheel)}" for wheel in wheels))
+    # Hosts share all other wheels between releases (role release).
+    _write(folder / "app.txt", [app.wheel.name])
+    with tarfile.open(archive, "w") as tar:
+        for path in sorted(folder.glob("[!.]*")):
+            tar.add(path, arcname=path.name)
+
+
+def requirements(app: App) -> str:
+    """Return a text that changes with what ``app`` requires, but not with its code or its own version."""
+    name = _name(app.wheel)
+    with zipfile.ZipFile(app.wheel) as wheel:
+        found = [one for one in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", one)]
+        lines = [line for one in found for line in wheel.read(one).partition(b"\n\n")[0].splitlines()]
+    parts: list[object] = [name, app.extras, [line for line in lines if line.startswith(b"Requires-")]]
+    files = [path for path in (app.requirements, app.lock, app.folder and app.folder / "uv.toml") if path]
+    for path in files:  # which grows
+        text = path.read_text(errors="replace") if path.is_file() else ""
+        if path == app.lock or path.name == "pyproject.toml":
+            content = tomllib.loads(text)
+            for package in [content.get("project", {}), *content.get("package", [])]:
+                if package is content.get("project") or canonicalize_name(package.get("name", "")) == name:
+                    package.pop("version", None)
+            parts.append(content)
+        else:
+            parts.append(text)
+            included = {(path.parent / other).resolve() for other in _INCLUDE.findall(text)}
+            files += sorted(included.difference(files))
+    return repr(parts)
+
+
+def _complete(folder: Path, app: App, runtime: str, target: Target) -> Resolved:
+    """Fetch what ``folder`` lacks, and drop versions that the app cannot use."""
     there = {_name(wheel): wheel for wheel in folder.glob("*.whl")}
     missing, beside = [], set()
     for line in _resolve(there, app, runtime, target):
@@ -85,9 +141,10 @@ def _complete(folder: Path, app: App, runtime: str, target: Target) -> set[Path]
             there.get(name, folder / "none").unlink(missing_ok=True)
     for project in beside:
         build(project, folder)
-    if any(line and not line.startswith("--") for line in missing):
+    packages = [line for line in missing if line and not line.startswith("--")]
+    if packages:
         fetch(missing, folder, target, app.folder)
-    return beside
+    return Resolved(frozenset(beside), all(_PIN.match(line) for line in packages))
 
 
 def _resolve(there: dict[str, Path], app: App, runtime: str, target: Target) -> list[str]:

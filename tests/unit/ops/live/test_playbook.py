@@ -238,7 +238,8 @@ def test_what_failed_tells_no_secret_of_the_app(inventory: Inventory) -> None:
     cluster = inventory.load()
     given = packed({"DATABASE_URL": "postgres://me:hunter22@db", "LOG": "json"})
     secrets = playbook._secrets(cluster, {"cluster_app_environments": {"scheduler": given, "worker-cpu": ""}})
-    outcome = playbook.Outcome(failures=[failure("h1", playbook.Task.IMPORT_APP, "json: hunter22 is wrong")])
-    assert "h1: Import the app once: json: *** is wrong" in str(
+    result = {"msg": "json: hunter22 is wrong", "import_failed": True}
+    outcome = playbook.Outcome(failures=[playbook.Failure("Import the app", "h1", result)])
+    assert "h1: Import the app: json: *** is wrong" in str(
         playbook._error(cluster, outcome, None, "send", secrets)
     )

@@ -13,7 +13,7 @@ import pytest
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model import app_source
-from clusterkit.ops.supply import release
+from clusterkit.ops.supply import release, wheelhouse
 from clusterkit.ops.supply.release import Release, Target, own_target
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -73,6 +73,21 @@ def test_the_same_contents_are_the_same_release(project: Path, tmp_path: Path) -
     assert build(tmp_path, "plain") == first
     (project / "plain.py").write_text("colour = 'blue'\n")
     assert build(tmp_path, "plain").id != first.id
+
+
+def test_dependencies_are_resolved_again_only_when_the_requirements_change(
+    project: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = names(build(tmp_path, "plain").archives[OWN])
+    file = project / "pyproject.toml"
+    (project / "plain.py").write_text("colour = 'blue'\n")
+    file.write_text(file.read_text().replace('version = "1"', 'version = "2"'))
+    with monkeypatch.context() as patch:
+        patch.delattr(wheelhouse, "pack")
+        second = names(build(tmp_path, "plain").archives[OWN])
+    assert set(first) ^ set(second) == {"plain-1-py3-none-any.whl", "plain-2-py3-none-any.whl"}
+    file.write_text(file.read_text().replace('version = "2"', 'version = "2"\ndependencies = ["iniconfig"]'))
+    assert any(name.startswith("iniconfig-") for name in names(build(tmp_path, "plain").archives[OWN]))
 
 
 def test_the_kits_own_wheel_is_built_once_for_all_clusters(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,11 +48,11 @@ def kit(tmp_path: Path) -> Path:
 
 def pack(folder: Path, kit: Path, app: App) -> tuple[set[Path], list[str]]:
     """Return the projects beside the app, and the pins of what hosts install."""
-    beside = wheelhouse.pack(folder / "release.tar", app, wheel(folder, "runtime"), kit, own_target())
+    resolved = wheelhouse.pack(folder / "release.tar", app, wheel(folder, "runtime"), kit, own_target())
     with tarfile.open(folder / "release.tar") as tar:
         pins = tar.extractfile("requirements.txt")
         assert pins
-        return beside, pins.read().decode().split()
+        return set(resolved.beside), pins.read().decode().split()
 
 
 def test_of_a_package_that_the_app_has_in_another_version_only_that_is_installed(
@@ -144,3 +144,33 @@ def test_lines_of_every_file_that_the_requirements_name_are_found(tmp_path: Path
     with pytest.raises(ReleaseError) as refused:
         pack(tmp_path, kit, app)
     assert refused.value.next_step.endswith("more/base.txt:2: Redis[hiredis] < 5")
+
+
+def test_requirements_follow_included_files_and_locked_versions_but_not_the_apps_own(tmp_path: Path) -> None:
+    needs, base, lock = (tmp_path / name for name in ("requirements.txt", "base.txt", "uv.lock"))
+    needs.write_text("-r base.txt\n")
+
+    def requirements(included: str, locked: int, own: int) -> str:
+        base.write_text(included)
+        packages = {"colours": locked, "shop": own}.items()
+        lock.write_text("".join(f"[[package]]\nname = '{name}'\nversion = '{v}'\n" for name, v in packages))
+        return wheelhouse.requirements(App(wheel(tmp_path, "shop", str(own)), "", tmp_path, needs, lock))
+
+    first = requirements("colours", 1, 1)
+    assert requirements("colours", 1, 2) == first
+    assert requirements("colours", 2, 1) != first
+    assert requirements("colours<3", 1, 1) != first
+
+
+@pytest.mark.parametrize(
+    ("line", "pinned"), [("brushes", True), ("./index/brushes-1-py3-none-any.whl", False)]
+)
+def test_a_dependency_that_is_a_file_does_not_count_as_pinned(
+    tmp_path: Path, kit: Path, line: str, pinned: bool
+) -> None:
+    wheel(tmp_path / "index", "brushes")
+    needs = tmp_path / "requirements.txt"
+    needs.write_text(f"--no-index\n--find-links index\n{line}\n")
+    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=needs)
+    resolved = wheelhouse.pack(tmp_path / "release.tar", app, wheel(tmp_path, "runtime"), kit, own_target())
+    assert resolved.pinned == pinned

@@ -1,0 +1,59 @@
+"""Ansible action: run the module of this name, and upload the wheels of the release that the host lacks."""
+
+from __future__ import annotations
+
+import hashlib
+import tarfile
+import tempfile
+import zipfile
+from typing import Any
+
+from ansible.plugins.action import ActionBase
+
+# The member of an archive that names the app's own wheel. Archives of earlier versions of the kit have none.
+_APP = "app.txt"
+
+
+def describe(archive: tarfile.TarFile) -> dict[str, Any]:
+    """Return the module's options `wheels` and `app_wheels` for a release's archive.
+
+    A digest covers the wheel's contents, not the file: a wheel that is built again has other timestamps.
+    """
+    wheels, own = {}, []
+    for member in archive:
+        file = archive.extractfile(member)
+        if file and member.name == _APP:
+            own = file.read().decode().split()
+        elif file and member.name.endswith(".whl"):
+            with zipfile.ZipFile(file) as wheel:
+                files = sorted((one.filename, one.file_size, one.CRC) for one in wheel.infolist())
+            wheels[member.name] = hashlib.sha256(repr((member.name, files)).encode()).hexdigest()[:32]
+    return {"wheels": wheels, "app_wheels": own}
+
+
+class ActionModule(ActionBase):
+    """Runs the module, and again with an upload if it returns `missing`."""
+
+    def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Return the module's result."""
+        result: dict[str, Any] = super().run(tmp, task_vars)
+        with tarfile.open(self._task.args["archive"]) as archive:
+            arguments = {**self._task.args, **describe(archive)}
+            found = self._execute_module(module_args=arguments, task_vars=task_vars)
+            if "missing" not in found:
+                return {**result, **found}
+            folder = self._connection._shell.tmpdir or self._make_tmp_path()  # noqa: SLF001 - as Ansible's do
+            try:
+                arguments["upload"] = f"{folder.rstrip('/')}/wheels.tar"
+                self._upload(archive, found["missing"], arguments["upload"])
+                return {**result, **self._execute_module(module_args=arguments, task_vars=task_vars)}
+            finally:
+                self._remove_tmp_path(folder)
+
+    def _upload(self, archive: tarfile.TarFile, names: list[str], path: str) -> None:
+        with tempfile.NamedTemporaryFile() as file:
+            with tarfile.open(fileobj=file, mode="w") as part:
+                for name in names:
+                    part.addfile(archive.getmember(name), archive.extractfile(name))
+            file.flush()
+            self._transfer_file(file.name, path)

@@ -1,0 +1,228 @@
+"""Fill a virtual environment from wheels, with hard links to the files that another one already has.
+
+Hosts have only the standard library, and pip needs seconds to start from its wheel. The wheels are resolved
+already, so installing one is the unpacking that the "Binary distribution format" specification describes.
+"""
+
+from __future__ import annotations
+
+import compileall
+import configparser
+import functools
+import importlib.util
+import json
+import multiprocessing
+import os
+import re
+import shlex
+import shutil
+import sys
+import venv
+import zipfile
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ansible.module_utils.clusterkit_files import replace
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+
+_PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
+_PACKAGES = f"lib/{_PYTHON}/site-packages"
+# Where the folders of a wheel's `.data` directory go.
+_SCHEME = {
+    "purelib": _PACKAGES,
+    "platlib": _PACKAGES,
+    "scripts": "bin",
+    "data": "",
+    "headers": f"include/site/{_PYTHON}",
+}
+_SCRIPT = """\
+import sys
+from {module} import {name}
+if __name__ == "__main__":
+    sys.exit({function}())
+"""
+_ENTRY_POINT = re.compile(r"(?P<module>[\w.]+)\s*:\s*(?P<function>(?P<name>\w+)[\w.]*)")
+# Linux before 5.1 cuts a longer `#!` line off (execve(2)).
+_LONGEST_SHEBANG = 127
+# Services do not import pip, nor the test suites that packages bring along.
+_NOT_COMPILED = re.compile(r"site-packages/(pip/|.+/tests?/)")
+# Files that one process compiles at a time.
+_CHUNK = 32
+
+
+class Venv:
+    """The virtual environment `directory`/venv, for the Python that runs this code.
+
+    `directory`/wheels.index is written last, and lists the files of each wheel by the wheel's digest, with
+    size and modification time. Without it the installation was interrupted.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "venv"
+        self._index = directory / "wheels.index"
+
+    @functools.cached_property
+    def intact(self) -> dict[str, list[str]]:
+        """Digest -> relative paths, of the installed wheels whose files are all unchanged."""
+        try:
+            index = json.loads(self._index.read_bytes())
+        except (OSError, ValueError):
+            return {}
+        if index["python"] != _interpreter():
+            return {}
+        return {
+            digest: list(files)
+            for digest, files in index["wheels"].items()
+            if all(self._stamp(name) == stamp for name, stamp in files.items())
+        }
+
+    def _stamp(self, name: str) -> list[int] | None:
+        try:
+            found = os.stat(f"{self.path}/{name}")  # noqa: PTH116 - pathlib takes longer than the call
+        except OSError:
+            return None
+        return [found.st_size, found.st_mtime_ns]
+
+    def clear(self) -> None:
+        """Remove the environment, the index first."""
+        self._index.unlink(missing_ok=True)
+        shutil.rmtree(self.path, ignore_errors=True)
+        self.intact = {}
+
+    def install(self, wheels: Mapping[str, str], source: Venv, folder: Path) -> None:
+        """Install the missing or changed `wheels` (file name -> digest): from `source`, else from `folder`.
+
+        Raises:
+            OSError, ValueError, zipfile.BadZipFile: a wheel cannot be installed.
+        """
+        if not self.intact:
+            self.clear()
+            venv.EnvBuilder(symlinks=True).create(self.path)
+        files, unpacked = dict(self.intact), []
+        for name, digest in wheels.items():
+            if digest in files:
+                continue
+            if digest in source.intact:
+                files[digest] = source.intact[digest]
+                self._link(source, files[digest])
+            else:
+                files[digest] = list(self._unpack(folder / name))
+                unpacked += files[digest]
+        self._compile(unpacked)
+        stamps = {digest: {name: self._stamp(name) for name in names} for digest, names in files.items()}
+        replace(self._index, json.dumps({"python": _interpreter(), "wheels": stamps}).encode(), 0o644)
+        self.intact = files
+
+    def _link(self, source: Venv, names: Collection[str]) -> None:
+        """Link files of `source` with their bytecode; copy its scripts, which name their interpreter."""
+        cached = [importlib.util.cache_from_source(name) for name in names if name.endswith(".py")]
+        cached = [name for name in cached if source._stamp(name)]
+        for folder in {name.rpartition("/")[0] for name in (*names, *cached)}:
+            (self.path / folder).mkdir(parents=True, exist_ok=True)
+        theirs = source._shebang()
+        for name in (*names, *cached):
+            old, new = f"{source.path}/{name}", f"{self.path}/{name}"
+            if name.startswith("bin/") and (script := Path(old).read_bytes()).startswith(theirs):
+                self._write(name, self._shebang() + script.removeprefix(theirs), executable=True)
+                continue
+            try:
+                os.link(old, new)
+            except OSError:  # two wheels have this file, or the file system has no hard links
+                Path(new).unlink(missing_ok=True)
+                shutil.copy2(old, new)
+
+    def _unpack(self, wheel: Path) -> Iterator[str]:
+        """Install `wheel`, and yield the relative paths of its files."""
+        with zipfile.ZipFile(wheel) as archive:
+            for member in archive.infolist():
+                if member.is_dir():
+                    continue
+                name, content = _place(member.filename, wheel), archive.read(member)
+                script = name.startswith("bin/")
+                if script and content.startswith(b"#!python"):
+                    content = self._shebang() + content.partition(b"\n")[2]
+                yield self._write(
+                    name, content, executable=script or bool(member.external_attr >> 16 & 0o111)
+                )
+                if re.fullmatch(r"[^/]+\.dist-info/entry_points\.txt", member.filename):
+                    for command, code in _commands(content.decode(), wheel):
+                        yield self._write(f"bin/{command}", self._shebang() + code.encode(), executable=True)
+
+    def _write(self, name: str, content: bytes, *, executable: bool) -> str:
+        """Write a new file: an existing one may be linked to another environment. Return `name`."""
+        path = self.path / name
+        flags, mode = os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o755 if executable else 0o644
+        try:
+            handle = os.open(path, flags, mode)
+        except (FileNotFoundError, FileExistsError):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.unlink(missing_ok=True)
+            handle = os.open(path, flags, mode)
+        with os.fdopen(handle, "wb") as file:
+            file.write(content)
+        return name
+
+    def _shebang(self) -> bytes:
+        python = f"{self.path}/bin/python"
+        if len(f"#!{python}".encode()) <= _LONGEST_SHEBANG and not re.search(r"\s", python):
+            return f"#!{python}\n".encode()
+        # As pip does: a command for the shell that is a string for Python.
+        return f"#!/bin/sh\n'''exec' {shlex.quote(python)} \"$0\" \"$@\"\n' '''\n".encode()
+
+    def _compile(self, names: Collection[str]) -> None:
+        """Compile on all cores: the services' users cannot write bytecode here.
+
+        A file that cannot be compiled, such as a template that ends with .py, matters only when imported.
+        """
+        paths = [
+            f"{self.path}/{name}"
+            for name in names
+            if name.startswith(_PACKAGES) and name.endswith(".py") and not _NOT_COMPILED.search(name)
+        ]
+        compile_file = functools.partial(compileall.compile_file, force=True, quiet=2)
+        processes = min(os.cpu_count() or 1, len(paths) // _CHUNK + 1)
+        with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
+            list(pool.map(compile_file, paths, chunksize=_CHUNK))
+
+
+def _interpreter() -> str:
+    """Return what tells this Python from one for which an environment is of no use."""
+    return f"{_PYTHON} {sys.base_prefix}"
+
+
+def _place(member: str, wheel: Path) -> str:
+    """Return where a member of `wheel` belongs, relative to the environment.
+
+    Raises:
+        ValueError: it has no place in the environment.
+    """
+    parts = member.split("/")
+    folder: str | None = _PACKAGES
+    if parts[0].endswith(".data") and parts[2:]:
+        folder, parts = _SCHEME.get(parts[1]), parts[2:]
+    if folder is None or not parts[0] or ".." in parts:
+        raise ValueError(f"{wheel.name} has a file outside of its installation folders: {member}")
+    return "/".join([folder, *parts] if folder else parts)
+
+
+def _commands(entry_points: str, wheel: Path) -> Iterator[tuple[str, str]]:
+    """Yield name and code of each script in an entry_points.txt ("Entry points specification").
+
+    Raises:
+        ValueError: one is malformed.
+    """
+    parser = configparser.ConfigParser(delimiters=("=",), interpolation=None, strict=False)
+    parser.optionxform = str  # type: ignore[assignment, method-assign]
+    try:
+        parser.read_string("\n".join(line.strip() for line in entry_points.splitlines()))
+    except configparser.Error as error:
+        raise ValueError(f"{wheel.name} has a malformed entry_points.txt: {error}") from None
+    for section in filter(parser.has_section, ("console_scripts", "gui_scripts")):
+        for command, target in parser.items(section):
+            match = _ENTRY_POINT.match(target)
+            if not match or "/" in command:
+                raise ValueError(f"{wheel.name} has a malformed script: {command} = {target}")
+            yield command, _SCRIPT.format_map(match.groupdict())
