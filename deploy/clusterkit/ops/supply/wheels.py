@@ -5,16 +5,21 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import shutil
+import ssl
 import sys
 import tempfile
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from platform import machine as own_machine
 from typing import TYPE_CHECKING
+from urllib.parse import unquote, urlsplit
+from urllib.request import urlopen
 
 from packaging.requirements import Requirement
 from packaging.tags import compatible_tags, cpython_tags
-from packaging.utils import parse_wheel_filename
+from packaging.utils import canonicalize_name, parse_wheel_filename
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.supply.tools import run
@@ -28,6 +33,8 @@ if TYPE_CHECKING:
 GLIBC = 36
 #: Minor version of the oldest glibc that wheels are tagged with (PEP 600).
 _OLDEST_GLIBC = 5
+#: Wheels that are downloaded at a time, and the seconds for which a server may be silent (pip's default).
+_DOWNLOADS, _TIMEOUT = 8, 15
 
 
 @dataclass(frozen=True, order=True)
@@ -75,9 +82,10 @@ class Target:
 
     def takes(self, wheel: Path) -> bool:
         """Tell whether ``wheel`` can be installed there."""
-        return not parse_wheel_filename(wheel.name)[3].isdisjoint(self._tags())
+        return not parse_wheel_filename(wheel.name)[3].isdisjoint(self.tags())
 
-    def _tags(self) -> Iterator[Tag]:
+    def tags(self) -> Iterator[Tag]:
+        """Yield the tags of the wheels that can be installed there, the best first."""
         yield from cpython_tags(self.version, platforms=self.platforms)
         yield from compatible_tags(self.version, f"cp{self.python.replace('.', '')}", self.platforms)
 
@@ -99,16 +107,54 @@ def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache) as temporary:
         # pip looks at markers with the Python that runs it, so it gets a file without any.
-        wanted = Path(temporary) / "requirements.txt"
-        wanted.write_text("".join(f"{line}\n" for line in _locked(lock, target)))
-        doing = f"fetching the wheels of {lock.parent.name}/{lock.name} for Python {target.python}"
-        _download(["--require-hashes", "-r", str(wanted)], Path(temporary) / "wheels", target, doing)
+        wanted, fetched = Path(temporary) / "requirements.txt", Path(temporary) / "wheels"
+        fetched.mkdir()
+        if rest := _download_in_parallel(list(_locked(lock, target)), fetched, target):
+            wanted.write_text("".join(f"{line}\n" for line in rest))
+            doing = f"fetching the wheels of {lock.parent.name}/{lock.name} for Python {target.python}"
+            _download(["--require-hashes", "-r", str(wanted)], fetched, target, doing)
         try:
-            (Path(temporary) / "wheels").rename(folder)
+            fetched.rename(folder)
         except OSError:
             if not folder.exists():  # another cluster's command was faster
                 raise
     return folder
+
+
+def _download_in_parallel(pins: list[str], folder: Path, target: Target) -> list[str]:
+    """Download the wheels of ``pins``, lines with hashes, from where uv finds them; return the lines left.
+
+    pip downloads one wheel at a time. It gets what fails here, such as wheels of an index with a login.
+    """
+    command = ["uv", "pip", "compile", "--quiet", "--no-deps", "--format=pylock.toml"]
+    command += ["--python", sys.executable, "--python-version", target.python]
+    command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
+    try:
+        with _file([pin.split()[0] for pin in pins]) as name:
+            packages = tomllib.loads(run([*command, name], "")).get("packages", [])
+    except ReleaseError:
+        return pins
+    urls = {one["name"]: [wheel.get("url", "") for wheel in one.get("wheels", ())] for one in packages}
+    tags, context = list(target.tags()), ssl.create_default_context()
+
+    def download(pin: str) -> bool:
+        offers = {
+            tag: (name, url)
+            for url in urls.get(canonicalize_name(pin.partition("==")[0]), ())
+            if url.startswith("https://") and (name := Path(unquote(urlsplit(url).path)).name)
+            for tag in parse_wheel_filename(name)[3]
+        }
+        name, url = next(offers[tag] for tag in tags if tag in offers)
+        with urlopen(url, timeout=_TIMEOUT, context=context) as response:  # noqa: S310 - HTTPS only
+            content = response.read()
+        if f"--hash=sha256:{hashlib.sha256(content).hexdigest()}" not in pin.split():
+            return False
+        (folder / name).write_bytes(content)
+        return True
+
+    with ThreadPoolExecutor(_DOWNLOADS) as pool:
+        downloads = {pin: pool.submit(download, pin) for pin in pins}
+    return [pin for pin, done in downloads.items() if done.exception() or not done.result()]
 
 
 def _kit_folder(lock: Path, cache: Path, target: Target) -> Path:

@@ -60,12 +60,20 @@ def test_wheels_that_another_command_fetched_first_are_taken(
     lock.write_text("always==1 --hash=sha256:aa\n")
 
     def fetch(_: list[str], folder: Path, target: Target, doing: str) -> None:
-        folder.mkdir()
         (folder / "slower.whl").touch()
         theirs = wheels._kit_folder(lock, tmp_path / "cache", target)
         theirs.mkdir()
         (theirs / "faster.whl").touch()
 
+    monkeypatch.setattr(wheels, "_download_in_parallel", lambda pins, *_: pins)
     monkeypatch.setattr(wheels, "_download", fetch)
     folder = wheels.kit_wheels(lock, tmp_path / "cache", TRIXIE)
     assert [path.name for path in folder.iterdir()] == ["faster.whl"]
+
+
+def test_a_wheel_is_kept_only_if_it_has_a_locked_hash(tmp_path: Path) -> None:
+    locked = wheels._locked(Path(__file__).parents[4] / "requirements/worker.txt", BOOKWORM)
+    pins = {pin.partition("==")[0]: pin for pin in locked}
+    other_hash = f"{pins['vine'].split()[0]} --hash=sha256:{'0' * 64}"
+    assert wheels._download_in_parallel([pins["six"], other_hash], tmp_path, BOOKWORM) == [other_hash]
+    assert [path.name.partition("-")[0] for path in tmp_path.iterdir()] == ["six"]
