@@ -133,7 +133,7 @@ class Release:
     def __init__(self, options: dict[str, Any]) -> None:
         self._options = options
         self._releases = Path(options["directory"])
-        self._path = self._releases / options["id"]
+        self._path: Path = self._releases / options["id"]
         # Written after the import: a release without it is installed again. It is named after the archive,
         # because a virtual environment is of no use once the host has another Python.
         self.manifest = self._path / f"{Path(options['archive']).stem}.json"
@@ -203,7 +203,7 @@ class Release:
 
     def is_current(self) -> bool:
         """Return whether the link `current` points at the release."""
-        return (self._releases / "current").resolve() == self._path.resolve()
+        return self._path.resolve() == (self._releases / "current").resolve()
 
     def prune(self) -> None:
         """Remove the oldest releases, then the environments of no release; nothing that a process runs."""

@@ -1,7 +1,8 @@
 ---
 # The distribution's packages: the servers, and what a release is installed with. For the variables see servers.yml.
+#   cluster_package_hosts   the hosts that may lack some; all when it is not given
 - name: Packages
-  hosts: all
+  hosts: "{{ cluster_package_hosts | default('all') }}"
   gather_facts: false
   any_errors_fatal: true
   roles:

@@ -2,6 +2,8 @@
 # The end of a rolling release: what gives work follows who does it, and `current` points at the release.
 - name: Scheduler and Flower
   ansible.builtin.import_playbook: frontends.yml
+  vars:
+    scheduler_wait: false
 
 - name: Current release
   hosts: workers:schedulers:monitors
@@ -11,6 +13,16 @@
       ansible.builtin.include_role:
         name: release
         tasks_from: switch
+        rolespec_validate: false
       vars:
         release_id: "{{ cluster_release.id }}"
         release_directory: "{{ cluster.home }}/releases"
+
+    - name: Check the scheduler, which has started meanwhile
+      ansible.builtin.include_role:
+        name: service
+        tasks_from: wait
+        rolespec_validate: false
+      vars:
+        service_set: scheduler
+      when: inventory_hostname in groups.schedulers

@@ -1,8 +1,7 @@
 ---
-# Makes the worker nodes of some hosts what the inventory says, with the release that is there.
-#   cluster_batch   the hosts; all workers when it is not given
+# Makes the worker nodes of all hosts what the inventory says, with the release that is there.
 - name: Worker nodes
-  hosts: "{{ cluster_batch | default('workers') }}"
+  hosts: workers
   gather_facts: false
   any_errors_fatal: true
   roles:

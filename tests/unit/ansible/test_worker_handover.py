@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 ANSIBLE = Path(__file__).parents[3] / "ansible"
 #: What joins; what did not start does not.
@@ -86,13 +87,15 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def run(folder: Path, failing: str, *, moved: bool = False) -> tuple[set[str], str]:
+def run(
+    folder: Path, failing: str, *, inventory: str = "h1,h2,", **variables: object
+) -> tuple[set[str], str]:
     """Run the play; return what was noted, and what was said."""
     done = subprocess.run(
         [
             str(Path(sys.executable).parent / "ansible-playbook"),
-            *("--inventory", "h1,h2,", "--connection", "local", "--extra-vars", f"failing={failing}"),
-            *("--extra-vars", json.dumps({"moved": moved})),
+            *("--inventory", inventory, "--connection", "local", "--extra-vars", f"failing={failing}"),
+            *("--extra-vars", json.dumps({"moved": False, **variables})),
             str(folder / "play.yml"),
         ],
         env={
@@ -139,3 +142,22 @@ def test_a_removed_node_is_stopped_only_after_the_new_nodes_of_all_hosts_serve(
 ) -> None:
     noted, _ = run(folder, failing, moved=True)
     assert {one for one in noted if one.startswith("removed")} == removed
+
+
+@pytest.mark.parametrize("failing", ["waited", "unreachable"])
+def test_a_batch_that_fails_on_one_host_ends_the_rollout(folder: Path, failing: str) -> None:
+    batches = yaml.safe_load((ANSIBLE / "playbooks/rollout.yml").read_text())[0]
+    del batches["roles"]
+    later = {"hosts": "all", "gather_facts": False, "tasks": [noting("switched")]}
+    (folder / "play.yml").write_text(json.dumps([batches | {"tasks": PLAY["tasks"]}, later]))
+    ssh = "ansible_connection=ssh ansible_ssh_executable=/bin/false" if failing == "unreachable" else ""
+    (folder / "hosts").write_text(f"h1\nh2 {ssh}\nh3\nh4\n")
+    noted, said = run(
+        folder,
+        failing,
+        inventory=str(folder / "hosts"),
+        cluster_rollout_hosts=["h3", "h1", "h2", "h4"],
+        cluster_rollout_sizes=[1, 2, 1],
+    )
+    assert {one for one in noted if not one.startswith(("started", "discarded"))} == {"promoted-h3"}
+    assert said.count("PLAY [") == 2, "the number of plays tells which batch failed"

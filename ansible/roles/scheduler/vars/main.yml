@@ -22,7 +22,7 @@ __scheduler_beat:
     CLUSTERKIT_RELEASE: "{{ scheduler_release }}"
   secret_environment: "{{ {'CLUSTERKIT_ENVIRONMENT': scheduler_app_environment} if scheduler_app_environment else {} }}"
   stop_timeout: 15
-  start_seconds: 3
+  start_seconds: 2
   # Where they share a host: it goes down before what it needs does.
   after: [rabbitmq, valkey]
   priority: 400

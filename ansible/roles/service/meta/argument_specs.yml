@@ -86,6 +86,10 @@ argument_specs:
       service_home: *service_home
       service_backend: *service_backend
       service_start_timeout: *service_start_timeout
+      service_set:
+        description: The set to wait for; all of them when it is not set or empty.
+        type: str
+        required: false
   stop:
     short_description: Stop services
     description:

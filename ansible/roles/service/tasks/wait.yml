@@ -1,7 +1,8 @@
 ---
-- name: Wait until all services have stayed up
+- name: Wait until the services have stayed up
   service_control:
     backend: "{{ service_backend }}"
     home: "{{ service_home }}"
+    set: "{{ service_set | default('') }}"
     state: started
     timeout: "{{ service_start_timeout }}"

@@ -50,6 +50,7 @@
   ansible.builtin.include_role:
     name: service
     tasks_from: promote
+    rolespec_validate: false
   vars:
     service_names: "{{ __worker_joining | map(attribute='name') }}"
   when: __worker_joining | length > 0

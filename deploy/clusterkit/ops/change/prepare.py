@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -56,18 +57,23 @@ def prepare(
     Raises:
         PreflightError, ReleaseError: nothing was changed.
     """
-    hosts = look(cluster, progress)
-    progress.tell(*servers.provide(cluster, progress.doing))
-    progress.start(BUILD)
+    current = Record.load(cluster).current
+    # Hosts rarely get another Python: the release is built for those they had while the preflight runs.
+    expected = release.targets_of(cluster, current.id) if current and not release_id else set()
+    with ThreadPoolExecutor(1) as pool:
+        early = pool.submit(release.build, cluster, expected) if expected else None
+        hosts = look(cluster, progress)
+        progress.tell(*servers.provide(cluster, progress.doing))
+        progress.start(BUILD)
     keys = Keys.load(cluster)
     targets = {extravars.target(host) for host in hosts.values()}
-    current = Record.load(cluster).current
     if current and current.id == release_id:
         built = running_release(cluster, targets, progress)
     elif release_id:
         built = release.kept(cluster, release_id, targets)
     else:
-        built = release.build(cluster, targets, progress.doing)
+        prebuilt = early.result() if early and targets == expected else None
+        built = prebuilt or release.build(cluster, targets, progress.doing)
         progress.tell(*built.remarks)
     keys.write_operator_file(cluster)
     changes = variablechanges.compare(cluster, environment, keys.secrets)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 #: The share of the worker hosts that change at a time, unless said otherwise.
 _SHARE: Final = 3
 _GATE: Final = "Gate"
-_SEND, _WORKERS, _SWITCH = "send", "workers", "switch"
+_SEND, _ROLLOUT, _SWITCH = "send", "rollout", "switch"
 
 
 @dataclass(frozen=True)
@@ -159,7 +159,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
     workers = cluster.group("workers")
     idle = [host for host in workers if not cluster.nodes_on(host)]
     order = batches(workers, idle, options.canary, options.serial)
-    names = [name for one in (_SEND, _WORKERS, _SWITCH) for name in playbook.phases(cluster, one)]
+    names = [name for one in (_SEND, _ROLLOUT) for name in playbook.phases(cluster, one)]
     names.insert(len(playbook.phases(cluster, _SEND)), _GATE)
     phases = [prepare.PREFLIGHT, prepare.BUILD, *names, session.PROBE]
     with (
@@ -169,7 +169,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         record = releases.Record.load(cluster)
         before, old_tasks = record.current, record.tasks() or releases.tasks_of_clients(cluster)
         ready = prepare.prepare(cluster, environment, progress, action.release_id)
-        sent = playbook.run(cluster, _SEND, {**ready.variables, "cluster_release_sent": True}, progress)
+        sent = _send(cluster, ready, progress)
         tasks = prepare.task_names(cluster, sent, progress, new=record.is_new(ready.built.id))
         progress.start(_GATE)
         _check_queues(cluster)
@@ -183,16 +183,14 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             record.begin(entry)
             _tell_first(cluster, ready, changed, progress)
             try:
-                leaving = _hand_over(cluster, ready, order[0], progress)
-            except DeployError as error:
+                _hand_over(cluster, ready, order, progress)
+            except playbook.PlaybookError as error:
+                batch = max(error.plays - 1, 0)
+                if batch:
+                    raise _failed(cluster, ready.built.id, order, batch, error) from None
                 record.give_up()
                 _take_back(cluster, ready, changed, before, progress)
                 raise _canary_failed(ready.built.id, order[0], record.unfinished, error) from error
-            if _others(cluster, ready, order, progress) or leaving:
-                # Stop the removed nodes only now: their replacements may have been in a later batch.
-                playbook.run(cluster, _WORKERS, ready.variables, progress)
-            if not changed.only_gone:
-                playbook.run(cluster, _SWITCH, ready.variables, progress)
             ready.keys.write_cluster_files(cluster, tasks)
             ready.app_variables.keep()
             record.complete()
@@ -243,26 +241,25 @@ def _take_back(
         playbook.run(cluster, _SWITCH, {**ready.variables, "cluster_release": earlier}, progress)
 
 
-def _hand_over(cluster: Cluster, ready: Prepared, hosts: tuple[str, ...], progress: Progress) -> bool:
-    """Hand the worker nodes of ``hosts`` over; return whether removed nodes still run there."""
-    variables = {**ready.variables, "cluster_batch": ",".join(hosts), "worker_keep_removed": True}
-    outcome = playbook.run(cluster, _WORKERS, variables, progress)
-    note(hosts, ready.built.id)
-    return any(result.get("leaving") for result in outcome.all())
+def _send(cluster: Cluster, ready: Prepared, progress: Progress) -> playbook.Outcome:
+    """Install the release and import its app on every host, with the packages that the preflight missed."""
+    lacking = [name for name, facts in ready.hosts.items() if not all(facts.programs.values())]
+    variables = {"cluster_release_sent": True, "cluster_package_hosts": lacking or "!all"}
+    return playbook.run(cluster, _SEND, ready.variables | variables, progress)
 
 
-def _others(
+def _hand_over(
     cluster: Cluster, ready: Prepared, order: tuple[tuple[str, ...], ...], progress: Progress
-) -> bool:
-    """Hand over after the canary, batch after batch, until one fails; return what ``_hand_over`` does."""
-    done, leaving = [*order[0]], False
-    for hosts in order[1:]:
-        try:
-            leaving |= _hand_over(cluster, ready, hosts, progress)
-        except DeployError as error:
-            raise _failed(cluster, ready.built.id, hosts, done, error) from error
-        done += hosts
-    return leaving
+) -> None:
+    """Replace the worker nodes batch by batch, then switch schedulers and Flower, in one run of Ansible.
+
+    Raises:
+        PlaybookError: its ``plays`` is the number of the batch that failed, or greater than that of the last.
+    """
+    hosts = [host for batch in order for host in batch]
+    variables = {"cluster_rollout_hosts": hosts, "cluster_rollout_sizes": [len(batch) for batch in order]}
+    playbook.run(cluster, _ROLLOUT, ready.variables | variables, progress)
+    note(hosts, ready.built.id)
 
 
 def _prove(cluster: Cluster, progress: Progress) -> None:
@@ -303,8 +300,14 @@ def _canary_failed(
 
 
 def _failed(
-    cluster: Cluster, release_id: str, hosts: tuple[str, ...], done: list[str], error: DeployError
-) -> ReleaseError:
+    cluster: Cluster, release_id: str, order: tuple[tuple[str, ...], ...], batch: int, error: DeployError
+) -> ReleaseError | DeployError:
+    """Return the error for a failure in ``order[batch]``, or after the last batch."""
+    done = [host for hosts in order[:batch] for host in hosts]
+    note(done, release_id)
+    if batch >= len(order):
+        return error
+    hosts = order[batch]
     return ReleaseError(
         f"release {release_id} does not serve on {', '.join(hosts)}, where the release before goes on;"
         f" {', '.join(done)} run the new one:\n{error}",

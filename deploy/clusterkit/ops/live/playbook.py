@@ -84,6 +84,14 @@ class MissingTasksError(ReleaseError):
         self.tasks = tasks
 
 
+class PlaybookError(DeployError):
+    """A playbook failed after ``plays`` plays or batches had begun."""
+
+    def __init__(self, message: str, plays: int, *, next_step: str = "") -> None:
+        super().__init__(message, next_step=next_step)
+        self.plays = plays
+
+
 @dataclass
 class Outcome:
     """What a playbook run left behind: results by task name and host, what failed, and what took how long."""
@@ -91,6 +99,8 @@ class Outcome:
     results: dict[str, dict[str, dict[str, Any]]] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
     ran: list[Ran] = field(default_factory=list)
+    plays: int = 0
+    """Number of plays that have begun; each batch of a play with `serial` counts as one."""
 
     def all(self) -> list[dict[str, Any]]:
         """Return every result of every task on every host."""
@@ -202,7 +212,7 @@ def run(
         InterruptedByUserError: Ctrl-C.
         PreflightError: a check before any change found problems, or a host belongs to another checkout.
         ReleaseError: the release's app cannot be imported, or has tasks for queues that are not there.
-        DeployError: another task failed; the message has its output.
+        PlaybookError: another task failed; the message has its output.
     """
     import ansible_runner  # noqa: PLC0415 - a third of a second that other commands need not wait for
 
@@ -335,7 +345,9 @@ class _Listener:
         kind, host = event["event"], data.get("host", "")
         if self._progress:
             self._show(self._progress, kind, data)
-        if kind == "runner_on_ok":
+        if kind == "playbook_on_play_start":
+            self._outcome.plays += 1
+        elif kind == "runner_on_ok":
             self._outcome.results.setdefault(data["task"], {})[host] = data["res"]
             self._outcome.ran.append(Ran.of(data))
         elif kind in _FAILED and not data.get("ignore_errors"):
@@ -386,10 +398,12 @@ def _refused_manifest(cluster: Cluster, outcome: Outcome) -> Exception | None:
 def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secrets: list[str]) -> Exception:
     if not outcome.failures:
         output = runner.stdout.read().strip().splitlines()[-_TAIL:]
-        return DeployError(f"playbook {playbook} did not run:\n" + "\n".join(output))
+        return PlaybookError(f"playbook {playbook} did not run:\n" + "\n".join(output), outcome.plays)
     if refused := [one for one in outcome.failures if one.result.get(_HOST_KEY_REFUSED)]:
-        return DeployError(
-            "\n".join(f"{one.host}: {one.said}" for one in refused), next_step=hostkeys.NEXT_STEP
+        return PlaybookError(
+            "\n".join(f"{one.host}: {one.said}" for one in refused),
+            outcome.plays,
+            next_step=hostkeys.NEXT_STEP,
         )
     problems = [
         f"{failure.host}: {problem['what']}\n    {problem['next']}"
@@ -412,8 +426,9 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         )
     if refusal := _refused_manifest(cluster, outcome):
         return refusal
-    return DeployError(
+    return PlaybookError(
         redacted("\n".join(map(str, told_once(outcome.failures))), secrets),
+        outcome.plays,
         next_step="running it again goes on where it stopped;"
         f" {cluster.make('cluster-logs')} shows the services' logs",
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import tempfile
 import zipfile
 from collections.abc import Callable, Collection, Iterable
@@ -151,6 +152,13 @@ def kept(cluster: Cluster, release_id: str, targets: Collection[Target]) -> Rele
             next_step="make cluster-releases lists releases; make cluster-release builds one from the app",
         )
     return found
+
+
+def targets_of(cluster: Cluster, release_id: str) -> set[Target]:
+    """Return the targets for which the release ``release_id`` has an archive."""
+    names = (path.name for path in (cluster.state_dir / "builds").glob(f"{release_id}-cp*.tar"))
+    found = (re.search(r"-cp(\d)(\d+)-(\w+)\.tar$", name) for name in names)
+    return {Target(f"{one[1]}.{one[2]}", one[3]) for one in found if one}
 
 
 _TWIN: Final = "-twin"
