@@ -40,7 +40,8 @@ def in_step(runs: dict[str, str], config: pytest.Config) -> dict[str, str]:
     """
     items = config.stash[COLLECTED]
     long = {item.nodeid for item in items if tier_of(item) == "test-long"}
-    complete = set() if any("::" in word for word in config.args) else {item.path for item in items}
+    partial = config.getoption("lf", default=False) or any("::" in word for word in config.args)
+    complete = set() if partial else {item.path for item in items}
     paths = {test: config.rootpath / test.partition("::")[0] for test in runs}
     unknown = {test for test, path in paths.items() if path.exists() and path not in complete}
     return {test: runs.get(test, NEVER) for test in long | unknown}
