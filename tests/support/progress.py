@@ -18,6 +18,7 @@ class Progress:
     """A plugin of pytest: the lines take the place of the dots."""
 
     def __init__(self, reporter: pytest.TerminalReporter) -> None:
+        reporter.showfspath = False
         self.write = reporter.write_line
         self.began = time.monotonic()
         self.seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
