@@ -28,6 +28,8 @@ ALONE = {
 }
 #: Files that share the lab of Debian 14, with those tests of others whose first parameter is `forky`.
 DEBIAN_14 = {"cluster/test_autoscale.py", "cluster/test_debian14.py", "cluster/test_move.py"}
+#: Runs last in its lab: it leaves the hosts deployed with its own settings.
+LAST = Path(__file__).parent / "cluster/test_autoscale.py"
 OTHER_SETTINGS = "integration, other settings"
 #: Groups of more than five minutes, in the order in which they begin.
 LONGEST = ("cluster", "integration", OTHER_SETTINGS, "Debian 14")
@@ -68,6 +70,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(
         key=lambda item: (
             order.get(group_of(item.nodeid), len(order)),
+            item.path == LAST,
             first.setdefault(settings_of(item), len(first)),
         )
     )
