@@ -57,15 +57,27 @@ def prepare(
     Raises:
         PreflightError, ReleaseError: nothing was changed.
     """
+    with servers.prefetched(cluster):
+        hosts, built = _look_and_build(cluster, progress, release_id)
+        progress.tell(*servers.provide(cluster, progress.doing))
+    keys = Keys.load(cluster)
+    keys.write_operator_file(cluster)
+    changes = variablechanges.compare(cluster, environment, keys.secrets)
+    progress.tell(*changes.remarks())
+    variables = extravars.for_release(cluster, keys, environment, built, hosts)
+    return Prepared(hosts, keys, built, variables, environment, changes)
+
+
+def _look_and_build(
+    cluster: Cluster, progress: Progress, release_id: str
+) -> tuple[dict[str, HostFacts], release.Release]:
     current = Record.load(cluster).current
     # Hosts rarely get another Python: the release is built for those they had while the preflight runs.
     expected = release.targets_of(cluster, current.id) if current and not release_id else set()
     with ThreadPoolExecutor(1) as pool:
         early = pool.submit(release.build, cluster, expected) if expected else None
         hosts = look(cluster, progress)
-        progress.tell(*servers.provide(cluster, progress.doing))
         progress.start(BUILD)
-    keys = Keys.load(cluster)
     targets = {extravars.target(host) for host in hosts.values()}
     if current and current.id == release_id:
         built = running_release(cluster, targets, progress)
@@ -75,11 +87,7 @@ def prepare(
         prebuilt = early.result() if early and targets == expected else None
         built = prebuilt or release.build(cluster, targets, progress.doing)
         progress.tell(*built.remarks)
-    keys.write_operator_file(cluster)
-    changes = variablechanges.compare(cluster, environment, keys.secrets)
-    progress.tell(*changes.remarks())
-    variables = extravars.for_release(cluster, keys, environment, built, hosts)
-    return Prepared(hosts, keys, built, variables, environment, changes)
+    return hosts, built
 
 
 def running_release(cluster: Cluster, targets: set[release.Target], progress: Progress) -> release.Release:

@@ -217,4 +217,9 @@ def _pin(specs_file: Path, lock: Path) -> None:
 
 
 if __name__ == "__main__":
-    _pin(*map(Path, sys.argv[1:]))
+    match sys.argv[1:]:
+        case ["install", lock_file]:
+            wanted = pinned(Path(lock_file))
+            install(wanted, prefix_of(wanted), lambda _: None)
+        case files:
+            _pin(*map(Path, files))

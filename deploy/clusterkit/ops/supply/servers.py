@@ -5,10 +5,12 @@ See ``docs/decisions/0072-conda-forge-servers.md``.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -18,7 +20,7 @@ from clusterkit.ops.record.servers import Servers
 from clusterkit.ops.supply import conda
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from clusterkit.ops.inventory.model import Cluster
 
@@ -29,12 +31,34 @@ _PLAIN_PATH: Final = re.compile(r"[\w./+@,=~-]+")
 _RETRY: Final = f"check the network, or set {conda.MIRROR} to a mirror of conda-forge"
 
 
+@contextlib.contextmanager
+def prefetched(cluster: Cluster) -> Iterator[None]:
+    """Fill the cache with a new private cluster's servers in the background, for `provide` in the block.
+
+    A process rather than a thread, so that an error or Ctrl-C does not wait for the download. Its failures are
+    ignored: `provide` tries again and reports them.
+    """
+    packages: dict[str, str] = {}
+    if cluster.service_backend == "supervisor" and not record.has_data(cluster):
+        with contextlib.suppress(conda.UnavailableError):
+            packages = conda.pinned(cluster.root / LOCK)
+    if not packages or conda.is_installed(conda.prefix_of(packages)):
+        yield
+        return
+    command = [sys.executable, "-m", conda.__name__, "install", str(cluster.root / LOCK)]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as download:
+        try:
+            yield
+        finally:
+            download.kill()
+
+
 def provide(cluster: Cluster, doing: Callable[[str], None]) -> tuple[str, ...]:
     """Choose and install the servers of a private cluster; return notes for the operator.
 
     A new cluster gets the pinned packages from conda-forge, or the machine's own if that fails. A cluster
-    that has data keeps its servers. Other kinds of cluster are left alone. The call blocks and may run in a
-    thread beside the preflight, but it must return before the playbooks' variables are computed.
+    that has data keeps its servers. Other kinds of cluster are left alone. Call it before the playbooks'
+    variables are computed.
 
     Raises:
         PreflightError: no servers are available, or a download has the wrong hash.

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from harness import eventually
 from ports import free_ports
 from rich.console import Console
 
@@ -147,6 +148,17 @@ def test_installs_the_pinned_packages_into_the_cache(
     assert (version, Path(prefix).parent) == ("1", tmp_path / "cache/clusterkit")
     assert servers.role_variables(cluster)["rabbitmq_server"].startswith(prefix)
     assert channel.requests == ["/channel/noarch/valkey-server-1-0.tar.bz2"], "no index is fetched"
+
+
+def test_downloads_in_the_background_before_the_servers_are_needed(
+    cluster: Cluster, channel: Channel
+) -> None:
+    prefix = conda.prefix_of(conda.pinned(cluster.root / servers.LOCK))
+    with servers.prefetched(cluster):
+        eventually(lambda: conda.is_installed(prefix), what="the servers are in the cache")
+        assert not cluster.home.exists()
+        assert provide(cluster) == ()
+    assert len(channel.requests) == 1
 
 
 def test_concurrent_and_later_installs_share_one_download(channel: Channel) -> None:
