@@ -35,8 +35,8 @@ _RETRY: Final = f"check the network, or set {conda.MIRROR} to a mirror of conda-
 def prefetched(cluster: Cluster) -> Iterator[None]:
     """Fill the cache with a new private cluster's servers in the background, for `provide` in the block.
 
-    A process rather than a thread, so that an error or Ctrl-C does not wait for the download. Its failures are
-    ignored: `provide` tries again and reports them.
+    A process rather than a thread, so that an error or Ctrl-C does not wait for the download. Its failures
+    are ignored: `provide` tries again and reports them.
     """
     packages: dict[str, str] = {}
     if cluster.service_backend == "supervisor" and not record.has_data(cluster):
