@@ -138,8 +138,9 @@ def _download_all(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
             # The first alone, so that an unreachable channel costs one timeout.
             first, *others = packages.items()
             return dict([download(first), *pool.map(download, others)])
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise UnavailableError(f"the download failed: {error or type(error).__name__}") from error
+    # httpx raises the last two for a proxy variable with a scheme that it does not support, such as SOCKS.
+    except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
+        raise UnavailableError(f"the download failed: {str(error) or type(error).__name__}") from error
 
 
 def _download(client: httpx.Client, folder: Path, package: tuple[str, str]) -> tuple[Path, str]:

@@ -188,7 +188,14 @@ def test_refuses_a_package_with_the_wrong_hash(cluster: Cluster, channel: Channe
 
 
 @pytest.mark.parametrize(
-    "reason", ["Connection refused", "HTTP 404", "no packages are pinned for riscv64", "set XDG_CACHE_HOME"]
+    "reason",
+    [
+        "Connection refused",
+        "HTTP 404",
+        "scheme for proxy",
+        "no packages are pinned for riscv64",
+        "set XDG_CACHE_HOME",
+    ],
 )
 def test_falls_back_to_the_installed_servers_with_a_note(
     cluster: Cluster, channel: Channel, own: Path, monkeypatch: pytest.MonkeyPatch, reason: str
@@ -197,6 +204,8 @@ def test_falls_back_to_the_installed_servers_with_a_note(
         monkeypatch.setenv(conda.MIRROR, f"http://127.0.0.1:{free_ports(1)[0]}")
     elif "404" in reason:
         channel.files.clear()
+    elif "proxy" in reason:
+        monkeypatch.setenv("all_proxy", "gopher://127.0.0.1:1")
     elif "riscv64" in reason:
         monkeypatch.setattr(platform, "machine", lambda: "riscv64")
     else:
