@@ -76,7 +76,7 @@ options:
     elements: str
     default: []
   upload:
-    description: A tar file on the host with the wheels that an earlier call returned as RV(missing).
+    description: A tar file on the host with wheels of the release.
     type: path
 attributes:
   check_mode:
@@ -98,7 +98,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 missing:
-  description: File names of the wheels to upload. Nothing was changed.
+  description: File names of all wheels that O(upload) has to have. Nothing was changed.
   type: list
   elements: str
   returned: when the host lacks wheels
@@ -149,7 +149,7 @@ class Release:
         current = Venv(self._releases / _ENVIRONMENTS / (self._releases / "current" / _LINK).resolve().name)
         lacking = [name for name, digest in shared.items() if digest not in environment.intact]
         missing = [*own, *(name for name in lacking if shared[name] not in current.intact)]
-        if missing and not self._options["upload"]:
+        if not set(missing) <= _members(self._options["upload"]):
             return missing
         folder = self._path / "wheels"
         folder.mkdir(parents=True, exist_ok=True)
@@ -217,6 +217,13 @@ class Release:
         _remove_unused(others[max(self._options["keep"] - 2, 0) :])
         used = {link.resolve().name for link in self._releases.glob(f"*/{_LINK}")}
         _remove_unused([path for path in self._releases.glob(f"{_ENVIRONMENTS}/*") if path.name not in used])
+
+
+def _members(archive: str | None) -> set[str]:
+    if not archive:
+        return set()
+    with tarfile.open(archive) as tar:
+        return set(tar.getnames())
 
 
 def _extract(archive: str, names: list[str], folder: Path) -> None:

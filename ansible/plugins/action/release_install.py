@@ -12,6 +12,8 @@ from ansible.plugins.action import ActionBase
 
 # The member of an archive that names the app's own wheel. Archives of earlier versions of the kit have none.
 _APP = "app.txt"
+# Bytes up to which the app's wheel is uploaded unasked. Usually that saves the second call.
+_SMALL = 2_000_000
 
 
 def describe(archive: tarfile.TarFile) -> dict[str, Any]:
@@ -32,23 +34,25 @@ def describe(archive: tarfile.TarFile) -> dict[str, Any]:
 
 
 class ActionModule(ActionBase):
-    """Runs the module, and again with an upload if it returns `missing`."""
+    """Runs the module, and again with a larger upload if it returns `missing`."""
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         """Return the module's result."""
         result: dict[str, Any] = super().run(tmp, task_vars)
         with tarfile.open(self._task.args["archive"]) as archive:
             arguments = {**self._task.args, **describe(archive)}
-            found = self._execute_module(module_args=arguments, task_vars=task_vars)
-            if "missing" not in found:
-                return {**result, **found}
             folder = self._connection._shell.tmpdir or self._make_tmp_path()  # noqa: SLF001 - as Ansible's do
+            arguments["upload"] = f"{folder.rstrip('/')}/wheels.tar"
             try:
-                arguments["upload"] = f"{folder.rstrip('/')}/wheels.tar"
-                self._upload(archive, found["missing"], arguments["upload"])
-                return {**result, **self._execute_module(module_args=arguments, task_vars=task_vars)}
+                small = [name for name in arguments["app_wheels"] if archive.getmember(name).size <= _SMALL]
+                self._upload(archive, small, arguments["upload"])
+                found = self._execute_module(module_args=arguments, task_vars=task_vars)
+                if "missing" in found:
+                    self._upload(archive, found["missing"], arguments["upload"])
+                    found = self._execute_module(module_args=arguments, task_vars=task_vars)
             finally:
                 self._remove_tmp_path(folder)
+        return {**result, **found}
 
     def _upload(self, archive: tarfile.TarFile, names: list[str], path: str) -> None:
         with tempfile.NamedTemporaryFile() as file:
