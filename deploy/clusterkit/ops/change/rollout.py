@@ -7,6 +7,7 @@ reach the workers before the clients: these are told at the end. Of names that g
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -165,11 +166,14 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
     with (
         alone(cluster),
         Progress(f"cluster {cluster.name}: {action.how}", phases, console) as progress,
+        playbook.preloaded(cluster, _SEND, progress) as send,
+        contextlib.ExitStack() as later,
     ):
         record = releases.Record.load(cluster)
         before, old_tasks = record.current, record.tasks() or releases.tasks_of_clients(cluster)
         ready = prepare.prepare(cluster, environment, progress, action.release_id)
-        sent = _send(cluster, ready, progress)
+        roll_out = later.enter_context(playbook.preloaded(cluster, _ROLLOUT, progress))
+        sent = send(_for_sending(ready))
         tasks = prepare.task_names(cluster, sent, progress, new=record.is_new(ready.built.id))
         progress.start(_GATE)
         _check_queues(cluster)
@@ -183,14 +187,15 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             record.begin(entry)
             _tell_first(cluster, ready, changed, progress)
             try:
-                _hand_over(cluster, ready, order, progress)
+                roll_out(_for_rollout(ready, order))
             except playbook.PlaybookError as error:
-                batch = max(error.plays - 1, 0)
+                batch = max(error.plays - 1, 0)  # the batches are the first plays
                 if batch:
                     raise _failed(cluster, ready.built.id, order, batch, error) from None
                 record.give_up()
                 _take_back(cluster, ready, changed, before, progress)
                 raise _canary_failed(ready.built.id, order[0], record.unfinished, error) from error
+            note(workers, ready.built.id)
             ready.keys.write_cluster_files(cluster, tasks)
             ready.app_variables.keep()
             record.complete()
@@ -241,25 +246,19 @@ def _take_back(
         playbook.run(cluster, _SWITCH, {**ready.variables, "cluster_release": earlier}, progress)
 
 
-def _send(cluster: Cluster, ready: Prepared, progress: Progress) -> playbook.Outcome:
-    """Install the release and import its app on every host, with the packages that the preflight missed."""
+def _for_sending(ready: Prepared) -> dict[str, Any]:
+    """Return the variables of send.yml. It installs packages only where the preflight missed some."""
     lacking = [name for name, facts in ready.hosts.items() if not all(facts.programs.values())]
-    variables = {"cluster_release_sent": True, "cluster_package_hosts": lacking or "!all"}
-    return playbook.run(cluster, _SEND, ready.variables | variables, progress)
+    return {**ready.variables, "cluster_release_sent": True, "cluster_package_hosts": lacking or "!all"}
 
 
-def _hand_over(
-    cluster: Cluster, ready: Prepared, order: tuple[tuple[str, ...], ...], progress: Progress
-) -> None:
-    """Replace the worker nodes batch by batch, then switch schedulers and Flower, in one run of Ansible.
-
-    Raises:
-        PlaybookError: its ``plays`` is the number of the batch that failed, or greater than that of the last.
-    """
-    hosts = [host for batch in order for host in batch]
-    variables = {"cluster_rollout_hosts": hosts, "cluster_rollout_sizes": [len(batch) for batch in order]}
-    playbook.run(cluster, _ROLLOUT, ready.variables | variables, progress)
-    note(hosts, ready.built.id)
+def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[str, Any]:
+    """Return the variables of rollout.yml."""
+    return {
+        **ready.variables,
+        "cluster_rollout_hosts": [host for batch in order for host in batch],
+        "cluster_rollout_sizes": [len(batch) for batch in order],
+    }
 
 
 def _prove(cluster: Cluster, progress: Progress) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
+import functools
 import json
 import os
 import re
@@ -12,6 +14,7 @@ import signal
 import sys
 import threading
 import uuid
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -30,7 +33,7 @@ from clusterkit.runtime.base.redacted import redacted
 from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
@@ -214,11 +217,63 @@ def run(
         ReleaseError: the release's app cannot be imported, or has tasks for queues that are not there.
         PlaybookError: another task failed; the message has its output.
     """
+    if not partial:
+        _check_hosts(cluster, playbook, variables)
+    given: Future[str] = Future()
+    given.set_result(json.dumps(variables))
+    return _run(cluster, playbook, given, progress, partial=partial)
+
+
+@contextlib.contextmanager
+def preloaded(
+    cluster: Cluster, playbook: str, progress: Progress
+) -> Iterator[Callable[[dict[str, Any]], Outcome]]:
+    """Start Ansible now, and yield a function that is :func:`run` for ``playbook``; call it at most once.
+
+    Ansible takes about a second to load. It then waits for its variables, and without them it does nothing.
+    """
+    given: Future[str] = Future()
+    interrupted = threading.Event()
+
+    def go(variables: dict[str, Any]) -> Outcome:
+        _check_hosts(cluster, playbook, variables)
+        in_main = threading.current_thread() is threading.main_thread()
+        numbers = (signal.SIGINT, signal.SIGTERM) if in_main else ()
+        handlers = {number: signal.signal(number, lambda *_: interrupted.set()) for number in numbers}
+        try:
+            given.set_result(json.dumps(variables))
+            return running.result()
+        finally:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+
+    work = functools.partial(_run, cluster, playbook, given, progress, canceled=interrupted.is_set)
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(contextvars.copy_context().run, work)  # the context has the cluster's lock
+        try:
+            yield go
+        finally:
+            given.cancel()
+
+
+def _check_hosts(cluster: Cluster, playbook: str, variables: dict[str, Any]) -> None:
+    # Every command that changes hosts holds the lock. The preflight includes this check.
+    if lock.is_held() and playbook != "preflight" and identity.needs_host_check(cluster):
+        run(cluster, "identity", variables, partial=True)
+
+
+def _run(  # noqa: PLR0913 - options by name
+    cluster: Cluster,
+    playbook: str,
+    variables: Future[str],
+    progress: Progress | None,
+    *,
+    partial: bool = False,
+    canceled: Callable[[], bool] | None = None,
+) -> Outcome:
+    """Do what :func:`run` does. Without ``canceled``, ansible-runner handles SIGINT and SIGTERM itself."""
     import ansible_runner  # noqa: PLC0415 - a third of a second that other commands need not wait for
 
-    # Every command that changes hosts holds the lock. The preflight includes this check.
-    if lock.is_held() and not partial and playbook != "preflight" and identity.needs_host_check(cluster):
-        run(cluster, "identity", variables, partial=True)
     outcome, mark = Outcome(), uuid.uuid4().hex
     listener = _Listener(cluster, outcome, progress)
     work = cluster.state_dir / "ansible"
@@ -235,6 +290,7 @@ def run(
                 cmdline=shlex.join(["--extra-vars", f"@{pipe}"]),
                 envvars={**_environment(cluster), leftovers.RUN: mark},
                 event_handler=listener.handle,
+                cancel_callback=canceled,
                 # Just before the playbook starts, ansible-runner writes the whole environment to this file.
                 status_handler=lambda *_, **__: (artifacts / "command").unlink(missing_ok=True),
                 # ansible-runner's default writes facts to disk, a host's environment among them.
@@ -260,21 +316,23 @@ def run(
     if progress:
         progress.idle()
     if runner.status != "successful" and not (partial and outcome.failures):
-        raise _error(cluster, outcome, runner, playbook, _secrets(cluster, variables))
+        raise _error(cluster, outcome, runner, playbook, _secrets(cluster, json.loads(variables.result())))
     if found := outcome.of(Task.READ_AUTHORITY):
         identity.check_hosts(cluster, {host: result["stdout"] for host, result in found.items()})
     return outcome
 
 
 @contextlib.contextmanager
-def _piped(path: Path, variables: dict[str, Any]) -> Iterator[Path]:
-    """Serve ``variables`` once, as JSON, through a named pipe at ``path``.
+def _piped(path: Path, variables: Future[str]) -> Iterator[Path]:
+    """Serve ``variables``, a JSON text, once through a named pipe at ``path``.
 
     They include every password and key. A file would stay on disk if this process were killed.
     """
-    content = json.dumps(variables).encode()
 
     def write() -> None:
+        content = b""  # if there are no variables: Ansible refuses an empty file, and exits
+        with contextlib.suppress(CancelledError):
+            content = variables.result().encode()
         # OSError: Ansible exited before it had read them, and reports why.
         with contextlib.suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY), "wb") as pipe:
             path.unlink(missing_ok=True)  # a second reader would block forever

@@ -14,11 +14,14 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import pytest
 from harness import PATIENCE, eventually
+from rich.console import Console
 
+from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.live import leftovers, playbook, stopping
 from clusterkit.ops.record import lock
 from clusterkit.runtime.base.environment import packed
+from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -208,6 +211,26 @@ def test_run_removes_the_secrets_that_a_killed_command_of_an_earlier_version_lef
         (work / name).write_text(SECRET)
     playbook.run(cluster, "look", {})
     assert files_with_secret(cluster.root) == []
+
+
+def test_preloaded_playbook_runs_only_when_it_gets_its_variables(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    task = {"name": "Touch", "raw": f"touch {tmp_path}/ran-{{{{ which | default('unused') }}}}"}
+    cluster, progress = with_playbook(inventory, task), Progress("", [], Console(quiet=True))
+    with playbook.preloaded(cluster, "look", progress), playbook.preloaded(cluster, "look", progress) as run:
+        run({"which": "used"})
+    assert [path.name for path in tmp_path.glob("ran-*")] == ["ran-used"]
+    assert playbook_processes(cluster) == []
+
+
+def test_preloaded_playbook_is_interrupted_by_a_signal(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory, {"name": "Interrupt", "raw": f"kill -TERM {os.getpid()}"})
+    with (
+        playbook.preloaded(cluster, "look", Progress("", [], Console(quiet=True))) as run,
+        pytest.raises(InterruptedByUserError),
+    ):
+        run({})
 
 
 def test_large_result_is_not_dropped(inventory: Inventory) -> None:
