@@ -19,6 +19,7 @@ from everypool import POOLS
 from harness import PATIENCE, PIDBOX, LocalCluster, eventually, standing_still
 
 from clusterkit.ops.live.session import administrator, operator_app
+from clusterkit.runtime.builtin.probe import PROBE
 from clusterkit.runtime.worker.commands import REFUSED
 
 SETTINGS = everypool.SETTINGS
@@ -176,6 +177,21 @@ def test_a_node_with_more_tasks_than_slots_hears_its_broker_and_gives_them_back_
         finally:
             store.set(f"clusterkit:executions:{gate}", 1)
     assert [(one.get(timeout=PATIENCE), runs(store, one)) for one in running + waiting] == [("ended", 1)] * 4
+    cluster.healthy()
+
+
+def test_an_idle_node_starts_no_task_that_is_sent_after_sigterm(
+    cluster: LocalCluster, operator: Celery, store: Any
+) -> None:
+    """The supervisor restarts each node, and the new process runs the task."""
+    stopped, sent = {}, {}
+    for node in ("default", "threads", "gevent", "solo"):
+        main = psutil.Process(cluster.pid_of(f"worker-{node}"))
+        stopped[node] = {main.pid, *(child.pid for child in main.children())}
+        main.terminate()
+        sent[node] = operator.send_task(PROBE, queue=node)
+    for node, result in sent.items():
+        assert result.get(timeout=PATIENCE)["pid"] not in stopped[node], node
     cluster.healthy()
 
 

@@ -126,6 +126,9 @@ class Consumer(celery.worker.consumer.Consumer):
         self.requeues = Requeues(self.app)
         self._run_in_batches(profiles.current())
         self._acknowledge_together()
+        #: Requests that arrived after the signal to stop.
+        self._too_late: list[Any] = []
+        self._start_nothing_after_signal()
         if self.acks and profiles.may_give_back(self.prefetch_multiplier):  # not `solo`, and with RabbitMQ
             Surplus(self)
         self._trace()
@@ -161,6 +164,22 @@ class Consumer(celery.worker.consumer.Consumer):
 
         self.on_task_request = on_task_request
 
+    def _start_nothing_after_signal(self) -> None:
+        """Hold tasks that arrive after SIGTERM, for `Drain` to requeue.
+
+        The signal handler only sets a flag and does not interrupt the loop's wait for messages, so Celery 5.7
+        would start the next tasks that arrive.
+        """
+        take = self.on_task_request
+
+        def on_task_request(request: Any) -> None:
+            if _is_asked_to_stop():
+                self._too_late.append(request)
+            else:
+                take(request)
+
+        self.on_task_request = on_task_request
+
     def _unless_lost(self, send: Callable[[], None]) -> None:
         """Call ``send``; when the connection is lost, who reads it is told, too."""
         with contextlib.suppress(*self.connection_errors, *self.channel_errors):
@@ -187,7 +206,7 @@ class Consumer(celery.worker.consumer.Consumer):
         A greenlet fires it where there are greenlets: there the loop says so itself, unless it waits.
         """
         self._greenlets_ran = time.monotonic()
-        if state.should_stop is not None and state.should_stop is not False:  # 0 is an exit code
+        if _is_asked_to_stop():
             # Its loop may not see that for as long as it waits.
             watchdog.stopping()
         if self.hub or self._drain or self._connects:
@@ -282,10 +301,11 @@ class Consumer(celery.worker.consumer.Consumer):
             self.batches.synchronize()
 
     def withdraw(self) -> list[Any]:
-        """Prevent all waiting requests from starting; return those that waited for a greenlet or thread."""
+        """Prevent all waiting requests from starting; return those that no process pool knows of."""
         if self.batches:
             self.batches.withdraw()
-        return self.slots.withdraw() if self.slots else self.guard.withdraw()
+        too_late, self._too_late = self._too_late, []
+        return [*(self.slots.withdraw() if self.slots else self.guard.withdraw()), *too_late]
 
     def cancel_active_requests(self) -> None:
         """Cancel the running tasks for a cold shutdown, after settling those that have finished."""
@@ -477,6 +497,10 @@ class Consumer(celery.worker.consumer.Consumer):
             (message.delivery_info or {}).get("routing_key"),
         )
         message.reject_log_error(logger, self.connection_errors)
+
+
+def _is_asked_to_stop() -> bool:
+    return state.should_stop is not None and state.should_stop is not False  # 0 is an exit code
 
 
 def _came_back_uncounted(message: Message) -> bool:

@@ -50,7 +50,7 @@ class Drain:
             return
         # amqp's: kombu makes a connection that it finds dead anew, and that one would look well.
         self._connection = consumer.task_consumer.channel.connection
-        waiting = sorted(_not_begun(consumer), key=lambda request: request.message.delivery_tag)
+        waiting = sorted(set(_not_begun(consumer)), key=lambda request: request.message.delivery_tag)
         consumer.requeues.record(waiting)
         for request in waiting:
             self._give_back(request)

@@ -93,7 +93,7 @@ def gathering(hub: Hub, flushed: list[str]) -> Consumer:
     consumer.hub, consumer.timer, consumer.batches, consumer.slots = hub, hub.timer, None, None
     consumer.controller = consumer.pool = None
     consumer.guard = SimpleNamespace(withdraw=list)  # type: ignore[assignment]
-    consumer.task_buckets = {}
+    consumer.task_buckets, consumer._too_late = {}, []
     consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))
     return consumer
 
