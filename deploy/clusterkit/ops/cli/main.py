@@ -22,6 +22,7 @@ from clusterkit.ops.cli import (
     broker,
     compare,
     compose,
+    dev,
     dlq,
     doctor,
     drain,
@@ -537,6 +538,9 @@ def bundle(
         packages = ", ".join(made.packages)
         line = f"{made.path} ({megabytes} MB, {made.architecture}): {packages}"
         stdout.print(line, highlight=False, soft_wrap=True)
+
+
+app.command(short_help="Run the workers from your source folder; restart them on every save.")(dev.dev)
 
 
 @app.command(short_help="Submit a task by name, and wait for its result.")

@@ -37,6 +37,8 @@ class _Progress(Console):
 loaded: list[Cluster] = []
 
 stdout = Console()
+#: Standard output of a command that must keep running when its reader is gone.
+live_stdout = _Progress()
 stderr = _Progress(stderr=True)
 
 

@@ -35,7 +35,7 @@ def show(cluster: Cluster, service: str, *, lines: int, follow: bool, console: C
         BadInputError: no host has a service of that name.
     """
     found = _checked(_ask(cluster, service, lines), service, console)
-    printer = _Printer(console)
+    printer = Printer(console)
     printer.show(_logs(cluster, found))
     cursors = _cursors(found)
     while follow:
@@ -61,7 +61,7 @@ def show_task(cluster: Cluster, task_id: str, service: str, *, entries: int, con
         for log in result["logs"]
         for entry in log["entries"]
     ]
-    _Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
+    Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
     result = session.operator_app(cluster).AsyncResult(task_id)
     if result.state == states.PENDING:
         told = "nothing yet: it was not sent, waits in a queue, runs, or its result has expired"
@@ -126,7 +126,7 @@ def _name(cluster: Cluster, host: str, log: dict[str, Any]) -> str:
     return f"{log['service']}@{host}" if len(cluster.hosts) > 1 else log["service"]
 
 
-class _Printer:
+class Printer:
     """Prints lines behind their service's name, in a colour of its own."""
 
     def __init__(self, console: Console) -> None:

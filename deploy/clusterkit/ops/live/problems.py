@@ -208,6 +208,12 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
     ]
 
 
+def of_dev(source: str) -> list[Problem]:
+    """Return a remark if `make dev` runs the app from the folder ``source``; empty means that it does not."""
+    what = f"make dev runs the worker nodes and the scheduler from {source}"
+    return [Problem(what, "its terminal shows their errors, and Ctrl-C there ends it")] if source else []
+
+
 def of_silence(
     cluster: Cluster, services: tuple[ServiceStatus, ...], errors: Mapping[Group, ClusterUnreachableError]
 ) -> list[Problem]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import time
 import xmlrpc.client
 from collections import defaultdict
 from configparser import RawConfigParser
@@ -22,6 +23,7 @@ from clusterkit.ops.live import unitstates
 from clusterkit.ops.live.playbook import Task
 from clusterkit.ops.live.problems import OF_GROUP, RETIRING, TIMED_OUT, UNREACHABLE
 from clusterkit.ops.live.status import ServiceStatus
+from clusterkit.ops.record import devsession
 from clusterkit.runtime.base import hostroom
 
 if TYPE_CHECKING:
@@ -54,12 +56,14 @@ class Hosts:
 
     ``unsent`` is what the collector does instead of taking their logs, for those of which it takes none.
     ``full_disks`` maps (host, mount point) to the free bytes of each filesystem that counts as full.
+    ``dev_source`` is the folder from which `make dev` runs the app; empty when `make dev` is not running.
     """
 
     services: tuple[ServiceStatus, ...]
     clocks: dict[str, int] = field(default_factory=dict)
     unsent: dict[str, str] = field(default_factory=dict)
     full_disks: dict[tuple[str, str], int] = field(default_factory=dict)
+    dev_source: str = ""
 
 
 @dataclass(frozen=True)
@@ -193,10 +197,23 @@ def of_supervisor(cluster: Cluster) -> Hosts:
     except httpx.HTTPError:
         return Hosts((ServiceStatus(host, "supervisord", "does not answer", 0, 0),))
     disk = shutil.disk_usage(cluster.home)
+    found = [replace(one, **known.get(one.name, {})) for one in installed]
+    session = devsession.load(cluster)
     return Hosts(
-        _listed(host, (replace(one, **known.get(one.name, {})) for one in installed)),
+        _listed(host, _with_dev(found, session) if session else found),
+        dev_source=session.source if session else "",
         full_disks={(host, str(cluster.home)): disk.free} if hostroom.is_full(disk.free, disk.total) else {},
     )
+
+
+def _with_dev(deployed: list[_Service], session: devsession.DevSession) -> Iterator[_Service]:
+    """Yield the services, with the processes of `make dev` in place of those that it has stopped."""
+    for one in deployed:
+        yield replace(one, mark=_RETIRED) if one.name in session.replaced else one
+    for process in session.processes:
+        mark = _RETIRED if process.stopping else ""
+        state, uptime = ("RUNNING", int(time.time() - process.started)) if process.pid else ("EXITED", 0)
+        yield _Service("~dev", process.name, mark, state, process.pid, uptime)  # "~" sorts last
 
 
 def _programs(socket: str) -> dict[str, dict[str, Any]]:

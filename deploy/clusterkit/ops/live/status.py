@@ -201,6 +201,8 @@ def collect(
         *(said.store.schedule if said.store else ()),
     ]
     parts = {"brokers": said.brokers, "worker nodes": said.nodes, "queues": held}
+    remarks = [*seen.remarks, *problems.of_logs(cluster, said.hosts.unsent)]
+    remarks += problems.of_dev(said.hosts.dev_source)
     backup = audit.last(cluster, "cluster backup")
     return Status(
         cluster.name,
@@ -218,7 +220,7 @@ def collect(
         services,
         urls.pages(cluster),
         tuple(map(str, wrong)),
-        tuple(map(str, [*seen.remarks, *problems.of_logs(cluster, said.hosts.unsent)])),
+        tuple(map(str, remarks)),
         drain_marks.marks(cluster),
         outbox=said.store.outbox if said.store else None,
         unknown=tuple(name for name, answer in parts.items() if answer is None),

@@ -129,7 +129,7 @@ def wheel(folder: Path, module: str, target: Path) -> Path:
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary) / "lib" / NAME
         project.copy(folder, copy, ignored(folder))
-        entry = _place(copy, module).relative_to(copy.parent)
+        entry = import_root(copy, module).relative_to(copy.parent)
         copy.with_name(f"{NAME}.pth").write_text(f"{entry}\n")
         python = pyproject(folder).get("project", {}).get("requires-python", ">=3")
         Path(temporary, "pyproject.toml").write_text(_PYPROJECT.format(python=python))
@@ -139,7 +139,7 @@ def wheel(folder: Path, module: str, target: Path) -> Path:
     return next(target.glob("*.whl"))
 
 
-def _place(folder: Path, module: str) -> Path:
+def import_root(folder: Path, module: str) -> Path:
     """Return where ``module`` is: the folder itself, or one in it, such as ``src`` or ``backend``."""
     places = [folder, *_folders(folder)]
     return next(

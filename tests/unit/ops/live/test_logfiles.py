@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def test_lines_stand_behind_their_service_and_are_no_markup() -> None:
     file = io.StringIO()
-    printer = logfiles._Printer(Console(file=file, width=20))
+    printer = logfiles.Printer(Console(file=file, width=20))
     printer.show([("beat", ["tick"]), ("worker-cpu", ["[red] [1/2] :boom:"]), ("beat", ["tock"])])
     assert file.getvalue().splitlines() == [
         "beat       | tick",

@@ -1,0 +1,142 @@
+"""The deployed services that run the app, as the cluster's supervisor defines them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import signal
+import xmlrpc.client
+from configparser import RawConfigParser
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from supervisor.datatypes import dict_of_key_value_pairs
+from supervisor.xmlrpc import Faults, SupervisorTransport
+
+from clusterkit.ops.common.errors import DeployError
+from clusterkit.ops.dev.launcher import SLOT
+from clusterkit.runtime.base import environment as app_environment
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Prefixes of the names of the services that import the app.
+_APP_SERVICES: Final = ("worker-", "scheduler", "outbox")
+#: Faults that mean that a program is already in the requested state.
+_ALREADY: Final = {Faults.NOT_RUNNING, Faults.ALREADY_STARTED}
+
+
+@dataclass(frozen=True)
+class Service:
+    """How to run a deployed service from the source folder.
+
+    ``program`` is its name at the supervisor, with its slot. ``arguments`` are those of `launcher`.
+    ``stop_timeout`` is in seconds.
+    """
+
+    program: str
+    python: Path
+    arguments: tuple[str, ...]
+    environment: Mapping[str, str]
+    directory: Path
+    log: Path
+    stop_timeout: float
+
+    @property
+    def name(self) -> str:
+        """The name without the slot: worker-cpu for worker-cpu.b."""
+        return self.program.partition(".")[0]
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether the service is a worker node."""
+        return self.program.startswith("worker-")
+
+
+def service(program: str, options: Mapping[str, str], inherited: Mapping[str, str], root: Path) -> Service:
+    """Return the service of a supervisor ``program``, with the directory ``root`` first on Python's path.
+
+    ``options`` are those of the program's section, ``inherited`` is the supervisor's own environment.
+    """
+    options = {name: value.replace("%%", "%") for name, value in options.items()}
+    variables = {**inherited, **dict_of_key_value_pairs(options["environment"])}
+    variables |= app_environment.unpacked(variables.pop(app_environment.VARIABLE, ""))
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(root), variables.get("PYTHONPATH")]))
+    variables["CLUSTERKIT_RELEASE"] = "dev"
+    words = shlex.split(options["command"])
+    if app_environment.__name__ in words:
+        words = words[words.index(app_environment.__name__) + 1 :]
+    arguments = ["module", *words[2:]] if words[1] == "-m" else ["celery", *words[1:]]
+    if "--hostname" in arguments:
+        index = arguments.index("--hostname") + 1
+        node, _, host = arguments[index].partition("@")
+        variables["CLUSTERKIT_SERVICE"] = node.partition(".")[0] + SLOT
+        arguments[index] = f"{variables['CLUSTERKIT_SERVICE']}@{host}"
+    return Service(
+        program,
+        Path(words[0]).with_name("python"),
+        tuple(arguments),
+        variables,
+        Path(options["directory"]),
+        Path(options["stdout_logfile"]),
+        float(options["stopwaitsecs"]),
+    )
+
+
+class Supervisor:
+    """The supervisord of a local cluster. All methods raise `DeployError` if it does not answer."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._files = RawConfigParser()
+        place = cluster.home / "supervisor"
+        self._files.read([place / "supervisord.conf", *sorted(place.glob("sets/*.conf"))], encoding="utf-8")
+
+    def services(self, root: Path) -> list[Service]:
+        """Return the services that run the app, with the directory ``root`` first on Python's path."""
+        pairs = os.fsdecode(Path(f"/proc/{self._call('getPID')}/environ").read_bytes()).split("\0")
+        inherited = dict(pair.split("=", 1) for pair in pairs if "=" in pair)
+        return [
+            service(name, options, inherited, root)
+            for section, options in self._files.items()
+            if (name := section.removeprefix("program:")).startswith(_APP_SERVICES)
+            and options.get("clusterkit_slot") != "retired"
+        ]
+
+    def states(self) -> dict[str, str]:
+        """Return the state of each program, such as RUNNING or STOPPING, by name."""
+        return {one["name"]: one["statename"] for one in self._call("getAllProcessInfo")}
+
+    def stop(self, program: str) -> None:
+        """Send ``program`` its stop signal, without waiting for it to exit."""
+        self._call("stopProcess", program, False)  # noqa: FBT003 - XML-RPC has no keywords
+
+    def kill_if_stopping(self, program: str) -> None:
+        """Kill ``program`` with its pool if it is waiting for its last tasks."""
+        found = self._call("getProcessInfo", program)
+        if found["statename"] == "STOPPING" and found["pid"]:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(found["pid"], signal.SIGKILL)
+
+    def start(self, program: str) -> None:
+        """Start ``program``, without waiting for it."""
+        self._call("startProcess", program, False)  # noqa: FBT003 - as above
+
+    def _call(self, method: str, *arguments: object) -> Any:
+        transport = SupervisorTransport(
+            serverurl=self._files["supervisorctl"]["serverurl"].replace("%%", "%")
+        )
+        try:
+            with xmlrpc.client.ServerProxy("http://localhost", transport=transport) as server:
+                return getattr(server.supervisor, method)(*arguments)
+        except (OSError, xmlrpc.client.Error) as error:
+            if isinstance(error, xmlrpc.client.Fault) and error.faultCode in _ALREADY:
+                return None
+            raise DeployError(
+                f"{method} failed at the supervisor of cluster {self._cluster.name!r}: {error}",
+                next_step=f"{self._cluster.make('cluster-up')} starts the deployed services",
+            ) from error

@@ -1,0 +1,82 @@
+"""Import Celery, wait for a line on standard input, then run a service of the app.
+
+    python -P launcher.py celery ARGUMENT...
+    python -P launcher.py module NAME ARGUMENT...
+    python -P launcher.py check APP SOURCE_FOLDER
+
+Importing Celery takes two thirds of a small app's start-up time, so `make dev` starts these processes before
+the next save. The line is the node's slot, such as ``.b``. This file runs with the release's Python, which
+has no `clusterkit.ops` and may have an older `clusterkit.runtime`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import importlib
+import json
+import os
+import runpy
+import signal
+import sys
+import traceback
+from typing import Final
+
+#: Stands for the slot in arguments and in $CLUSTERKIT_SERVICE.
+SLOT: Final = "{slot}"
+#: From prctl(2).
+_PR_SET_PDEATHSIG: Final = 1
+#: None of these imports the app.
+_PRELOADED: Final = ("celery.bin.celery", "clusterkit.runtime.settings", "clusterkit.runtime.worker.consumer")
+
+
+def check(name: str, source: str) -> None:
+    """Import the app ``name`` and print its manifest as JSON, or print the error and exit with 1."""
+    from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
+
+    from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
+    from clusterkit.runtime.manifest import manifest  # noqa: PLC0415
+
+    with os.fdopen(os.dup(1), "w") as output:
+        os.dup2(2, 1)  # the app may print
+        try:
+            json.dump(manifest(find_app(name)), output)
+        except ClusterkitError as error:
+            sys.exit(report(error))
+        except Exception as error:  # noqa: BLE001 - the app's code may raise anything
+            frames = error.__traceback__
+            while frames and not frames.tb_frame.f_code.co_filename.startswith(source):
+                frames = frames.tb_next
+            traceback.print_exception(type(error), error, frames)
+            sys.exit(1)
+
+
+def main() -> None:
+    """Run what the command line names, once standard input says so."""
+    # If `make dev` is killed, the kernel sends SIGTERM: a warm shutdown.
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
+    kind, *arguments = sys.argv[1:]
+    if kind == "celery":
+        importlib.import_module("celery").maybe_patch_concurrency(arguments)
+    for module in _PRELOADED:
+        with contextlib.suppress(ImportError):
+            importlib.import_module(module)
+    line = sys.stdin.readline()
+    if not line:
+        return
+    slot = line.strip()
+    arguments = [argument.replace(SLOT, slot) for argument in arguments]
+    os.environ["CLUSTERKIT_SERVICE"] = os.environ["CLUSTERKIT_SERVICE"].replace(SLOT, slot)
+    importlib.invalidate_caches()  # files were created while this process waited
+    if kind == "celery":
+        sys.argv = ["celery", "--quiet", *arguments]  # no banner after each save
+        sys.exit(importlib.import_module("celery.bin.celery").main())
+    elif kind == "module":
+        sys.argv = arguments
+        runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+    else:
+        check(*arguments)
+
+
+if __name__ == "__main__":
+    main()

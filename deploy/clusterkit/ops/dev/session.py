@@ -1,0 +1,285 @@
+"""One run of `make dev`: replace the deployed services, restart on every save, restore the services."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import string
+import tempfile
+import time
+from dataclasses import replace
+from datetime import datetime
+from typing import IO, TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.change import up
+from clusterkit.ops.change.keys import Keys
+from clusterkit.ops.common.errors import DeployError
+from clusterkit.ops.dev import source as sources
+from clusterkit.ops.dev.deployed import Supervisor
+from clusterkit.ops.dev.processes import Process, Tail
+from clusterkit.ops.dev.source import Source
+from clusterkit.ops.live.logfiles import Printer
+from clusterkit.ops.plan import addresses, routes, urls
+from clusterkit.ops.record import devsession, releases
+from clusterkit.ops.record.devsession import DevProcess, DevSession
+from clusterkit.ops.record.lock import alone
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from rich.console import Console
+
+    from clusterkit.ops.dev.deployed import Service
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Seconds after a restart until the processes for the next one are launched: they would compete for the CPU.
+_STANDBY_DELAY: Final = 3.0
+#: Seconds between two polls during shutdown.
+_POLL_INTERVAL: Final = 0.1
+#: Number of changed files that a message names.
+_NAMED: Final = 3
+#: The first slot, which has no suffix, is left to the deployed nodes.
+_SLOTS: Final = tuple(f".{letter}" for letter in string.ascii_lowercase[1:])
+_ENDED: Final = {"STOPPED", "EXITED", "FATAL"}
+#: Name of the process that imports the app before each restart.
+_CHECK: Final = "import"
+
+
+def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, allow_missing: bool) -> None:
+    """Bring ``cluster`` up and run its app from ``folder`` (default: `app_source`) until a signal arrives.
+
+    Logs go to ``console``, the deployment's progress to ``progress``. Holds the cluster's lock throughout.
+
+    Raises:
+        BadInputError: the cluster is not local, or the source is not a folder with the app.
+        ClusterkitError: as `up.up`; or `DeployError` if the deployed services could not be started again.
+    """
+    if cluster.service_backend != "supervisor":
+        raise BadInputError(
+            f"make dev needs a local cluster, but {cluster.name!r} has"
+            f" service_backend: {cluster.service_backend}",
+            next_step="make dev CLUSTER=local",
+        )
+    source = Source.of(cluster, folder)
+    with alone(cluster):
+        keep = not needs_release(cluster, source)
+        up.up(cluster, progress, keep_release=keep, allow_missing=allow_missing)
+        _Session(addresses.resolved(cluster), source, console).run()
+
+
+def needs_release(cluster: Cluster, source: Source) -> bool:
+    """Return whether the deployed release's environment may lack dependencies of the inventory's app."""
+    current = releases.Record.load(cluster).current
+    if not current or current.source != cluster.app_source:
+        return True
+    deployed_at = datetime.fromisoformat(current.when).timestamp()
+    return str(source.folder) == cluster.app.location and any(
+        path.stat().st_mtime > deployed_at for path in source.dependency_files()
+    )
+
+
+class _Session:
+    """The event loop. It has one thread: `launcher` ties each child to the thread that started it."""
+
+    def __init__(self, cluster: Cluster, source: Source, console: Console) -> None:
+        self._cluster, self._source = cluster, source
+        self._printer = Printer(console)
+        self._keys = Keys.load(cluster)
+        self._deployed_tasks = self._tasks = releases.tasks_of_clients(cluster)
+        self._supervisor = Supervisor(cluster)
+        self._services = self._supervisor.services(source.import_root)
+        self._check_service = replace(
+            self._services[0],
+            program=_CHECK,
+            arguments=("check", cluster.celery_app, str(source.folder)),
+            log=cluster.home / "log" / "dev-import.log",
+            stop_timeout=0,
+        )
+        self._tails = {one.name: Tail(one.log) for one in (self._check_service, *self._services)}
+        self._manifest: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `run`
+        self._check: Process | None = None
+        self._running: list[Process] = []
+        self._standby: dict[str, Process] = {}
+        self._standby_at = 0.0
+        self._recorded: DevSession | None = None
+        self._signals: list[int] = []
+
+    def run(self) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, lambda received, _: self._signals.append(received))
+        watcher = sources.changes(self._source.folder, self._cluster.directory)
+        with self._manifest, contextlib.closing(watcher):
+            next(watcher)
+            try:
+                for service in self._services:
+                    self._supervisor.stop(service.program)
+                self._say(f"watching {self._source.folder}; Ctrl-C restores the deployed release")
+                self._say("; ".join(f"{name}: {url}" for name, url in urls.pages(self._cluster).items()))
+                self._restart()
+                self._launch_standby()
+                for changed in watcher:
+                    if self._signals:
+                        break
+                    if changed:
+                        self._on_change(changed)
+                    self._poll()
+                    self._advance()
+            finally:
+                self._shut_down()
+
+    def _on_change(self, changed: set[Path]) -> None:
+        inventory = {path for path in changed if path.is_relative_to(self._cluster.directory)}
+        if code := changed - inventory:
+            sources.remove_bytecode(code)
+            self._restart()
+            names = sorted(str(path.relative_to(self._source.folder)) for path in code)
+            more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
+            self._say(f"{', '.join(names[:_NAMED])}{more} changed: restarting")
+        if inventory:
+            self._say("the inventory changed: to apply it, press Ctrl-C and run this command again")
+        if changed & self._source.dependency_files():
+            self._say(
+                "dependencies may have changed: to deploy them, press Ctrl-C and run this command again"
+            )
+
+    def _restart(self) -> None:
+        """Stop the old code and import the new code once, so that an error is shown once."""
+        for process in self._running:
+            process.stop()
+        if self._check:
+            self._check.kill()
+        self._manifest.seek(0)
+        self._manifest.truncate()
+        self._check = self._take(self._check_service)
+        self._check.start()
+
+    def _advance(self) -> None:
+        """Start the services when the import has succeeded, and later the processes for the next save."""
+        if not self._check:
+            if time.monotonic() > self._standby_at:
+                self._launch_standby()
+            return
+        status = self._check.poll()
+        if status is None:
+            return
+        self._check = None
+        self._standby_at = time.monotonic() + _STANDBY_DELAY
+        self._print_logs()
+        self._manifest.seek(0)
+        manifest = b"" if status else self._manifest.read()
+        if not manifest:
+            self._say("the app cannot be imported; tasks wait in their queues until the next save")
+            return
+        self._start(json.loads(manifest))
+
+    def _start(self, manifest: dict[str, Any]) -> None:
+        if refusal := routes.refusal(self._cluster, manifest):
+            self._say("the app names queues that the inventory does not have:")
+            self._say(*str(refusal).splitlines()[1:], refusal.next_step)
+            self._say("tasks wait in their queues until the next save")
+            return
+        self._announce(manifest["tasks"])
+        taken = {*self._supervisor.states(), *(process.name for process in self._running)}
+        for service in self._services:
+            free = [slot for slot in _SLOTS if service.name + slot not in taken]
+            if not free:
+                self._say(f"{service.name} not started: too many old processes run tasks; save again later")
+                continue
+            process = self._take(service)
+            process.start(free[0] if service.is_worker else "")
+            self._running.append(process)
+        self._record()
+        self._say(f"started {', '.join(one.name for one in self._running if not one.stopping)}")
+
+    def _announce(self, tasks: dict[str, str | None]) -> None:
+        """Write the task names, with their queues, into the files that clients connect with."""
+        if tasks != self._tasks:
+            self._keys.write_cluster_files(self._cluster, tasks)
+            self._tasks = tasks
+
+    def _launch(self, service: Service) -> Process:
+        return Process(service, self._manifest if service is self._check_service else None)
+
+    def _launch_standby(self) -> None:
+        for service in (self._check_service, *self._services):
+            if service.name not in self._standby:
+                self._standby[service.name] = self._launch(service)
+
+    def _take(self, service: Service) -> Process:
+        process = self._standby.pop(service.name, None)
+        return process if process and process.poll() is None else self._launch(service)
+
+    def _poll(self) -> None:
+        """Print new log lines, and forget the processes that have exited."""
+        exited = {process: status for process in self._running if (status := process.poll()) is not None}
+        self._print_logs()
+        for process, status in exited.items():
+            self._running.remove(process)
+            if not process.stopping:
+                self._say(f"{process.name} exited with status {status}; the next save restarts it")
+        self._record()
+
+    def _record(self) -> None:
+        serving = {process.service.name for process in self._running if not process.stopping}
+        session = DevSession(
+            str(self._source.folder),
+            [service.program for service in self._services],
+            [
+                *(DevProcess(one.name, one.pid, one.started, one.stopping) for one in self._running),
+                *(DevProcess(service.name) for service in self._services if service.name not in serving),
+            ],
+        )
+        if session != self._recorded:
+            devsession.save(self._cluster, session)
+            self._recorded = session
+
+    def _shut_down(self) -> None:
+        for process in filter(None, [self._check, *self._standby.values()]):
+            process.kill()
+        for process in self._running:
+            process.stop()
+        self._say("stopping; running tasks finish first. Press Ctrl-C again to kill them: they are requeued")
+        self._announce(self._deployed_tasks)
+        pending = {service.program for service in self._services}
+        while pending or self._running:
+            if signal.SIGINT in self._signals[1:]:
+                self._kill_all()
+            pending = self._restore(pending)
+            self._poll()
+            time.sleep(_POLL_INTERVAL)
+        devsession.remove(self._cluster)
+        self._say("the deployed release serves again")
+
+    def _kill_all(self) -> None:
+        for process in self._running:
+            process.kill()
+        for service in self._services:
+            self._supervisor.kill_if_stopping(service.program)
+
+    def _restore(self, pending: set[str]) -> set[str]:
+        """Start the deployed programs ``pending``; return those that are not running yet.
+
+        A program may still be stopping, with a task from before this session.
+        """
+        states = self._supervisor.states()
+        for program in pending:
+            if states[program] in _ENDED:
+                self._supervisor.start(program)
+            elif states[program] == "BACKOFF":
+                raise DeployError(
+                    f"the deployed service {program} exited during start-up",
+                    next_step=self._cluster.make("cluster-logs", SERVICE=program),
+                )
+        return {program for program in pending if states[program] != "RUNNING"}
+
+    def _print_logs(self) -> None:
+        self._show([(name, tail.lines()) for name, tail in self._tails.items()])
+
+    def _say(self, *lines: str) -> None:
+        self._show([("dev", list(lines)), *((name, []) for name in self._tails)])  # aligned with the logs
+
+    def _show(self, logs: list[tuple[str, list[str]]]) -> None:
+        with contextlib.suppress(OSError):  # after SIGHUP the terminal is gone
+            self._printer.show(logs)

@@ -1,0 +1,141 @@
+"""The app's source folder: where it is, which of its files count, and when they change."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.inventory.model import app_source
+from clusterkit.ops.supply import appwheel, plainfolder, project
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Hidden files; temporary files of Vim, Emacs, JetBrains and `sed -i`; files that a running app writes.
+_IGNORED: Final = re.compile(
+    r"\..*|#.*#|.*~|4913|sed\w{6}|.*___jb_\w+___|.*\.(sw[a-p]|tmp|bak|orig|log|pid|(sqlite3?|db)(-\w+)?)"
+)
+_DEPENDENCY_FILES: Final = (
+    *("pyproject.toml", "setup.py", "setup.cfg"),
+    *("requirements*.txt", "requirements/*.txt"),
+)
+#: Milliseconds between two yields of `changes`, and at most for collecting a burst of file events.
+_TICK, _BURST = 100, 500
+
+
+@dataclass(frozen=True)
+class Source:
+    """A project ``folder``, and the directory in it (itself or, say, ``src``) that goes on Python's path."""
+
+    folder: Path
+    import_root: Path
+
+    @classmethod
+    def of(cls, cluster: Cluster, override: str = "") -> Source:
+        """Return the source that ``override`` names, or else the inventory's `app_source`.
+
+        Raises:
+            BadInputError: the source is not a folder, or does not contain the module of `celery_app`.
+        """
+        named = app_source(override, cluster.root) if override else cluster.app
+        folder = Path(named.location)
+        advice = f"name your checkout of the app: {cluster.make('dev', APP_SOURCE='../mycompany')}"
+        if named.kind != "path" or not folder.is_dir():
+            raise BadInputError(f"the app's source {named.location} is not a folder", next_step=advice)
+        module = re.split("[.:]", cluster.celery_app)[0]
+        root = plainfolder.import_root(folder, module)
+        if not ((root / module).is_dir() or (root / f"{module}.py").exists()):
+            raise BadInputError(
+                f"{folder} does not contain the module {module!r} of celery_app",
+                next_step=f"correct celery_app in the inventory, or {advice}",
+            )
+        return cls(folder, root)
+
+    def dependency_files(self) -> set[Path]:
+        """Return the existing files that declare or pin the app's dependencies."""
+        found = {path for pattern in _DEPENDENCY_FILES for path in self.folder.glob(pattern)}
+        lock = appwheel.lock(self.folder)
+        return found | {lock} if lock else found
+
+
+@dataclass(frozen=True)
+class _Snapshot:
+    directories: set[Path]
+    #: Path -> inode, size and modification time in nanoseconds.
+    files: dict[Path, tuple[int, int, int]]
+
+
+def _scan(folders: Iterable[Path]) -> _Snapshot:
+    found = _Snapshot(set(), {})
+    for folder in folders:
+        ignored = plainfolder.ignored(folder)
+        for top, directories, files in os.walk(folder):
+            place = Path(top)
+            found.directories.add(place)
+            skipped = {name for name in directories + files if _IGNORED.fullmatch(name)}
+            skipped |= {name for name in directories + files if place / name in ignored}
+            with contextlib.suppress(PermissionError):
+                skipped |= project.leavings(place, directories, top=place == folder)
+            directories[:] = [name for name in directories if name not in skipped]
+            for name in set(files) - skipped:
+                with contextlib.suppress(OSError):  # deleted meanwhile, or a dangling link
+                    status = (place / name).stat()
+                    found.files[place / name] = (status.st_ino, status.st_size, status.st_mtime_ns)
+    return found
+
+
+def changes(*folders: Path) -> Generator[set[Path]]:
+    """Yield the files below ``folders`` that were written, created or deleted since the last yield.
+
+    Yields an empty set first, and about every 0.1 s while nothing changes. Files that git ignores, hidden
+    files, virtual environments and editors' temporary files do not count.
+    """
+    import watchfiles  # noqa: PLC0415 - no other command needs it
+
+    known = _scan(folders)
+    yield set()
+    while True:
+        # Not recursively: that would also watch .venv, and the broker's busy files in .cluster.
+        watched = known.directories
+        events = watchfiles.watch(
+            *watched,
+            recursive=False,
+            watch_filter=lambda _, path: not _IGNORED.fullmatch(Path(path).name),
+            debounce=_BURST,
+            rust_timeout=_TICK,
+            yield_on_timeout=True,
+            ignore_permission_denied=True,
+        )
+        try:
+            for number, batch in enumerate(events):
+                # The first scan finds the changes that were made while no watcher ran.
+                before, known = known, _scan(folders) if batch or not number else known
+                yield _difference(before, known)
+                if known.directories != watched:
+                    break
+        except FileNotFoundError:  # a directory was deleted between the scan and the watch
+            before, known = known, _scan(folders)
+            yield _difference(before, known)
+
+
+def _difference(before: _Snapshot, after: _Snapshot) -> set[Path]:
+    return set() if before is after else {path for path, _ in before.files.items() ^ after.files.items()}
+
+
+def remove_bytecode(paths: Iterable[Path]) -> None:
+    """Delete the cached bytecode of ``paths``.
+
+    Python validates it by size and whole seconds, so it would miss the second of two quick saves.
+    """
+    for path in paths:
+        for cached in (path.parent / "__pycache__").glob(f"{glob.escape(path.stem)}.*.pyc"):
+            with contextlib.suppress(OSError):
+                cached.unlink()

@@ -1,0 +1,115 @@
+"""How `make dev` derives its processes from the deployed services, and how they end."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+from harness import eventually
+
+from clusterkit.ops.dev import launcher
+from clusterkit.ops.dev.deployed import Service, service
+from clusterkit.ops.dev.processes import Process, Tail
+from clusterkit.ops.record import devsession, lock
+from clusterkit.ops.record.devsession import DevProcess, DevSession
+from clusterkit.runtime.base.environment import packed
+from tests.unit.ops.conftest import Inventory
+
+OPTIONS = {"directory": "/state", "stdout_logfile": "/100%%/worker.log", "stopwaitsecs": "20"}
+UNPACK = "/venv/bin/python -I -m clusterkit.runtime.base.environment"
+#: Prints its process id, and keeps running after SIGTERM if it has an argument.
+SLEEPER = """\
+import os, signal, sys, time
+if sys.argv[1:]:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+print(os.getpid(), flush=True)
+time.sleep(600)
+"""
+
+
+def test_a_worker_keeps_its_options_and_secrets_and_gets_a_new_slot() -> None:
+    secrets = packed({"TOKEN": "a,b='c' #%", "PYTHONPATH": "/theirs"})
+    options = {
+        **OPTIONS,
+        "command": f"{UNPACK} /venv/bin/celery --app shop worker --hostname io.b@localhost --pool gevent",
+        "environment": f'CLUSTERKIT_ENVIRONMENT="{secrets}",CLUSTERKIT_SERVICE="io.b",SHARE="5%%"',
+    }
+    found = service("worker-io.b", options, {"LANG": "C.UTF-8"}, Path("/project/src"))
+    assert (found.name, found.python, found.log) == (
+        "worker-io",
+        Path("/venv/bin/python"),
+        Path("/100%/worker.log"),
+    )
+    assert " ".join(found.arguments) == "celery --app shop worker --hostname io{slot}@localhost --pool gevent"
+    assert found.environment == {
+        "LANG": "C.UTF-8",
+        "SHARE": "5%",
+        "TOKEN": "a,b='c' #%",
+        "PYTHONPATH": "/project/src:/theirs",
+        "CLUSTERKIT_SERVICE": "io{slot}",
+        "CLUSTERKIT_RELEASE": "dev",
+    }
+
+
+def test_the_outbox_relay_runs_as_a_module() -> None:
+    command = "/venv/bin/python -m clusterkit.runtime.outbox django"
+    found = service("outbox", {**OPTIONS, "command": command, "environment": 'A="1"'}, {}, Path("/project"))
+    assert found.arguments == ("module", "clusterkit.runtime.outbox", "django")
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> dict[str, str]:
+    (tmp_path / "sleeper.py").write_text(SLEEPER)
+    return {"PYTHONPATH": str(tmp_path), "CLUSTERKIT_SERVICE": "sleeper"}
+
+
+def test_kills_a_process_after_its_stop_timeout(tmp_path: Path, environment: dict[str, str]) -> None:
+    log = tmp_path / "log"
+    tail, arguments = Tail(log), ("module", "sleeper", "stubborn")
+    process = Process(Service("sleeper", Path(sys.executable), arguments, environment, tmp_path, log, 0))
+    process.start()
+    assert eventually(tail.lines, what="the process runs") == [str(process.pid)]
+    process.stop()
+    assert eventually(process.poll, what="the process is killed") == -signal.SIGKILL
+
+
+def test_a_process_exits_when_its_parent_is_killed(environment: dict[str, str]) -> None:
+    code = "import subprocess, sys; subprocess.run(sys.argv[1:], input=b'\\n')"
+    command = [sys.executable, "-c", code, sys.executable, "-P", launcher.__file__, "module", "sleeper"]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as parent:
+        assert parent.stdout
+        child = psutil.Process(int(parent.stdout.readline()))
+        parent.kill()
+
+    def has_exited() -> bool:
+        try:
+            return child.status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    eventually(has_exited, what="the child exits")
+
+
+def test_tail_returns_complete_new_lines_also_after_rotation(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    log.write_text("old\n")
+    tail = Tail(log)
+    log.write_text("old\nfirst\nsec")
+    assert tail.lines() == ["first"]
+    log.write_text("old\nfirst\nsecond\n")
+    assert tail.lines() == ["second"]
+    log.write_text("new\n")
+    assert tail.lines() == ["new"]
+
+
+def test_the_record_of_a_killed_session_is_ignored(inventory: Inventory) -> None:
+    cluster = inventory.load()
+    session = DevSession("/project", ["worker-io"], [DevProcess("worker-io.b", 7, 1.0)])
+    with lock.alone(cluster):
+        devsession.save(cluster, session)
+        assert devsession.load(cluster) == session
+    assert devsession.load(cluster) is None
