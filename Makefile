@@ -1,4 +1,4 @@
-# The front door. `make` lists the targets, `make help` their variables too.
+# The front door. `make` lists the everyday targets, `make help` all targets with their variables.
 #
 # `make NOUN-VERB [VARIABLE=value ...]` is the command `clusterkit noun verb`, and a variable is its option or argument of
 # that name: `make cluster-drain HOST=h4 FORCE=yes` is `clusterkit cluster drain h4 --force`. Values arrive as they
@@ -26,7 +26,7 @@ COMMANDS := \
 .PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format reference requirements
 
 targets:
-	@grep -v '^ \{20\}' docs/reference/targets.txt
+	@sed '/make help/q' docs/reference/targets.txt
 
 help:
 	@cat docs/reference/targets.txt

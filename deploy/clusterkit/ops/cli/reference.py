@@ -58,9 +58,24 @@ def documents() -> dict[Path, str]:
 
 
 _TARGETS = """\
-usage: make TARGET [VARIABLE=value ...]        make help lists the variables, too
+usage: make TARGET [VARIABLE=value ...]
 
-CLUSTER= names the cluster, `local` if nothing does; it may stand in the environment. JSON=yes prints JSON.
+Everyday targets
+  cluster-up        Deploy or update the cluster, then run a health check.
+  dev               Run the workers from your source folder; restart them on every save.
+  submit            Submit a task and print its result: TASK=name ARGS='[30]', or LIST=yes.
+  flower            Show Flower's address and where its password is.
+  cluster-status    Show services, worker nodes, queues and problems.
+  cluster-logs      Show the services' logs; FOLLOW=yes follows them.
+  cluster-release   Roll out a new version of the app, one canary host first.
+  cluster-rollback  Return to the previous release.
+  dlq-list          List the tasks that no worker could run (dead letters).
+  cluster-down      Stop the cluster and keep its data.
+  cluster-destroy   Stop the cluster and delete its data.
+  test              Run the kit's unit tests and its tests on a local cluster.
+
+CLUSTER= names the cluster (default: local), and can also be set in the environment. JSON=yes prints JSON.
+`make help` lists all targets with their variables.
 """
 #: Named once for all targets.
 _EVERYWHERE = {"CLUSTER", "JSON"}
@@ -79,7 +94,7 @@ _TITLES = {
 
 
 def _targets() -> str:
-    """Return what `make help` prints; `make` alone leaves out the lines that begin with 20 blanks."""
+    """Return what `make help` prints; `make` alone stops after the line that names `make help`."""
     rooms: dict[str, list[str]] = {title: [] for title in _TITLES}
     for target, command in make.targets().items():
         words = make.command_of(target)

@@ -184,6 +184,17 @@ def test_every_command_has_its_target_and_every_target_its_command() -> None:
     assert sorted(listed[1].replace("\\\n", " ").split()) == sorted(make.targets())
 
 
+def test_make_alone_lists_a_few_of_the_targets_that_make_help_lists() -> None:
+    def listed(*goals: str) -> list[str]:
+        done = subprocess.run(["make", *goals], cwd=ROOT, capture_output=True, text=True, check=True)
+        return re.findall(r"^  ([a-z-]+) ", done.stdout, re.MULTILINE)
+
+    everyday = listed()
+    others = set(listed("help")[len(everyday) :])
+    assert len(everyday) == 12
+    assert {*everyday, *make.targets()} <= others
+
+
 #: A target with its variables, as texts have them; not the ends of sentences.
 MENTION = re.compile(r"\bmake ((?:[a-z]+-)+[a-z]+|submit|flower|compare|drill)\b((?: +[A-Z][A-Z_]+=)?[^\n]*)")
 TEXTS = ("*.md", "docs/**/*.md", "deploy/**/*.py", "ansible/**/*.yml", "ansible/**/*.py", "clients/*.py")
