@@ -101,6 +101,7 @@ def run(
         env={
             **os.environ,
             "ANSIBLE_CONFIG": str(ANSIBLE / "ansible.cfg"),
+            "ANSIBLE_CALLBACK_PLUGINS": str(ANSIBLE / "plugins" / "callback"),
             "ANSIBLE_ROLES_PATH": str(folder / "roles"),
             "ANSIBLE_HOME": str(folder / "home"),
             "ANSIBLE_PYTHON_INTERPRETER": sys.executable,
@@ -144,20 +145,36 @@ def test_a_removed_node_is_stopped_only_after_the_new_nodes_of_all_hosts_serve(
     assert {one for one in noted if one.startswith("removed")} == removed
 
 
-@pytest.mark.parametrize("failing", ["waited", "unreachable"])
-def test_a_batch_that_fails_on_one_host_ends_the_rollout(folder: Path, failing: str) -> None:
-    batches = yaml.safe_load((ANSIBLE / "playbooks/rollout.yml").read_text())[0]
+@pytest.mark.parametrize(
+    ("failing", "sizes", "promoted"),
+    [
+        ("waited", [1, 2, 1], {"h3"}),
+        ("unreachable", [1, 2, 1], {"h3"}),
+        ("unreachable", [1, 1, 1, 1], {"h3", "h1"}),
+        ("unreachable", [2, 1], {"h3", "h1"}),
+        ("nothing", [2, 2], {"h1", "h2", "h3", "h4"}),
+    ],
+)
+def test_a_batch_that_fails_on_one_host_ends_the_rollout(
+    folder: Path, failing: str, sizes: list[int], promoted: set[str]
+) -> None:
+    batches, _, switch = yaml.safe_load((ANSIBLE / "playbooks/rollout.yml").read_text())
     del batches["roles"]
-    later = {"hosts": "all", "gather_facts": False, "tasks": [noting("switched")]}
-    (folder / "play.yml").write_text(json.dumps([batches | {"tasks": PLAY["tasks"]}, later]))
-    ssh = "ansible_connection=ssh ansible_ssh_executable=/bin/false" if failing == "unreachable" else ""
+    # As in the whole role, the first task on a host is outside the block that has a rescue.
+    batches["tasks"] = [{"ansible.builtin.raw": "true"}, {"block": PLAY["tasks"]}]
+    (folder / "play.yml").write_text(json.dumps([batches, switch]))
+    later = {"hosts": "h3", "gather_facts": False, "tasks": [noting("switched")]}
+    (folder / "switch.yml").write_text(json.dumps([later]))
+    (folder / "ssh").write_text("#!/bin/sh\nexit 255\n")  # as ssh does when it cannot connect
+    (folder / "ssh").chmod(0o755)
+    ssh = f"ansible_connection=ssh ansible_ssh_executable={folder}/ssh" if failing == "unreachable" else ""
     (folder / "hosts").write_text(f"h1\nh2 {ssh}\nh3\nh4\n")
-    noted, said = run(
+    noted, _ = run(
         folder,
         failing,
         inventory=str(folder / "hosts"),
-        cluster_rollout_hosts=["h3", "h1", "h2", "h4"],
-        cluster_rollout_sizes=[1, 2, 1],
+        cluster_rollout_hosts=["h3", "h1", "h2", "h4"][: sum(sizes)],
+        cluster_rollout_sizes=sizes,
     )
-    assert {one for one in noted if not one.startswith(("started", "discarded"))} == {"promoted-h3"}
-    assert said.count("PLAY [") == 2, "the number of plays tells which batch failed"
+    expected = {f"promoted-{host}" for host in promoted} | ({"switched-h3"} if failing == "nothing" else set())
+    assert {one for one in noted if not one.startswith(("started", "discarded"))} == expected

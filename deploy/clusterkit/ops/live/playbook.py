@@ -103,7 +103,7 @@ class Outcome:
     failures: list[Failure] = field(default_factory=list)
     ran: list[Ran] = field(default_factory=list)
     plays: int = 0
-    """Number of plays that have begun; each batch of a play with `serial` counts as one."""
+    """Number of plays that began before the first failure; each `serial` batch counts as one."""
 
     def all(self) -> list[dict[str, Any]]:
         """Return every result of every task on every host."""
@@ -403,7 +403,7 @@ class _Listener:
         kind, host = event["event"], data.get("host", "")
         if self._progress:
             self._show(self._progress, kind, data)
-        if kind == "playbook_on_play_start":
+        if kind == "playbook_on_play_start" and not self._outcome.failures:
             self._outcome.plays += 1
         elif kind == "runner_on_ok":
             self._outcome.results.setdefault(data["task"], {})[host] = data["res"]
