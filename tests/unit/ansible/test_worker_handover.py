@@ -176,5 +176,7 @@ def test_a_batch_that_fails_on_one_host_ends_the_rollout(
         cluster_rollout_hosts=["h3", "h1", "h2", "h4"][: sum(sizes)],
         cluster_rollout_sizes=sizes,
     )
-    expected = {f"promoted-{host}" for host in promoted} | ({"switched-h3"} if failing == "nothing" else set())
+    expected = {f"promoted-{host}" for host in promoted} | (
+        {"switched-h3"} if failing == "nothing" else set()
+    )
     assert {one for one in noted if not one.startswith(("started", "discarded"))} == expected

@@ -82,7 +82,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         }
         # While the app requires the same, it keeps the dependencies that were resolved for it.
         resolved = builds / f"requirements-{_digest([wheelhouse.requirements(app), *same_kit])}.json"
-        if earlier := _built_before(resolved, missing):
+        if _same_neighbours(resolved, app) and (earlier := _built_before(resolved, missing)):
             for target, archive in missing.items():
                 wheelhouse.repack(archive, app, earlier.archives[target])
             beside, pinned = json.loads(resolved.read_text())["beside"], True
@@ -99,7 +99,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         for target, archive in missing.items():
             archive.rename(built.archives[target])
         if missing and pinned:
-            resolved.write_text(json.dumps({"release": built.id, "beside": beside}))
+            resolved.write_text(json.dumps({"release": built.id, "beside": beside, "app": str(app.folder)}))
     # What was beside it in a git repository is that commit's.
     noted = beside if cluster.app.kind == "path" else {}
     known.write_text(json.dumps({"release": built.id, "beside": noted}))
@@ -136,6 +136,12 @@ def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
     beside = {Path(folder): digest for folder, digest in noted.get("beside", {}).items()}
     same = all(folder.is_dir() and tree_digest(folder) == digest for folder, digest in beside.items())
     return built if same and all(archive.exists() for archive in built.archives.values()) else None
+
+
+def _same_neighbours(resolved: Path, app: App) -> bool:
+    """Return whether the projects beside the app in ``resolved``, if any, are those beside ``app``."""
+    noted = json.loads(resolved.read_text()) if resolved.exists() else {}
+    return not noted.get("beside") or noted.get("app") == str(app.folder)
 
 
 def kept(cluster: Cluster, release_id: str, targets: Collection[Target]) -> Release:

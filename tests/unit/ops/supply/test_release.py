@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tarfile
 import zipfile
 from pathlib import Path
@@ -88,6 +89,25 @@ def test_dependencies_are_resolved_again_only_when_the_requirements_change(
     assert set(first) ^ set(second) == {"plain-1-py3-none-any.whl", "plain-2-py3-none-any.whl"}
     file.write_text(file.read_text().replace('version = "2"', 'version = "2"\ndependencies = ["iniconfig"]'))
     assert any(name.startswith("iniconfig-") for name in names(build(tmp_path, "plain").archives[OWN]))
+
+
+def test_a_second_checkout_is_released_with_its_own_sibling_projects(project: Path, tmp_path: Path) -> None:
+    for checkout, version in (("first", "1"), ("second", "2")):
+        app, shared = (shutil.copytree(project, tmp_path / checkout / name) for name in ("plain", "shared"))
+        text = (project / "pyproject.toml").read_text()
+        (shared / "pyproject.toml").write_text(
+            text.replace('name = "plain"', 'name = "shared"').replace(
+                'version = "1"', f'version = "{version}"'
+            )
+        )
+        (app / "pyproject.toml").write_text(
+            text.replace('version = "1"', 'version = "1"\ndependencies = ["shared"]')
+            + '\n[tool.uv.sources]\nshared = {path = "../shared"}\n'
+        )
+        (app / "plain.py").write_text(f"checkout = '{checkout}'\n")
+        assert f"shared-{version}-py3-none-any.whl" in names(
+            build(tmp_path, f"{checkout}/plain").archives[OWN]
+        )
 
 
 def test_the_kits_own_wheel_is_built_once_for_all_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
