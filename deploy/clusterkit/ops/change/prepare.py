@@ -75,7 +75,8 @@ def _look_and_build(
     # Hosts rarely get another Python: the release is built for those they had while the preflight runs.
     expected = release.targets_of(cluster, current.id) if current and not release_id else set()
     with ThreadPoolExecutor(1) as pool:
-        early = pool.submit(release.build, cluster, expected) if expected else None
+        # Several may include the Python of before a host upgrade, which every later release would inherit.
+        early = pool.submit(release.build, cluster, expected) if len(expected) == 1 else None
         hosts = look(cluster, progress)
         progress.start(BUILD)
     targets = {extravars.target(host) for host in hosts.values()}
