@@ -22,8 +22,7 @@ from celery.utils.threads import bound_open_broker_sockets
 from celery.utils.time import rate
 from celery.worker import state
 
-import clusterkit.runtime.worker.commands
-import clusterkit.runtime.worker.giveback  # noqa: F401 - they register with Celery: control commands
+import clusterkit.runtime.worker.commands  # noqa: F401 - registers control commands, as `giveback` does
 from clusterkit.runtime.base import apps, profiles, properties
 from clusterkit.runtime.base.no_loss import weakened
 from clusterkit.runtime.base.nodename import pool_of
@@ -31,7 +30,17 @@ from clusterkit.runtime.base.notifier import Notifier
 from clusterkit.runtime.base.watchdog import INTERVAL as BEAT
 from clusterkit.runtime.base.watchdog import watchdog
 from clusterkit.runtime.publishing import rejections
-from clusterkit.runtime.worker import failures, forks, reading, resize, silence, tasklog, timers, validation
+from clusterkit.runtime.worker import (
+    failures,
+    forks,
+    giveback,
+    reading,
+    resize,
+    silence,
+    tasklog,
+    timers,
+    validation,
+)
 from clusterkit.runtime.worker.acks import Acks
 from clusterkit.runtime.worker.ahead import Ahead
 from clusterkit.runtime.worker.batches import Batches
@@ -168,12 +177,13 @@ class Consumer(celery.worker.consumer.Consumer):
         """Hold tasks that arrive after SIGTERM, for `Drain` to requeue.
 
         The signal handler only sets a flag and does not interrupt the loop's wait for messages, so Celery 5.7
-        would start the next tasks that arrive.
+        would start the next tasks that arrive. A task that was requeued repeatedly does start: each requeue
+        counts towards its delivery limit, and all nodes of its queue may be stopping.
         """
         take = self.on_task_request
 
         def on_task_request(request: Any) -> None:
-            if _is_asked_to_stop():
+            if _is_asked_to_stop() and giveback.may_leave(request):
                 self._too_late.append(request)
             else:
                 take(request)
