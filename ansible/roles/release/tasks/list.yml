@@ -10,6 +10,6 @@
         id="${path%%/*}"
         [ -e "$path" ] || continue
         current=no; [ "$(readlink current)" = "$id" ] && current=yes
-        echo "$id $current $(pgrep --count --full "^{{ release_directory }}/$id/venv/")"
+        echo "$id $current $(grep -lsz "^{{ release_directory }}/$id/venv/" /proc/[0-9]*/cmdline | wc -l)"
       done | sort -u
   changed_when: false

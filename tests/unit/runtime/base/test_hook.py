@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 import sys
@@ -9,6 +10,7 @@ import venv
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from harness import eventually
 from nasty import values
@@ -105,8 +107,8 @@ def test_a_command_that_takes_too_long_is_ended_with_all_that_it_started(tmp_pat
     assert result.code == TIMED_OUT
     assert result.output == "begun\n\nended: it took more than 1 s"
     child = (tmp_path / "child").read_text().strip()
-    state = subprocess.run(["ps", "-o", "stat=", child], capture_output=True, text=True, check=False).stdout
-    assert state.strip()[:1] in {"", "Z"}
+    with contextlib.suppress(psutil.NoSuchProcess):
+        assert psutil.Process(int(child)).status() == psutil.STATUS_ZOMBIE
 
 
 def test_commands_wait_for_those_of_a_deployment_that_was_killed(tmp_path: Path) -> None:
