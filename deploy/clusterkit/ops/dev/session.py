@@ -45,6 +45,8 @@ _SLOTS: Final = tuple(f".{letter}" for letter in string.ascii_lowercase[1:])
 _ENDED: Final = {"STOPPED", "EXITED", "FATAL"}
 #: Name of the process that imports the app before each restart.
 _CHECK: Final = "import"
+#: Touched after a build for `dev`. A build with an unchanged result leaves no trace in the release record.
+_BUILT: Final = "dev-built"
 
 
 def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, allow_missing: bool) -> None:
@@ -64,8 +66,10 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
         )
     source = Source.of(cluster, folder)
     with alone(cluster):
-        keep = not needs_release(cluster, source)
+        keep = not (allow_missing or needs_release(cluster, source))
         up.up(cluster, progress, keep_release=keep, allow_missing=allow_missing)
+        if not keep:
+            (cluster.state_dir / _BUILT).touch()
         _Session(addresses.resolved(cluster), source, console).run()
 
 
@@ -75,6 +79,8 @@ def needs_release(cluster: Cluster, source: Source) -> bool:
     if not current or current.source != cluster.app_source:
         return True
     deployed_at = datetime.fromisoformat(current.when).timestamp()
+    with contextlib.suppress(FileNotFoundError):
+        deployed_at = max(deployed_at, (cluster.state_dir / _BUILT).stat().st_mtime)
     return str(source.folder) == cluster.app.location and any(
         path.stat().st_mtime > deployed_at for path in source.dependency_files()
     )
