@@ -67,6 +67,8 @@ def _provide_packages() -> None:
         _install("chromium", "the tests of Flower's pages")
     if not Path("/usr/lib/postgresql").exists():
         _install("postgresql", "the tests of a Django project")
+    if not shutil.which("nft"):
+        _install("nftables", "the test of the firewall rules")
     if not PROMETHEUS.exists():
         _unpack("prometheus", PROMETHEUS, "the tests of alerts")
     sys.path.insert(0, str(ROOT / "tests" / "support"))

@@ -20,6 +20,7 @@ from harness import BIN, ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT, LocalCluste
 
 from clusterkit.ops.plan import addresses
 from clusterkit.ops.record import pki
+from clusterkit.ops.supply import images
 
 #: The lab of these tests, and how the names of their other labs begin. Of this checkout alone, for all share
 #: one Docker engine; the same each time, so that what an interrupted run left is found again.
@@ -148,10 +149,7 @@ def new_lab(name: str, *variables: str) -> Iterator[LabCluster]:
 
 def needs_docker() -> None:
     """Skip on a machine without a Docker engine; in CI that is a failure."""
-    if (
-        not os.environ.get("CI")
-        and subprocess.run(["docker", "info"], capture_output=True, check=False).returncode
-    ):
+    if not os.environ.get("CI") and images.engine_problem():
         pytest.skip("there is no Docker engine here")
 
 
