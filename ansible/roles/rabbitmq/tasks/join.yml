@@ -1,4 +1,15 @@
 ---
+# A node that exits at boot is reported from here with its log, long before the wait for its cluster would time out.
+- name: Check that the node has stayed up
+  ansible.builtin.include_role:
+    name: service
+    tasks_from: wait
+    rolespec_validate: false
+  vars:
+    service_home: "{{ rabbitmq_home }}"
+    service_set: rabbitmq
+  when: __rabbitmq_unchecked and not ansible_check_mode
+
 # One that runs and does not answer may have been drained by a restart that was interrupted.
 - name: Let a drained node serve again
   ansible.builtin.include_tasks: revive.yml

@@ -19,6 +19,7 @@
     service_directories: "{{ __rabbitmq_directories }}"
     service_files: "{{ __rabbitmq_rendered.files }}"
     service_list: "{{ __rabbitmq_rendered.services }}"
+    service_wait: "{{ rabbitmq_wait }}"
     # The nodes of a cluster are restarted one by one, by restart.yml.
     service_restart: "{{ rabbitmq_members | length == 1 }}"
 
@@ -26,6 +27,7 @@
   ansible.builtin.set_fact:
     __rabbitmq_changed: "{{ service_result is changed }}"
     __rabbitmq_started: "{{ 'rabbitmq' in service_result.started + service_result.restarted }}"
+    __rabbitmq_unchecked: "{{ not rabbitmq_wait and service_result is changed }}"
     rabbitmq_pending: "{{ service_result.pending | difference(['rabbitmq-heal']) }}"
     __rabbitmq_heal_pending: "{{ 'rabbitmq-heal' in service_result.pending }}"
     __rabbitmq_changed_paths: "{{ service_result.changed_paths }}"
