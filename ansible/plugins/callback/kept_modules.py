@@ -60,7 +60,8 @@ def _unpacked(folder):
     return folder
 
 try:
-    import sys
+    import gc, sys
+    gc.set_threshold(200_000)  # as in bin/ansible-playbook
     sys.path.insert(0, _unpacked(FOLDER))
     __path__ = [sys.path[0] + "/ansible", *__path__]
 except (AttributeError, OSError):

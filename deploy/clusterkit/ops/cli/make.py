@@ -9,6 +9,8 @@ them there, make has expanded none of them, and nothing of the environment is am
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import re
 import shlex
@@ -19,6 +21,10 @@ from enum import StrEnum
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
+
+if __name__ == "__main__":  # before the large imports; see ansible/bin/ansible-playbook
+    gc.set_threshold(200_000)
+    atexit.register(gc.freeze)
 
 from clusterkit.ops.cli.main import main, parser
 from clusterkit.ops.common.makeflags import given

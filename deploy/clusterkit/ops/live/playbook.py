@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
 
+#: Python script that runs ansible-playbook.
+_LAUNCHER = Path(__file__).resolve().parents[4] / "ansible" / "bin" / "ansible-playbook"
 #: Runs whose output is kept for a look afterwards.
 _RUNS_KEPT = 10
 #: Actions that only steer the playbook: nothing a person waits for.
@@ -279,15 +281,16 @@ def _run(  # noqa: PLR0913 - options by name
     work = cluster.state_dir / "ansible"
     artifacts = work / "artifacts" / mark
     artifacts.mkdir(mode=0o700, parents=True)
+    command = [str(_LAUNCHER), str(_path(cluster, playbook))]
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         with leftovers.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
             runner = ansible_runner.run(
                 private_data_dir=str(work),
                 ident=mark,
-                playbook=str(_path(cluster, playbook)),
+                binary=sys.executable,
                 inventory=str(cluster.directory),
-                cmdline=shlex.join(["--extra-vars", f"@{pipe}"]),
+                cmdline=shlex.join([*command, "--extra-vars", f"@{pipe}"]),
                 envvars={**_environment(cluster), leftovers.RUN: mark},
                 event_handler=listener.handle,
                 cancel_callback=canceled,
