@@ -483,6 +483,8 @@ def logged(module: AnsibleModule, name: str) -> list[str]:
     if path.exists():
         kept: list[str] = last_lines(path)
         return kept
+    if not module.get_bin_path("journalctl"):  # running it would fail the module, and hide the real error
+        return []
     _, output, _ = module.run_command(
         ["journalctl", "--unit", f"clusterkit-{name}", "--lines=30", "--output=cat"]
     )
