@@ -12,6 +12,7 @@ import contextlib
 import json
 import re
 import socket
+import ssl
 import time
 from dataclasses import dataclass
 from functools import cached_property
@@ -238,11 +239,30 @@ class _ToMaster:
         super().send_packed_command(command, check_health)  # type: ignore[misc]
 
 
+class _ClusterCAOnly:
+    """Mixin for a TLS connection that trusts only the cluster's CA.
+
+    redis-py 8.1 has no option for this. It adds `ssl_ca_certs` to the system's CAs, and loads all of those
+    again for every connection, which takes 10 to 40 ms.
+    """
+
+    host: str
+    ca_certs: str
+
+    def _wrap_socket_with_ssl(self, sock: socket.socket) -> ssl.SSLSocket:
+        # Not cached: a rotation rewrites the file.
+        return ssl.create_default_context(cafile=self.ca_certs).wrap_socket(sock, server_hostname=self.host)
+
+
+class TLSConnection(_ClusterCAOnly, SSLConnection):
+    """An encrypted connection to a single server or to a Sentinel."""
+
+
 class MasterConnection(_ToMaster, SentinelManagedConnection):
     """A connection to the master."""
 
 
-class MasterSSLConnection(_ToMaster, SentinelManagedSSLConnection):
+class MasterSSLConnection(_ToMaster, _ClusterCAOnly, SentinelManagedSSLConnection):
     """An encrypted connection to the master."""
 
 
@@ -286,7 +306,7 @@ def client(
         return redis.Redis(connection_pool=_pool_of_master(cluster, found, options, own))
     return redis.Redis(
         connection_pool=ConnectionPool(
-            connection_class=SSLConnection if cluster.ca_file else Connection,
+            connection_class=TLSConnection if cluster.ca_file else Connection,
             host=found[0].host,
             port=found[0].port,
             **options,
@@ -308,6 +328,9 @@ def _pool_of_master(
             "retry": Patience(0, cluster),
         },
     )
+    if cluster.ca_file:
+        for sentinel in sentinels.sentinels:
+            sentinel.connection_pool.connection_class = TLSConnection
     return SentinelConnectionPool(  # type: ignore[no-untyped-call]
         cluster.result_master,
         sentinels,

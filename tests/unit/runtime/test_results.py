@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,17 +22,20 @@ from celery.contrib.abortable import AbortableAsyncResult
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import TaskRevokedError
 from celery.result import AsyncResult
+from ports import free_ports
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 from resultstore import (
     ADDRESSES,
     Store,
     cluster_file,
+    program,
     running,
     unwritable,
     wait_until,
 )
 from sqlalchemy import MetaData, StaticPool, create_engine
 
+from clusterkit.ops.record import pki
 from clusterkit.runtime import results
 from clusterkit.runtime.base import counts, revoked, schedule
 from clusterkit.runtime.base.sizes import LARGEST_MESSAGE
@@ -535,6 +539,31 @@ def test_a_server_that_starts_again_has_its_transactions_and_scripts(tmp_path: P
         assert store.admin(ADDRESSES[0]).dbsize() == 4
     finally:
         store.stop()
+
+
+@pytest.mark.parametrize("master", ["", "results"], ids=["one server", "Sentinel"])
+def test_a_certificate_from_one_of_the_systems_cas_is_refused(
+    master: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    identities = {"h1": pki.Identity(("h1.test.internal",), ("127.0.0.1",))}
+    system, own = (pki.ensure(tmp_path / name, identities) for name in ("system", "own"))
+    monkeypatch.setenv("SSL_CERT_FILE", str(system.ca_path))
+    pem, (port,) = tmp_path / "h1.pem", free_ports(1)
+    pem.write_text(system.hosts["h1"].certificate + system.hosts["h1"].key)
+    tls = ["--tls-port", str(port), "--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no"]
+    url = f"redis://127.0.0.1:{port}/0"
+    trusting = results.client(cluster_file(result_url=url, ca_file=str(system.ca_path)), patience=0)
+    file = cluster_file(result_url=url, ca_file=str(own.ca_path), result_master=master)
+    log = tmp_path / "log"
+    command = [program(), "--bind", "127.0.0.1", "--port", "0", "--logfile", str(log), *map(str, tls)]
+    with subprocess.Popen(command, cwd=tmp_path) as server:
+        try:
+            wait_until("the server answers", trusting.ping)
+            with pytest.raises(redis.exceptions.ConnectionError):
+                results.client(file, patience=0).ping()
+            wait_until("the client has refused the CA", lambda: "alert unknown ca" in log.read_text())
+        finally:
+            server.kill()
 
 
 def test_without_a_login_nothing_works(store: Store) -> None:
