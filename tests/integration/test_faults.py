@@ -106,6 +106,14 @@ def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Ce
     assert time.monotonic() - began >= 10
 
 
+def test_a_worker_restores_the_delay_binding_of_its_queue(cluster: LocalCluster, app: Celery) -> None:
+    with operator_app(cluster.model).connection_for_write() as connection:
+        connection.default_channel.queue_unbind("io", "celery", "#.io")
+    cluster.make("cluster-restart", "SERVICE=worker-io")
+    cluster.healthy()
+    assert app.send_task("tasks.probes.echo", [1], queue="io", countdown=1).get(timeout=PATIENCE) == 1
+
+
 @pytest.mark.core
 def test_a_task_that_kills_its_process_each_time_ends_in_the_dead_letters(
     cluster: LocalCluster, app: Celery

@@ -73,6 +73,11 @@ CLOSE_TIMEOUT = 2.0
 #: Seconds after a late message within which others came that count as late, too: a busy broker looks late
 #: itself, and what is in time now will not be in a moment.
 _LATE_TOGETHER = 5.0
+#: Name of one of Celery's bootsteps -> the kit's replacement.
+_OWN_STEPS = {
+    "Control": "clusterkit.runtime.worker.control:ControlStep",
+    "DelayedDelivery": "clusterkit.runtime.worker.delayed_delivery:DelayedDelivery",
+}
 
 
 class Consumer(celery.worker.consumer.Consumer):
@@ -82,9 +87,7 @@ class Consumer(celery.worker.consumer.Consumer):
         """The steps of a consumer's start, with the kit's own."""
 
         default_steps: ClassVar = [
-            {"celery.worker.consumer.control:Control": "clusterkit.runtime.worker.control:ControlStep"}.get(
-                step, step
-            )
+            _OWN_STEPS.get(step.rpartition(":")[2], step)
             for step in celery.worker.consumer.Consumer.Blueprint.default_steps
         ] + [
             "clusterkit.runtime.worker.replacement:ReplacementStep",

@@ -1,0 +1,56 @@
+"""Binds a worker's queues to the delay exchange when it connects.
+
+Celery's own step also declares the 28 delay queues with their exchanges and bindings, and does all of that
+once for each broker URL. With three brokers that takes a second at every start and reconnect, and several
+more while one broker is down. The URLs are nodes of one RabbitMQ cluster, and the deployment has declared
+the delay queues.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from amqp.exceptions import NotFound
+from celery.utils.log import get_logger
+from celery.worker.consumer import delayed_delivery
+from kombu.common import Broadcast
+from kombu.transport.native_delayed_delivery import (
+    bind_queue_to_native_delayed_delivery_exchange,
+    declare_native_delayed_delivery_exchanges_and_queues,
+)
+
+if TYPE_CHECKING:
+    from celery import Celery
+    from celery.worker.consumer import Consumer
+    from kombu import Connection
+
+logger = get_logger(__name__)
+
+_DELAY_EXCHANGE = "celery_delayed_delivery"
+
+
+class DelayedDelivery(delayed_delivery.DelayedDelivery):
+    """Restores the delay binding of a queue that was deleted, and that the worker has declared again."""
+
+    def start(self, c: Consumer) -> None:
+        """Bind the queues through the consumer's broker. As with Celery's step, a failure is only logged."""
+        try:
+            # A separate connection, because kombu leaves its channels open.
+            with c.connection.clone() as connection:
+                connection.connect()
+                try:
+                    connection.channel().exchange_declare(_DELAY_EXCHANGE, "topic", passive=True)
+                except NotFound:  # a broker that the kit did not set up
+                    queue_type = c.app.conf.broker_native_delayed_delivery_queue_type
+                    declare_native_delayed_delivery_exchanges_and_queues(connection, queue_type)
+                _bind(c.app, connection)
+        except Exception as error:  # noqa: BLE001 - the bindings normally exist, so the worker can serve
+            logger.warning("cannot bind the queues for delayed delivery: %r", error)
+
+
+def _bind(app: Celery, connection: Connection) -> None:
+    for queue in app.amqp.queues.values():
+        if not isinstance(queue, Broadcast):
+            with contextlib.suppress(NotFound):  # deleted, and not one that this worker consumes
+                bind_queue_to_native_delayed_delivery_exchange(connection, queue)
