@@ -1,47 +1,7 @@
 ---
-# Brings a release to every host that runs some of it, and imports it there. No service is touched.
-#   cluster_release_sent   true: nothing points at it yet
-#   cluster_required_tasks task names without which the release is refused
+# Prepares the hosts for a release without touching a service. For the variables see install.yml.
 - name: The packages, without which the app may not be importable
   ansible.builtin.import_playbook: packages.yml
 
-- name: Release
-  hosts: workers:schedulers:monitors
-  gather_facts: false
-  any_errors_fatal: true
-  roles:
-    - role: release
-      release_id: "{{ cluster_release.id }}"
-      release_archive: "{{ cluster_release.archives[inventory_hostname] }}"
-      release_app: "{{ cluster.celery_app }}"
-      release_queues: "{{ cluster.queues | list }}"
-      # A worker's, without passwords. The manifest outlives a change of the default queue, so it has a name for that.
-      release_cluster_file: >-
-        {{ cluster_files.worker | combine({
-          'broker_url': cluster_files.worker.broker_url | regex_replace('//[^@;]*@', '//'),
-          'result_url': cluster_files.worker.result_url | regex_replace('//[^@;]*@', '//'),
-          'queues': cluster_files.worker.queues + ['(default)'],
-          'default_queue': '(default)'}) }}
-      release_app_environment: "{{ cluster_app_environments.scheduler }}"
-      release_required_tasks: "{{ cluster_required_tasks | default([]) }}"
-      release_outbox: "{{ cluster.outbox }}"
-      release_directory: "{{ cluster.home }}/releases"
-      # The app is imported once to see whether it can be: not as root.
-      release_user: "{{ 'nobody' if cluster.tls else '' }}"
-      release_switch: "{{ not cluster_release_sent | default(false) }}"
-  tasks:
-    # Here, where nothing runs the release yet: its processes would be replaced after each task.
-    - name: Compare max_memory_per_child with what the app itself has
-      ansible.builtin.assert:
-        quiet: true
-        that: least | int > needed | int
-        fail_msg: >-
-          max_memory_per_child is {{ least | int // 1024 }}M for a worker node of this host, and the app alone has
-          {{ needed | int // 1024 + 1 }}M of memory once it is imported: write {{ needed | int // 512 + 1 }}M or more
-      when: limits | length > 0
-      vars:
-        limits: >-
-          {{ cluster.worker_nodes | selectattr('hosts', 'contains', inventory_hostname)
-          | map(attribute='max_memory_per_child') | select | map('human_to_bytes') | list }}
-        least: "{{ limits | min | int // 1024 }}"
-        needed: "{{ release_result.manifest.memory | default(0) }}"
+- name: The release
+  ansible.builtin.import_playbook: install.yml

@@ -29,7 +29,7 @@
 
 # RabbitMQ takes about 10 s to boot. The result store starts meanwhile.
 - name: Broker
-  hosts: brokers
+  hosts: "{{ '!all' if cluster_early_broker | default(false) else 'brokers' }}"
   gather_facts: false
   any_errors_fatal: true
   tasks:

@@ -8,9 +8,25 @@
 #   cluster_log_environment   for log_shipping.yml
 #   cluster_prometheus   the files of Prometheus and Alertmanager, in base64; none where the cluster has none
 #   cluster_app_environments   per service that runs the app: its variables, packed (clusterkit.runtime.base.environment)
-# Before the servers: a release that is refused has changed nothing then.
-- name: Packages and release
-  ansible.builtin.import_playbook: send.yml
+#   cluster_early_broker true: a new private cluster. The caller removes its broker again if the release is refused
+- name: The packages
+  ansible.builtin.import_playbook: packages.yml
+
+# RabbitMQ's first boot takes about 10 s on one core, and the release is installed meanwhile.
+- name: Broker boot
+  hosts: "{{ 'brokers' if cluster_early_broker | default(false) else '!all' }}"
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Start the new node
+      ansible.builtin.include_role:
+        name: rabbitmq
+      vars:
+        rabbitmq_wait: false
+
+# Before any other service changes, so that a refused release has changed nothing.
+- name: The release
+  ansible.builtin.import_playbook: install.yml
 
 # Before they start: what they say then is sent, too.
 - name: Logs to a collector

@@ -245,6 +245,18 @@ def test_a_taken_port_is_named_with_its_variable_before_anything_is_changed(tmp_
     other.make("cluster-destroy", "YES=1")
 
 
+def test_a_refused_first_release_leaves_no_broker_behind(tmp_path: Path) -> None:
+    other = new_cluster("itest-refused", tmp_path, port_base=PORT_BASE + 1000, celery_app="tasks.missing:app")
+    try:
+        refused = other.make("cluster-up", code=8)
+        assert "tasks.missing" in refused.stderr
+        assert "Run epmd, rabbitmq" in refused.stdout + refused.stderr, "the broker was started"
+        assert other.processes() == []
+        assert not (other.home / "rabbitmq").exists()
+    finally:
+        other.make("cluster-destroy", "YES=1")
+
+
 @pytest.mark.long
 def test_two_clusters_run_side_by_side_and_one_can_be_destroyed(
     cluster: LocalCluster, tmp_path: Path

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -10,10 +11,11 @@ from rich.markup import escape
 
 from clusterkit.ops.change import baseline, prepare, rollout
 from clusterkit.ops.change.prepare import BUILD, PREFLIGHT
+from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.live import playbook, problems, session, status
 from clusterkit.ops.plan import addresses, urls
-from clusterkit.ops.record import appenvironment, drain_marks, releases, secrets
+from clusterkit.ops.record import appenvironment, drain_marks, releases, secrets, servers
 from clusterkit.ops.record.lock import alone, note
 from clusterkit.ops.supply import bundle as bundles
 
@@ -86,7 +88,11 @@ def up(  # noqa: PLR0913 - the options of the command
     environment = appenvironment.load(cluster)
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, BUILD, *playbook.phases(cluster, "up"), session.PROBE]
-    with alone(cluster), Progress(f"cluster {cluster.name}: up", phases, console) as progress:
+    with (
+        alone(cluster),
+        Progress(f"cluster {cluster.name}: up", phases, console) as progress,
+        contextlib.ExitStack() as later,
+    ):
         drain_marks.forget_gone(cluster)
         record = releases.Record.load(cluster)
         pinned = record.pinned(cluster)
@@ -102,6 +108,7 @@ def up(  # noqa: PLR0913 - the options of the command
             note(release=same.release)
             probes = _prove(cluster, progress)
             return Deployed(0, progress.seconds, same.release, same.nodes, probes, (), ())
+        deploy = later.enter_context(playbook.preloaded(cluster, "up", progress))
         ready = prepare.prepare(cluster, environment, progress, kept.id if kept else "")
         if bundle:
             ready.variables["cluster_bundle"] = str(bundle.resolve())
@@ -113,7 +120,8 @@ def up(  # noqa: PLR0913 - the options of the command
             _gate(cluster, ready, {} if allow_missing else old_tasks),
             _hooks(cluster, ready, record, progress) if not kept else contextlib.nullcontext(),
         ):
-            outcome = playbook.run(cluster, "up", ready.variables, progress)
+            with _early_broker(cluster, ready, progress):
+                outcome = deploy(ready.variables)
             note(release=ready.built.id)
             tasks = prepare.task_names(cluster, outcome, progress, new=record.is_new(ready.built.id))
             ready.keys.write_cluster_files(cluster, tasks)
@@ -140,6 +148,23 @@ def up(  # noqa: PLR0913 - the options of the command
 
 def _prove(cluster: Cluster, progress: Progress) -> Probes:
     return session.prove(cluster, progress, lambda probes: problems.of_missing(cluster, probes))
+
+
+@contextlib.contextmanager
+def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iterator[None]:
+    """Boot a new private cluster's broker while the release is installed; remove it if that fails."""
+    early = cluster.service_backend == "supervisor" and not servers.has_data(cluster)
+    ready.variables["cluster_early_broker"] = early
+    try:
+        yield
+    except (ReleaseError, DeployError):
+        # The result store follows the release. Until then no queue exists, so the broker holds no message.
+        if early and (cluster.home / "rabbitmq").exists() and not (cluster.home / "valkey").exists():
+            progress.tell("removing the new cluster's empty broker again")
+            with contextlib.suppress(DeployError):  # the first error is the one to report
+                playbook.run(cluster, "destroy", session.base_variables(cluster))
+                shutil.rmtree(cluster.home / "rabbitmq", ignore_errors=True)
+        raise
 
 
 @contextlib.contextmanager

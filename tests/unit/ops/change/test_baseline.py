@@ -225,7 +225,7 @@ def test_what_is_edited_while_a_run_is_under_way_is_a_change_for_the_next_one(
     monkeypatch.setattr(prepare, "prepare", lambda *_: ready)
     monkeypatch.setattr(prepare, "task_names", lambda *_, **__: {})
     monkeypatch.setattr(playbook, "phases", lambda *_: [])
-    monkeypatch.setattr(playbook, "run", run)
+    monkeypatch.setattr(playbook, "preloaded", lambda *_: contextlib.nullcontext(run))
     monkeypatch.setattr(up, "_prove", lambda *_: None)
     monkeypatch.setattr(session, "operator_app", lambda _: None)
     monkeypatch.setattr(status, "nodes", lambda *_: ())
