@@ -3,8 +3,10 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
+import io
 import json
 import os
 import shutil
@@ -28,7 +30,7 @@ description:
   - Imports the app, unless it was imported with the same options before. Then removes old releases, and the
     environments that no release and no process uses.
   - The action of the same name reads the archive on the control machine, sets O(wheels), O(app_wheels) and
-    O(upload), and uploads only the wheels that the host lacks.
+    O(upload) or O(inline), and uploads only the wheels that the host lacks.
 options:
   directory:
     description: Directory with one directory per release.
@@ -78,6 +80,10 @@ options:
   upload:
     description: A tar file on the host with wheels of the release.
     type: path
+  inline:
+    description: The same as O(upload), in base64. For a small app this saves three SSH commands.
+    type: str
+    default: ""
 attributes:
   check_mode:
     support: none
@@ -147,14 +153,16 @@ class Release:
         place = Path(_ENVIRONMENTS, _digest([python, shared])[:12])
         environment = Venv(self._releases / place)
         current = Venv(self._releases / _ENVIRONMENTS / (self._releases / "current" / _LINK).resolve().name)
+        if current.path == environment.path:  # so that its files are checked only once
+            current = environment
         lacking = [name for name, digest in shared.items() if digest not in environment.intact]
         missing = [*own, *(name for name in lacking if shared[name] not in current.intact)]
-        if not set(missing) <= _members(self._options["upload"]):
-            return missing
         folder = self._path / "wheels"
-        folder.mkdir(parents=True, exist_ok=True)
-        if missing:
-            _extract(self._options["upload"], missing, folder)
+        with _uploaded(self._options) as tar:
+            if not set(missing) <= set(tar.getnames()):
+                return missing
+            folder.mkdir(parents=True, exist_ok=True)
+            _extract(tar, missing, folder)
         if lacking:
             environment.install(shared, current, folder)
         for stale in (self._path / _LINK, *self._path.glob("*.json")):  # as for the host's previous Python
@@ -219,21 +227,21 @@ class Release:
         _remove_unused([path for path in self._releases.glob(f"{_ENVIRONMENTS}/*") if path.name not in used])
 
 
-def _members(archive: str | None) -> set[str]:
-    if not archive:
-        return set()
-    with tarfile.open(archive) as tar:
-        return set(tar.getnames())
+def _uploaded(options: dict[str, Any]) -> tarfile.TarFile:
+    """Open the uploaded wheels; the archive is empty if there are none."""
+    if options["upload"]:
+        return tarfile.open(options["upload"])
+    content = base64.b64decode(options["inline"]) or bytes(tarfile.RECORDSIZE)
+    return tarfile.open(fileobj=io.BytesIO(content))
 
 
-def _extract(archive: str, names: list[str], folder: Path) -> None:
-    with tarfile.open(archive) as tar:
-        for name in names:
-            source = tar.extractfile(name)
-            if source is None:
-                raise ValueError(f"{name} in the release's archive is not a file")
-            with (folder / Path(name).name).open("wb") as file:
-                shutil.copyfileobj(source, file)
+def _extract(tar: tarfile.TarFile, names: list[str], folder: Path) -> None:
+    for name in names:
+        source = tar.extractfile(name)
+        if source is None:
+            raise ValueError(f"{name} in the release's archive is not a file")
+        with (folder / Path(name).name).open("wb") as file:
+            shutil.copyfileobj(source, file)
 
 
 def _remove_unused(directories: list[Path]) -> None:
@@ -277,6 +285,7 @@ def main() -> None:
             "wheels": {"type": "dict", "default": {}},
             "app_wheels": {"type": "list", "elements": "str", "default": []},
             "upload": {"type": "path"},
+            "inline": {"type": "str", "default": "", "no_log": True},  # too long for a log
         }
     )
     umask = os.umask(0o022)  # every service's user reads a release

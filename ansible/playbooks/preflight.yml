@@ -1,7 +1,8 @@
 ---
 # Looks at every host and changes nothing; fails with all problems of all hosts at once.
+#   cluster_preflight_hosts   the hosts to check; all when it is not given
 - name: Preflight
-  hosts: all
+  hosts: "{{ cluster_preflight_hosts | default('all') }}"
   gather_facts: false
   roles:
     - role: preflight

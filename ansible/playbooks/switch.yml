@@ -10,19 +10,21 @@
   gather_facts: false
   tasks:
     - name: Point at the release
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: release
         tasks_from: switch
         rolespec_validate: false
+        public: false
       vars:
         release_id: "{{ cluster_release.id }}"
         release_directory: "{{ cluster.home }}/releases"
 
     - name: Check the scheduler, which has started meanwhile
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: service
         tasks_from: wait
         rolespec_validate: false
+        public: false
       vars:
         service_set: scheduler
       when: inventory_hostname in groups.schedulers

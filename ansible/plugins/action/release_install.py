@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
+import io
 import tarfile
 import tempfile
 import zipfile
-from typing import Any
+from typing import IO, Any
 
 from ansible.plugins.action import ActionBase
 
 # The member of an archive that names the app's own wheel. Archives of earlier versions of the kit have none.
 _APP = "app.txt"
-# Bytes up to which the app's wheel is uploaded unasked. Usually that saves the second call.
+# Bytes up to which the app's wheel is sent with the first call. Usually no second call is needed.
 _SMALL = 2_000_000
 
 
@@ -41,23 +43,26 @@ class ActionModule(ActionBase):
         result: dict[str, Any] = super().run(tmp, task_vars)
         with tarfile.open(self._task.args["archive"]) as archive:
             arguments = {**self._task.args, **describe(archive)}
-            folder = self._connection._shell.tmpdir or self._make_tmp_path()  # noqa: SLF001 - as Ansible's do
-            arguments["upload"] = f"{folder.rstrip('/')}/wheels.tar"
-            try:
-                small = [name for name in arguments["app_wheels"] if archive.getmember(name).size <= _SMALL]
-                self._upload(archive, small, arguments["upload"])
-                found = self._execute_module(module_args=arguments, task_vars=task_vars)
-                if "missing" in found:
-                    self._upload(archive, found["missing"], arguments["upload"])
+            small = [name for name in arguments["app_wheels"] if archive.getmember(name).size <= _SMALL]
+            inline = io.BytesIO()
+            _pack(archive, small, inline)
+            encoded = base64.b64encode(inline.getvalue()).decode()
+            found = self._execute_module(module_args={**arguments, "inline": encoded}, task_vars=task_vars)
+            if "missing" in found:
+                folder = self._connection._shell.tmpdir or self._make_tmp_path()  # noqa: SLF001 - as Ansible's do
+                arguments["upload"] = f"{folder.rstrip('/')}/wheels.tar"
+                try:
+                    with tempfile.NamedTemporaryFile() as file:
+                        _pack(archive, found["missing"], file)
+                        file.flush()
+                        self._transfer_file(file.name, arguments["upload"])
                     found = self._execute_module(module_args=arguments, task_vars=task_vars)
-            finally:
-                self._remove_tmp_path(folder)
+                finally:
+                    self._remove_tmp_path(folder)
         return {**result, **found}
 
-    def _upload(self, archive: tarfile.TarFile, names: list[str], path: str) -> None:
-        with tempfile.NamedTemporaryFile() as file:
-            with tarfile.open(fileobj=file, mode="w") as part:
-                for name in names:
-                    part.addfile(archive.getmember(name), archive.extractfile(name))
-            file.flush()
-            self._transfer_file(file.name, path)
+
+def _pack(archive: tarfile.TarFile, names: list[str], file: IO[bytes]) -> None:
+    with tarfile.open(fileobj=file, mode="w") as part:
+        for name in names:
+            part.addfile(archive.getmember(name), archive.extractfile(name))

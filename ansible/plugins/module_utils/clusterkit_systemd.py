@@ -297,8 +297,7 @@ class Systemd:
         """Mark services as the ones that serve, and have them started when the host boots."""
         names = list(names)
         _mark(names, ACTIVE)
-        # With a reload: the next run would otherwise find the rewritten unit and report a change.
-        systemctl("enable", *map(unit_name, names))
+        systemctl("enable", "--no-reload", *map(unit_name, names))  # `retire` follows, and reloads
 
     def retire(self, names: Iterable[str]) -> None:
         """Ask services to end, once and for all, and do not wait: each may take its whole stop time-out."""
@@ -307,6 +306,8 @@ class Systemd:
             _mark(names, RETIRED)
             systemctl("disable", *map(unit_name, names))
             systemctl("stop", "--no-block", *map(unit_name, names))
+        else:  # the next run would otherwise find a promoted unit rewritten, and report a change
+            systemctl("daemon-reload")
 
     def forget(self, names: Iterable[str]) -> None:
         """Remove the units of services that have ended, with their environments and their records."""

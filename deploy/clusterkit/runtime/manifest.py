@@ -8,6 +8,8 @@ and the release gate read the names.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import inspect
 import json
 import os
@@ -182,6 +184,7 @@ def main() -> None:
     """Print the manifest of the app named on the command line."""
     if len(sys.argv) not in _ARGUMENTS:
         sys.exit("usage: python -m clusterkit.runtime.manifest MODULE:APP [OUTBOX]")
+    atexit.register(gc.freeze)  # skips the collection at exit
     os.environ.setdefault("HOME", str(Path("~").expanduser()))  # services have one
     NO_LOSS["task_default_queue"] = DEFAULT  # where there is no cluster file, as in an image
     # What the app and its programs print goes to standard error: standard output is the manifest's alone.

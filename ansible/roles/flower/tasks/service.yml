@@ -1,8 +1,9 @@
 ---
 - name: Write Flower's cluster file and options, and run it
-  ansible.builtin.include_role:
+  ansible.builtin.import_role:
     name: service
     rolespec_validate: false
+    public: false
   vars:
     service_set: flower
     service_user: "{{ flower_user }}"

@@ -1,6 +1,8 @@
 ---
+# With a shell: starting a module on every host takes longer than the rest of a release's last play.
 - name: Point `current` at it, for people
-  ansible.builtin.file:
-    path: "{{ release_directory }}/current"
-    src: "{{ release_id }}"
-    state: link
+  ansible.builtin.raw: >-
+    cd {{ release_directory | quote }} && test -d {{ release_id | quote }}
+    && { test "$(readlink current)" = {{ release_id | quote }} || { ln -sfT {{ release_id | quote }} current && echo switched; }; }
+  register: __release_link
+  changed_when: "'switched' in __release_link.stdout"

@@ -1,8 +1,9 @@
 ---
 - name: Write the scheduler's cluster file, and run celery beat
-  ansible.builtin.include_role:
+  ansible.builtin.import_role:
     name: service
     rolespec_validate: false
+    public: false
   vars:
     service_set: scheduler
     service_user: "{{ scheduler_user }}"

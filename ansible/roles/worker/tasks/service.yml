@@ -4,9 +4,10 @@
 - name: Run the worker nodes, new ones beside those that they shall replace
   block:
     - name: Write the worker's cluster file, and run one service per worker node
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: service
         rolespec_validate: false
+        public: false
       vars:
         service_set: workers
         service_user: "{{ worker_user }}"
@@ -47,10 +48,11 @@
 
 # Not in the block: what has taken over must not be taken back, for the old nodes are on their way out.
 - name: Let the new nodes take over
-  ansible.builtin.include_role:
+  ansible.builtin.import_role:
     name: service
     tasks_from: promote
     rolespec_validate: false
+    public: false
   vars:
     service_names: "{{ __worker_joining | map(attribute='name') }}"
   when: __worker_joining | length > 0

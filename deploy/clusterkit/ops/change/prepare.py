@@ -48,17 +48,23 @@ class Prepared:
 
 
 def prepare(
-    cluster: Cluster, environment: AppEnvironment, progress: Progress, release_id: str = ""
+    cluster: Cluster,
+    environment: AppEnvironment,
+    progress: Progress,
+    release_id: str = "",
+    *,
+    app_only: bool = False,
 ) -> Prepared:
     """Look at the hosts and build the release of ``cluster``'s app, or find the one called ``release_id``.
 
     ``environment`` was read before there is progress to see: a command that prints a secret may ask back.
+    With ``app_only``, hosts that run only a broker or a result store are left out.
 
     Raises:
         PreflightError, ReleaseError: nothing was changed.
     """
     with servers.prefetched(cluster):
-        hosts, built = _look_and_build(cluster, progress, release_id)
+        hosts, built = _look_and_build(cluster, progress, release_id, app_only=app_only)
         progress.tell(*servers.provide(cluster, progress.doing))
     keys = Keys.load(cluster)
     keys.write_operator_file(cluster)
@@ -69,15 +75,14 @@ def prepare(
 
 
 def _look_and_build(
-    cluster: Cluster, progress: Progress, release_id: str
+    cluster: Cluster, progress: Progress, release_id: str, *, app_only: bool
 ) -> tuple[dict[str, HostFacts], release.Release]:
     current = Record.load(cluster).current
-    # Hosts rarely get another Python: the release is built for those they had while the preflight runs.
-    expected = release.targets_of(cluster, current.id) if current and not release_id else set()
+    expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
     with ThreadPoolExecutor(1) as pool:
         # Several may include the Python of before a host upgrade, which every later release would inherit.
         early = pool.submit(release.build, cluster, expected) if len(expected) == 1 else None
-        hosts = look(cluster, progress)
+        hosts = look(cluster, progress, app_only=app_only)
         progress.start(BUILD)
     targets = {extravars.target(host) for host in hosts.values()}
     if current and current.id == release_id:
@@ -89,6 +94,13 @@ def _look_and_build(
         built = prebuilt or release.build(cluster, targets, progress.doing)
         progress.tell(*built.remarks)
     return hosts, built
+
+
+def _expected_targets(cluster: Cluster, current: str) -> set[release.Target]:
+    """Guess the hosts' Pythons, so that the release can be built while the preflight finds them out."""
+    if cluster.service_backend == "supervisor":
+        return {release.own_target()}
+    return release.targets_of(cluster, current) if current else set()
 
 
 def running_release(cluster: Cluster, targets: set[release.Target], progress: Progress) -> release.Release:
@@ -147,11 +159,12 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
         return look(cluster, progress)
 
 
-def look(cluster: Cluster, progress: Progress) -> dict[str, HostFacts]:
-    """Do what ``preflight`` does, as one of the phases of ``progress``."""
+def look(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dict[str, HostFacts]:
+    """Do what ``preflight`` does, as a phase of ``progress``; with ``app_only``, on the app's hosts only."""
     brokerupgrade.refuse(cluster)
     variables = {
         **session.base_variables(cluster),
+        "cluster_preflight_hosts": "workers:schedulers:monitors" if app_only else "all",
         "cluster_ports": needs.ports(cluster),
         "cluster_packages": needs.preflight_packages(cluster),
         "cluster_writable": needs.writable(cluster),
@@ -164,7 +177,7 @@ def look(cluster: Cluster, progress: Progress) -> dict[str, HostFacts]:
     if any(result["running"] for result in found.values()) and (cluster.state_dir / "operator.json").exists():
         _refuse_alarms(cluster)
     hosts = {name: HostFacts.of(result) for name, result in found.items()}
-    if cluster.rabbitmq_packages:
+    if cluster.rabbitmq_packages and not app_only:
         _check_offers(cluster, hosts, progress)
     return hosts
 

@@ -32,8 +32,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.live.status import NodeStatus
     from clusterkit.ops.record.releases import ReleaseEntry
 
-#: The share of the worker hosts that change at a time, unless said otherwise.
-_SHARE: Final = 3
+#: By default a third of the worker hosts change at a time, and at least two. That costs no capacity: on each
+#: host the old nodes run until the new ones serve.
+_SHARE, _MIN_BATCH = 3, 2
 _GATE: Final = "Gate"
 _SEND, _ROLLOUT, _SWITCH = "send", "rollout", "switch"
 
@@ -43,7 +44,8 @@ class RolloutOptions:
     """How a release goes over the hosts.
 
     ``canary`` is the host that gets it first (default: the first with worker nodes), ``serial`` how many get
-    it at a time afterwards (default: a third of them). With ``allow_missing`` task names may go away.
+    it at a time afterwards (default: a third of them, at least two). With ``allow_missing`` task names may go
+    away.
     """
 
     canary: str = ""
@@ -139,7 +141,7 @@ def batches(
         raise BadInputError(f"CANARY={canary} {what}", next_step=f"those that do: {', '.join(working)}")
     first = canary or next(iter(working), "")
     rest = [host for host in working if host != first]
-    size = serial or max(len(working) // _SHARE, 1)
+    size = serial or max(len(working) // _SHARE, _MIN_BATCH)
     shares = [tuple(rest[at : at + size]) for at in range(0, len(rest), size)]
     last = tuple(host for host in workers if host in idle)
     return tuple(hosts for hosts in ((first,) if first else (), *shares, last) if hosts)
@@ -171,7 +173,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
     ):
         record = releases.Record.load(cluster)
         before, old_tasks = record.current, record.tasks() or releases.tasks_of_clients(cluster)
-        ready = prepare.prepare(cluster, environment, progress, action.release_id)
+        ready = prepare.prepare(cluster, environment, progress, action.release_id, app_only=True)
         roll_out = later.enter_context(playbook.preloaded(cluster, _ROLLOUT, progress))
         sent = send(_for_sending(ready))
         tasks = prepare.task_names(cluster, sent, progress, new=record.is_new(ready.built.id))

@@ -21,7 +21,8 @@ Canary = Annotated[
     str, typer.Option("--canary", help="The host that gets it first; default: the first with nodes.")
 ]
 Serial = Annotated[
-    int, typer.Option("--serial", min=0, help="Hosts at a time after the canary; default: a third.")
+    int,
+    typer.Option("--serial", min=0, help="Hosts at a time after the canary; default: a third, at least two."),
 ]
 
 

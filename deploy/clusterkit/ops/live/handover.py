@@ -10,6 +10,8 @@ prints the services that lack something.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import json
 import sys
 import time
@@ -17,6 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+if __name__ == "__main__":  # before the large imports; see ansible/bin/ansible-playbook
+    gc.set_threshold(200_000)
+    atexit.register(gc.freeze)
+
+from amqp.exceptions import NotFound, ResourceLocked
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime import client
@@ -27,15 +34,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from celery import Celery
+    from kombu import Connection
 
 #: Seconds new nodes have to come up and run a task.
 DEADLINE: Final = 120.0
 #: Seconds an answer to a control command may take.
 _ANSWER: Final = 2.0
-#: A node that is still starting never answers, so the wait for its first answer is also the polling interval.
-#: It begins at these seconds, and grows with the time that the start has taken, for slow hosts and networks.
-_FIRST_ANSWER: Final = 0.2
-_GROWTH: Final = 0.1
+#: Seconds between two checks. RabbitMQ logs each check of a control queue that does not exist yet.
+_POLL_INTERVAL: Final = 0.25
 #: Probes for each idle node and look; the broker gives them to all of a queue's consumers in turn.
 _PROBES: Final = 4
 
@@ -67,24 +73,44 @@ def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict
     """
     pending = {pair.new: pair for pair in pairs}
     lacks = dict.fromkeys(pending, "does not answer")
-    connection = app.connection_for_write()  # not opened: it knows which errors mean that it was lost
-    passing = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
-    began = time.monotonic()
-    while pending and (waited := time.monotonic() - began) < deadline:
-        interval = min(max(_FIRST_ANSWER, waited * _GROWTH), _ANSWER)
-        try:
-            _look(app, pending, lacks, interval)
-        except passing as error:
-            lacks.update(dict.fromkeys(pending, f"cannot be asked: {error}"))
-        time.sleep(interval / 4 if pending else 0)
+    with app.connection_for_write() as connection:
+        passing = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
+        began = time.monotonic()
+        while pending and (waited := time.monotonic() - began) < deadline:
+            try:
+                if started := [name for name in pending if _is_listening(app, connection, name)]:
+                    _look(app, connection, started, pending, lacks)
+            except passing as error:
+                connection.collect()
+                lacks.update(dict.fromkeys(pending, f"cannot be asked: {error}"))
+            # Less often as time goes by, because an idle node is sent probe tasks each time.
+            time.sleep(min(max(_POLL_INTERVAL, waited / 20), _ANSWER) if pending else 0)
     return {name: lacks[name] for name in pending}
 
 
-def _look(app: Celery, pending: dict[str, Pair], lacks: dict[str, str], timeout: float) -> None:
-    """Ask the pending nodes once, waiting ``timeout`` seconds; take out of ``pending`` those that serve."""
-    stats: dict[str, Any] = app.control.inspect([*pending], timeout=timeout, limit=len(pending)).stats() or {}
-    alive = app.control.inspect([*stats], timeout=_ANSWER, limit=len(stats))
-    queues: dict[str, Any] = (alive.active_queues() or {}) if stats else {}
+def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
+    """Return whether ``node`` consumes its control queue.
+
+    Cheaper than waiting for an answer: a control command is written to the quorum queue of every node.
+    """
+    connection.connect()
+    try:
+        with connection.channel() as channel:
+            queue = app.control.mailbox.get_queue(node).name
+            return bool(channel.queue_declare(queue, passive=True).consumer_count)
+    except NotFound:
+        return False
+    except ResourceLocked:  # with Celery's own settings the queue is exclusive to its node
+        return True
+
+
+def _look(
+    app: Celery, connection: Connection, names: list[str], pending: dict[str, Pair], lacks: dict[str, str]
+) -> None:
+    """Query the nodes ``names`` once, and remove those that serve from ``pending``."""
+    nodes = app.control.inspect(names, timeout=_ANSWER, limit=len(names), connection=connection)
+    stats: dict[str, Any] = nodes.stats() or {}
+    queues: dict[str, Any] = (nodes.active_queues() or {}) if stats else {}
     for name, found in stats.items():
         pair = pending[name]
         missing = set(pair.queues) - {queue["name"] for queue in queues.get(name, ())}
