@@ -19,7 +19,6 @@
     quiet: true
     that: __release_lacks | length == 0
     fail_msg: "The release has tasks for queues that are not there: {{ __release_lacks | join(', ') }}."
-  run_once: true # noqa: run-once[task] - every host has the same release
 
 # Messages for a missing task would become dead letters.
 - name: Check that the release has the required tasks
@@ -27,7 +26,6 @@
     quiet: true
     that: __release_missing | length == 0
     fail_msg: "The release lacks these tasks: {{ __release_missing | join(', ') }}."
-  run_once: true # noqa: run-once[task]
 
 - name: Point at the release
   ansible.builtin.import_tasks: switch.yml

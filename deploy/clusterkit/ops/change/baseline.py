@@ -151,7 +151,7 @@ def _release(
     """
     if before.facts.keys() != cluster.hosts.keys():
         raise ChangedError("the inventory")
-    targets = {extravars.target(facts) for facts in before.facts.values()}
+    targets = set(extravars.targets(cluster, before.facts).values())
     try:
         if release_id:
             return release.kept(cluster, release_id, targets)

@@ -27,13 +27,20 @@ if TYPE_CHECKING:
     from clusterkit.ops.plan.needs import HostFacts
     from clusterkit.ops.record.appenvironment import AppEnvironment
 
+#: The inventory groups whose hosts get the release.
+APP_GROUPS: Final = ("workers", "schedulers", "monitors")
 #: The app's variables that count for its logs, too.
 _FOR_LOGS: Final = ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_CERTIFICATE")
 
 
-def target(facts: HostFacts) -> release.Target:
-    """Return what the release is built for, for this host."""
-    return release.Target(python=facts.python, machine=facts.machine)
+def targets(cluster: Cluster, hosts: dict[str, HostFacts]) -> dict[str, release.Target]:
+    """Return host -> its Python and architecture, for those of ``hosts`` that get the release."""
+    app_hosts = {host for group in APP_GROUPS for host in cluster.group(group)}
+    return {
+        name: release.Target(facts.python, facts.machine)
+        for name, facts in hosts.items()
+        if name in app_hosts
+    }
 
 
 def for_release(
@@ -56,7 +63,7 @@ def for_release(
         "cluster_prometheus": monitoring.to_ansible(cluster, keys.secrets, environment.alerts),
         "cluster_release": {
             "id": built.id,
-            "archives": {name: str(built.archives[target(facts)]) for name, facts in hosts.items()},
+            "archives": {name: str(built.archives[one]) for name, one in targets(cluster, hosts).items()},
         },
         "cluster_footprint": footprint.command(cluster),
         "cluster_handover": [

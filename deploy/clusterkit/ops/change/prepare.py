@@ -84,7 +84,7 @@ def _look_and_build(
         early = pool.submit(release.build, cluster, expected) if len(expected) == 1 else None
         hosts = look(cluster, progress, app_only=app_only)
         progress.start(BUILD)
-    targets = {extravars.target(host) for host in hosts.values()}
+    targets = set(extravars.targets(cluster, hosts).values())
     if current and current.id == release_id:
         built = running_release(cluster, targets, progress)
     elif release_id:
@@ -164,7 +164,7 @@ def look(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dic
     brokerupgrade.refuse(cluster)
     variables = {
         **session.base_variables(cluster),
-        "cluster_preflight_hosts": "workers:schedulers:monitors" if app_only else "all",
+        "cluster_preflight_hosts": ":".join(extravars.APP_GROUPS) if app_only else "all",
         "cluster_ports": needs.ports(cluster),
         "cluster_packages": needs.preflight_packages(cluster),
         "cluster_writable": needs.writable(cluster),
@@ -177,14 +177,15 @@ def look(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dic
     if any(result["running"] for result in found.values()) and (cluster.state_dir / "operator.json").exists():
         _refuse_alarms(cluster)
     hosts = {name: HostFacts.of(result) for name, result in found.items()}
-    if cluster.rabbitmq_packages and not app_only:
+    if cluster.rabbitmq_packages:
         _check_offers(cluster, hosts, progress)
     return hosts
 
 
 def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progress) -> None:
     """Raise when a broker that has no RabbitMQ yet would get one that does not suit it, or the kit."""
-    new = [name for name in cluster.group("brokers") if not hosts[name].programs["rabbitmq-server"]]
+    checked = [name for name in cluster.group("brokers") if name in hosts]
+    new = [name for name in checked if not hosts[name].programs["rabbitmq-server"]]
     if not new:
         return
     variables = {

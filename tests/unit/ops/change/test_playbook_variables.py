@@ -157,6 +157,12 @@ def test_a_release_brings_all_that_the_roles_ask_for(kind: str, request: pytest.
     assert "'cluster_flower' is undefined" in str(complaints(cluster, "frontends", variables))
 
 
+def test_a_release_needs_no_archive_for_the_python_of_a_server_only_host(cluster: Cluster) -> None:
+    hosts = dict.fromkeys(cluster.hosts, HostFacts(**FACTS))
+    hosts["broker-only"] = HostFacts(**{**FACTS, "python": "3.14"})
+    assert set(extravars.targets(cluster, hosts).values()) == {Target("3.11", "x86_64")}
+
+
 class Handed:
     """Takes the playbooks' place: keeps what they are handed, and has it checked."""
 
