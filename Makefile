@@ -82,7 +82,7 @@ reference: .venv/.ready ## Write docs/reference/ from what the kit itself reads.
 
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.
 	$(call only)@requirements/pin .venv/bin/uv
-	@.venv/bin/python -m clusterkit.ops.supply.conda requirements/servers.in requirements/servers.json
+	@.venv/bin/python -m clusterkit.ops.build.conda requirements/servers.in requirements/servers.json
 
 # The virtual environment: made by the first target that needs it, and again when a pin changes.
 .venv/.ready: requirements/bootstrap.txt requirements/control.txt pyproject.toml deploy/pyproject.toml deploy/bootstrap

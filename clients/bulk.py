@@ -17,8 +17,8 @@ from rich.console import Console
 from rich.progress import Progress
 
 from clusterkit.runtime import client
+from clusterkit.runtime._publish.pipeline import WINDOW
 from clusterkit.runtime.bulk import submit_many
-from clusterkit.runtime.publishing.pipeline import WINDOW
 
 
 def main() -> None:

@@ -91,7 +91,7 @@ def _apt_lock() -> Iterator[None]:
 
 def _provide_engine() -> None:
     """Have an engine and the base image, or two processes of the tests would make it at the same time."""
-    from clusterkit.ops.supply import images  # noqa: PLC0415 - unit tests need not wait for it
+    from clusterkit.ops.build import images  # noqa: PLC0415 - unit tests need not wait for it
 
     with _apt_lock():
         images.ensure_engine(ROOT / ".cluster" / "docker.log", _say)

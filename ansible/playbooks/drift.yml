@@ -1,5 +1,5 @@
 ---
-# Asks every host all that tells whether `up` has anything to do there; clusterkit.ops.change.baseline reads the answer.
+# Asks every host all that tells whether `up` has anything to do there; clusterkit.ops.operations.baseline reads the answer.
 - name: The services
   ansible.builtin.import_playbook: status.yml
 

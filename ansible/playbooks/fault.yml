@@ -1,6 +1,6 @@
 ---
 # Hurts hosts on purpose, for drills: runs the script in fault_scripts[host] on each host that has one. The scripts
-# are made by clusterkit.ops.drills.onhosts; those of lasting faults first see to it that the host undoes them by itself.
+# are made by clusterkit.ops.drills.host_actions; those of lasting faults first see to it that the host undoes them by itself.
 - name: Fault
   hosts: "{{ fault_scripts | default({}) | list }}"
   gather_facts: false

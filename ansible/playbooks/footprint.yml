@@ -1,6 +1,6 @@
 ---
 # Lists what the kit has on every host, for the next `up` to see whether anything of it was changed since.
-#   cluster_footprint   the command that does (clusterkit.ops.plan.footprint)
+#   cluster_footprint   the command that does (clusterkit.ops.config.footprint)
 - name: Files
   hosts: all
   gather_facts: false

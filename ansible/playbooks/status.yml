@@ -1,6 +1,6 @@
 ---
 # Asks every host how the kit's units are, what keeps its logs from a collector, how full its disks are, and what time it is;
-# clusterkit.ops.live.services reads the answer.
+# clusterkit.ops.remote.services reads the answer.
 # With a shell, which costs a host nothing, and not with a module: people ask for the status all the time.
 - name: Status
   hosts: "{{ status_hosts | default('all') }}"

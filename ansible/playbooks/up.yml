@@ -1,6 +1,6 @@
 ---
 # Makes the hosts what the inventory says. Besides those of servers.yml the command clusterkit gives these variables:
-#   cluster_files        per role: its cluster file (clusterkit.runtime.base.clusterfile)
+#   cluster_files        per role: its cluster file (clusterkit.runtime._config.cluster_file)
 #   cluster_release      id of the release to run, and per host the archive for its Python
 #   cluster_handover     the command that waits until new worker nodes serve (role worker)
 #   cluster_cold_start   true: no service runs on any host, so worker nodes, schedulers and Flower start side by side

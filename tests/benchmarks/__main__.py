@@ -15,7 +15,7 @@ from rich.console import Console
 from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.runtime._util.suggest import did_you_mean
 from tests.benchmarks import machine, report, scene
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table

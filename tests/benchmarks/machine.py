@@ -10,7 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 from tests.benchmarks.processes import MeasureError
 
 _PACKAGES = ("celery", "kombu", "amqp", "dramatiq", "pika", "taskiq", "taskiq-aio-pika", "aio-pika", "ppft")

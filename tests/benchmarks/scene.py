@@ -24,11 +24,11 @@ from amqp.exceptions import NotFound
 from benchwork.marks import DIRECTORY, Marks
 from supervisor.xmlrpc import SupervisorTransport
 
+from clusterkit.ops.config import topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.live import session
-from clusterkit.ops.plan import topology
-from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE, ClusterFile
+from clusterkit.ops.remote import session
+from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
 from tests.benchmarks.processes import Measured, MeasureError, in_turn, running, until_told
 
 ROOT: Final = Path(__file__).resolve().parents[2]

@@ -15,8 +15,8 @@ from harness import PATIENCE, ROOT
 from labcluster import LabCluster
 
 from clusterkit.ops.inventory.model import Group
-from clusterkit.ops.live import session
-from clusterkit.ops.record import secrets
+from clusterkit.ops.remote import session
+from clusterkit.ops.state import secrets
 
 #: Where each kind of server listens, and what a client without TLS would say to it first.
 SERVERS: dict[str, tuple[Group, bytes, bytes]] = {

@@ -16,8 +16,8 @@ from labcluster import LAB, LabCluster, needs_docker
 from otlp import Collector, collecting
 from webhook import Hook
 
-from clusterkit.ops.plan import urls
-from clusterkit.ops.record import secrets
+from clusterkit.ops.config import urls
+from clusterkit.ops.state import secrets
 from clusterkit.runtime import client
 
 pytestmark = pytest.mark.long

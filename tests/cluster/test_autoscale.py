@@ -15,10 +15,10 @@ import pytest
 from harness import PATIENCE, eventually
 from labcluster import LabCluster
 
-from clusterkit.ops.live import demand
-from clusterkit.ops.live.session import operator_app
-from clusterkit.ops.record import scaledhosts
-from clusterkit.runtime.builtin.drill import DRILL, key
+from clusterkit.ops.remote import demand
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.ops.state import scaled_hosts
+from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime.bulk import submit_many
 
 #: The operator's commands. `lab-up` also writes the host into hosts.yml, as no cloud would.
@@ -62,7 +62,9 @@ class Cloud:
 
     def is_as_before(self) -> bool:
         model = self.cluster.model
-        return not (model.scaled_hosts or scaledhosts.unfinished(model) or (self.folder / "machine").exists())
+        return not (
+            model.scaled_hosts or scaled_hosts.unfinished(model) or (self.folder / "machine").exists()
+        )
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ import yaml
 from harness import ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT
 from labcluster import FIGURES, LAB, LabCluster, new_lab
 
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(6 * MAKE_PATIENCE)]

@@ -6,9 +6,9 @@ import pytest
 from harness import PATIENCE, eventually
 from labcluster import LabCluster, up_result
 
-from clusterkit.ops.live import session
-from clusterkit.ops.plan import topology
+from clusterkit.ops.config import topology
 from clusterkit.ops.queues import transport
+from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import DeadLetterError
 
 BROKERS = 3

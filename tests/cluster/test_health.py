@@ -13,8 +13,8 @@ from labcluster import LabCluster
 from rich.console import Console
 
 from clusterkit.ops.doctor import doctor, facts
-from clusterkit.ops.live import session
 from clusterkit.ops.queues import transport
+from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 

@@ -17,11 +17,11 @@ from celery import Celery
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, eventually
 from labcluster import FIGURES, LabCluster, up_result
 
-from clusterkit.ops.change import baseline
-from clusterkit.ops.change.baseline import Baseline
-from clusterkit.ops.change.keys import Keys
-from clusterkit.ops.plan import addresses
-from clusterkit.ops.record import appenvironment
+from clusterkit.ops.config import addresses
+from clusterkit.ops.operations import baseline
+from clusterkit.ops.operations.baseline import Baseline
+from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.state import app_environment
 from clusterkit.runtime import client
 
 BROKERS = ("h1", "h2", "h3")
@@ -74,7 +74,7 @@ def test_the_firewall_keeps_brokers_talk_to_themselves(cluster: LabCluster) -> N
 
 def test_secrets_are_in_no_argument_and_no_log_of_any_host(cluster: LabCluster) -> None:
     kept = yaml.safe_load((cluster.model.state_dir / "secrets.yml").read_text())
-    given = appenvironment.load(cluster.model)
+    given = app_environment.load(cluster.model)
     passwords = [
         *(*kept["broker"].values(), *kept["results"].values()),
         *(*kept["flower"].values(), *kept["metrics"].values()),
@@ -86,7 +86,7 @@ def test_secrets_are_in_no_argument_and_no_log_of_any_host(cluster: LabCluster) 
 
 
 def test_the_apps_variables_are_on_the_hosts_as_they_were_written(cluster: LabCluster) -> None:
-    given = appenvironment.load(cluster.model).services["scheduler"]
+    given = app_environment.load(cluster.model).services["scheduler"]
     for host in WORKERS:
         seen = cluster.on(host, "cat /proc/[0-9]*/environ 2>/dev/null | tr '\\0' '\\n'")
         assert {f"{name}={value}" for name, value in given.items()} <= set(seen.splitlines()), host

@@ -16,9 +16,9 @@ import pytest
 from harness import ENVIRONMENT, PATIENCE
 from labcluster import LAB
 
+from clusterkit.ops.build import images
 from clusterkit.ops.lab import lab, ssh
 from clusterkit.ops.lab.lab import Lab
-from clusterkit.ops.supply import images
 
 ROOT = Path(__file__).resolve().parents[2]
 NAME = f"{LAB}-blank"

@@ -26,8 +26,8 @@ from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, eventu
 from labcluster import FIGURES, LAB, LabCluster, new_lab
 from redbeat import RedBeatSchedulerEntry
 
-from clusterkit.ops.live import session
 from clusterkit.ops.queues import transport
+from clusterkit.ops.remote import session
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import ClusterkitError, DeadLetterError, NotAllowedError
 

@@ -14,7 +14,7 @@ import yaml
 from labcluster import LAB, LabCluster, new_lab
 from webhook import Hook
 
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 
 #: Seconds.
 LONGEST = 6_000

@@ -16,7 +16,7 @@ from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExport
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from otlp import Collector, collecting, set_up
 
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 
 pytestmark = pytest.mark.long
 TASK = "promises.app.again"

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from harness import MAKE_PATIENCE, PATIENCE, disown
 
+from clusterkit.ops.build import images
 from clusterkit.ops.compose import plan
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.supply import images
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = ROOT / ".venv" / "bin"

@@ -12,7 +12,7 @@ import pytest
 from harness import PATIENCE, ROOT, eventually
 
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.record import audit
+from clusterkit.ops.state import audit
 
 LICENCES = Path("/usr/share/common-licenses")
 

@@ -7,9 +7,9 @@ import subprocess
 import pytest
 from harness import LocalCluster
 
-from clusterkit.ops.live import session
-from clusterkit.ops.plan.topology import EXCHANGE
+from clusterkit.ops.config.topology import EXCHANGE
 from clusterkit.ops.queues import transport
+from clusterkit.ops.remote import session
 
 pytestmark = pytest.mark.long
 

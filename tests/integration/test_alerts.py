@@ -23,9 +23,9 @@ from celery import Celery
 from harness import PATIENCE, LocalCluster, eventually
 from labcluster import FIGURES
 
-from clusterkit.runtime import results
-from clusterkit.runtime.base import counts
-from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.runtime._config import counters
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._store import backend
 
 pytestmark = pytest.mark.long
 SETTINGS: dict[str, Any] = {
@@ -159,7 +159,7 @@ def stopped(cluster: LocalCluster, server: prometheus.Server, service: str, seen
 
 def result_store(cluster: LocalCluster) -> Any:
     """Return a client of the result store that may do everything."""
-    return results.client(ClusterFile.load(cluster.home / "operator.json"), patience=PATIENCE)
+    return backend.client(ClusterFile.load(cluster.home / "operator.json"), patience=PATIENCE)
 
 
 def problems(alert: str, server: prometheus.Server, folder: Path, span: dict[str, float]) -> str:
@@ -209,7 +209,7 @@ def test_prometheus_gets_the_metrics_of_a_hundred_more_worker_nodes(
     cluster: LocalCluster, server: prometheus.Server, folder: Path
 ) -> None:
     """Each has run tasks of twenty names, and says so every ten seconds, as real ones do."""
-    own, nodes = counts.Counters(), [f"many@n{number}" for number in range(100)]
+    own, nodes = counters.Counters(), [f"many@n{number}" for number in range(100)]
     (watching,) = (
         one for one in psutil.process_iter(["cmdline"]) if f"{folder}/data" in " ".join(one.info["cmdline"])
     )
@@ -225,15 +225,15 @@ def test_prometheus_gets_the_metrics_of_a_hundred_more_worker_nodes(
             for name in range(20):
                 own.started(f"app.task{name}", 0.1, redelivered=False)
                 own.succeeded(f"app.task{name}", 0.2)
-            report = counts.Report("prefork", "r1", 8, 4, ("default",), ended=False, tasks=own.tasks())
+            report = counters.Report("prefork", "r1", 8, 4, ("default",), ended=False, tasks=own.tasks())
             for node in nodes:
-                counts.write(store, node, report)
+                counters.write(store, node, report)
             grown = 'count(changes(clusterkit_tasks_started_total{node=~"many@.+"}[1h]) >= 6) == 2000'
             return bool(server.find(grown))
 
         tell()
         began, before = time.time(), ran()
-        eventually(tell, what="all have grown", within=2 * PATIENCE, cluster=cluster, every=counts.INTERVAL)
+        eventually(tell, what="all have grown", within=2 * PATIENCE, cluster=cluster, every=counters.INTERVAL)
     seconds, after = time.time() - began, ran()
     for name, process in processes.items():
         share, memory = (after[name] - before[name]) / seconds, process.memory_info().rss / 2**20

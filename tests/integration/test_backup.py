@@ -13,7 +13,7 @@ from celery.schedules import schedule
 from harness import PATIENCE, LocalCluster
 from redbeat import RedBeatSchedulerEntry
 
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 
 QUEUE = {

@@ -20,10 +20,10 @@ import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
-from clusterkit.ops.live.session import operator_app
 from clusterkit.ops.queues import transport
-from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE
-from clusterkit.runtime.base.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime._config.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
 
 QUEUE = "cpu"
 #: Enough short tasks for a node to raise its prefetch and to fill its batches.

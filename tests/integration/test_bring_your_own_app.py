@@ -15,7 +15,7 @@ import yaml
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster
 
 from clusterkit.runtime import client
-from clusterkit.runtime.base.environment import packed
+from clusterkit.runtime._deploy.environment import packed
 
 SHOP = ROOT / "tests" / "apps" / "shop"
 #: With something in it for each program on its way that would read it otherwise.

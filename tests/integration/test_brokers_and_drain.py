@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 from harness import PATIENCE, LocalCluster, eventually, standing_still
 
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 
 HOST = "HOST=localhost"
 

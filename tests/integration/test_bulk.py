@@ -20,10 +20,11 @@ import pytest
 from celery import Celery, shared_task, signature
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
-from clusterkit.ops.live.session import operator_app
-from clusterkit.runtime.base import capabilities
-from clusterkit.runtime.base.counts import SENT
-from clusterkit.runtime.base.sizes import LARGEST_MESSAGE
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._config import capabilities
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.bulk import (
     Refused,
     SubmissionRefusedError,
@@ -32,7 +33,6 @@ from clusterkit.runtime.bulk import (
     submit_many,
 )
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
-from clusterkit.runtime.publishing import priorities
 
 QUEUE = "io"
 ECHO = "tasks.probes.echo"

@@ -14,13 +14,13 @@ import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, eventually, new_cluster
 
-from clusterkit.ops.change import baseline
-from clusterkit.ops.change.baseline import Baseline
-from clusterkit.ops.live.session import operator_app
-from clusterkit.ops.plan import network
+from clusterkit.ops.build import conda, servers
+from clusterkit.ops.config import network
+from clusterkit.ops.operations import baseline
+from clusterkit.ops.operations.baseline import Baseline
 from clusterkit.ops.queues import transport
-from clusterkit.ops.supply import conda, servers
-from clusterkit.runtime.base.deaths import DEAD_LETTERS
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._config.x_death import DEAD_LETTERS
 
 
 def test_a_new_cluster_runs_the_pinned_servers(cluster: LocalCluster) -> None:

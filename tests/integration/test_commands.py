@@ -18,9 +18,9 @@ from celery.result import AsyncResult
 from everypool import POOLS
 from harness import PATIENCE, PIDBOX, LocalCluster, eventually, standing_still
 
-from clusterkit.ops.live.session import administrator, operator_app
-from clusterkit.runtime.builtin.probe import PROBE
-from clusterkit.runtime.worker.commands import REFUSED
+from clusterkit.ops.remote.session import administrator, operator_app
+from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._worker.commands import REFUSED
 
 SETTINGS = everypool.SETTINGS
 

@@ -15,12 +15,12 @@ import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
-from clusterkit.ops.live import session
-from clusterkit.ops.live.session import operator_app
-from clusterkit.ops.plan.topology import DELAY_BITS, DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
+from clusterkit.ops.config.topology import DELAY_BITS, DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.queues import transport
-from clusterkit.ops.record import audit
-from clusterkit.runtime.base.deaths import DEAD_LETTERS, DEATHS
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.ops.state import audit
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, DEATHS
 
 #: Letters that take a look some time.
 MANY = 1_500
@@ -333,7 +333,7 @@ KILLED = """
 import os, signal
 from clusterkit.ops.cli.main import main
 from clusterkit.ops.queues import dump
-from clusterkit.runtime.base.deaths import DEATHS
+from clusterkit.runtime._config.x_death import DEATHS
 
 class Killed(dump._Progress):
     def keep(self, confirmed):

@@ -15,7 +15,7 @@ from celery import Celery
 from harness import ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT, LocalCluster, eventually
 
 from clusterkit.runtime import client
-from clusterkit.runtime.builtin.probe import PROBE
+from clusterkit.runtime._builtin.probe import PROBE
 
 TASKS = """
 

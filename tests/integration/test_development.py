@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import devapp
 from harness import LocalCluster
 
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 
 VHOST = "development"
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from harness import PATIENCE, eventually
 
-from clusterkit.ops.change import schedule
-from clusterkit.ops.change.schedule import ScheduleEntry
-from clusterkit.ops.live import session
-from clusterkit.ops.live.session import operator_app
-from clusterkit.runtime.base.schedule import PREFIX
+from clusterkit.ops.operations import schedule
+from clusterkit.ops.operations.schedule import ScheduleEntry
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._config.schedule_keys import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from harness import BIN, ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, eventually, new_cluster
 
+from clusterkit.ops.config import cluster_files
 from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.malformed import KINDS
-from clusterkit.ops.plan import clusterfiles
-from clusterkit.ops.record import secrets
+from clusterkit.ops.state import secrets
 from clusterkit.runtime import client
-from clusterkit.runtime.base.clusterfile import ClusterFile
-from clusterkit.runtime.base.deaths import DEAD_LETTERS
-from clusterkit.runtime.builtin.drill import DRILL
+from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.x_death import DEAD_LETTERS
 
 #: Enough for a fault to meet some of them, on a busy machine too.
 LOAD = ("TASKS=120", "RATE=20", "SEED=1")
@@ -45,7 +45,7 @@ def test_a_cluster_that_is_not_marked_is_not_hurt(cluster: LocalCluster) -> None
 def test_drill_task_is_registered_only_with_drills_enabled(cluster: LocalCluster, tmp_path: Path) -> None:
     file, log, node = tmp_path / "cluster.json", tmp_path / "worker.log", "io@pytest"
     unmarked = cluster.model.model_copy(update={"drills": False})
-    clusterfiles.write(clusterfiles.cluster_file(unmarked, secrets.of(unmarked), "worker"), file)
+    cluster_files.write(cluster_files.cluster_file(unmarked, secrets.of(unmarked), "worker"), file)
     command = [str(BIN / "celery"), "--app", "tasks.app", "worker", "--queues", "io", "--hostname", node]
     options = ["--pool", "solo", "--without-gossip", "--without-mingle", "--loglevel", "INFO"]
     environment = {**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(file)}
@@ -69,11 +69,11 @@ def test_drill_task_is_registered_only_with_drills_enabled(cluster: LocalCluster
 def test_drill_is_refused_until_drills_enabled_is_deployed(cluster: LocalCluster) -> None:
     path = cluster.model.state_dir / "operator.json"
     deployed = ClusterFile.load(path)
-    clusterfiles.write(replace(deployed, drills=False), path)
+    cluster_files.write(replace(deployed, drills=False), path)
     try:
         refused = cluster.make("drill", "DRILL=worker-killed", code=4)
     finally:
-        clusterfiles.write(deployed, path)
+        cluster_files.write(deployed, path)
     assert "make cluster-up" in refused.stderr
 
 

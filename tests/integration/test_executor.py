@@ -21,7 +21,7 @@ import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
-from clusterkit.runtime.builtin import calls
+from clusterkit.runtime._builtin import calls
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError
 from clusterkit.runtime.executor import ClusterExecutor
 from tasks import compute, probes

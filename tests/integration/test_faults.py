@@ -17,9 +17,9 @@ from celery import Celery, group
 from celery.result import AsyncResult
 from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
-from clusterkit.ops.live.session import operator_app
-from clusterkit.runtime.base.deaths import DEAD_LETTERS
-from clusterkit.runtime.builtin.drill import DRILL, key
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._builtin.drill import DRILL, key
+from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError, PublishTimeoutError
 
 #: Tasks sent while the broker restarts, at least.

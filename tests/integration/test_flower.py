@@ -16,7 +16,7 @@ from harness import PATIENCE, LocalCluster, eventually
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Page, sync_playwright
 
-from clusterkit.runtime.base.nodename import logical
+from clusterkit.runtime._config.node_name import logical
 
 #: Without these Chromium calls home at every start, into a network that may be closed.
 QUIET = [

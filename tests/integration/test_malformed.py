@@ -20,10 +20,10 @@ from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 from hypothesis import HealthCheck, Phase, given, settings
 from labcluster import FIGURES
 
-from clusterkit.ops.live.session import operator_app
-from clusterkit.runtime.base.nodename import logical
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime._worker.leaks import STATS
 from clusterkit.runtime.errors import DeadLetterError
-from clusterkit.runtime.worker.stuck import STATS
 
 ECHO = "promises.app.echo"
 #: Seconds that a task runs longer than a main process may stand still.

@@ -21,7 +21,7 @@ from everypool import POOLS
 from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 from prometheus_client.parser import text_string_to_metric_families
 
-from clusterkit.ops.plan import urls
+from clusterkit.ops.config import urls
 from clusterkit.runtime.errors import DeadLetterError
 
 SETTINGS = everypool.SETTINGS

@@ -17,9 +17,9 @@ from postgres import Postgres, postgres
 from sqlalchemy import Engine, MetaData, create_engine, text
 
 from clusterkit.ops.drills.executions import Store
-from clusterkit.ops.live.session import operator_app
+from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import outbox
-from clusterkit.runtime.builtin.drill import DRILL
+from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime.outbox.database import MESSAGES, add_tables
 from clusterkit.runtime.outbox.relay import Relay
 

@@ -20,7 +20,7 @@ from celery.result import GroupResult
 from harness import PATIENCE, LocalCluster, eventually
 from labcluster import FIGURES
 
-from clusterkit.ops.live import session
+from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 
 pytestmark = pytest.mark.long

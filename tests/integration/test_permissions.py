@@ -26,20 +26,20 @@ from celery.result import AsyncResult
 from harness import PATIENCE
 from ports import free_ports
 
+from clusterkit.ops.config.topology import DELAY_BITS, definitions, matrix
 from clusterkit.ops.inventory.loader import load
-from clusterkit.ops.plan.topology import DELAY_BITS, definitions, matrix
-from clusterkit.ops.record.secrets import ROLES, of
-from clusterkit.runtime.base.capabilities import fitted
-from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.ops.state.secrets import ROLES, of
+from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import NotAllowedError
-from clusterkit.runtime.settings import configure, join
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.record.secrets import Secrets
+    from clusterkit.ops.state.secrets import Secrets
 
 ROOT = Path(__file__).parents[2]
 NODE = "permissions@localhost"

@@ -15,9 +15,9 @@ import pytest
 from celery import Celery
 from harness import PATIENCE, LocalCluster, eventually
 
-from clusterkit.ops.live.session import operator_app
-from clusterkit.runtime.base.profiles import PROFILES
-from clusterkit.runtime.builtin.drill import DRILL, key
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._builtin.drill import DRILL, key
+from clusterkit.runtime._config.profiles import PROFILES
 
 #: Tasks of a test, of 2 ms each: enough to be in the middle of when something is killed.
 MANY = 1_500

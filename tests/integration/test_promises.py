@@ -26,13 +26,13 @@ from everypool import POOLS
 from harness import PATIENCE, LocalCluster, eventually, standing_still
 from resultstore import unwritable
 
-from clusterkit.ops.live.session import operator_app
 from clusterkit.ops.queues import transport
+from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
-from clusterkit.runtime.base import revoked
-from clusterkit.runtime.base.nodename import logical
+from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime._store import revokes
+from clusterkit.runtime._worker.recycling import STATS
 from clusterkit.runtime.errors import NotAllowedError
-from clusterkit.runtime.worker.replacement import STATS
 
 SETTINGS = everypool.SETTINGS
 
@@ -331,7 +331,7 @@ def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
     told = operator.control.revoke([one.id for one in parts], reply=True, timeout=PATIENCE, limit=hear)
     assert len(told) == hear
     assert {AsyncResult(one.id, app=app).state for one in parts} == {"PENDING", "STARTED"}
-    assert all(store.zscore(revoked.KEY, revoked.RUNS + one.id) for one in parts if one.state == "PENDING")
+    assert all(store.zscore(revokes.KEY, revokes.RUNS + one.id) for one in parts if one.state == "PENDING")
     # Whoever takes its place has heard of nothing.
     psutil.Process(cluster.pid_of("worker-default")).kill()
 

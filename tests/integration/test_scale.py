@@ -20,10 +20,10 @@ from celery.result import AsyncResult
 from harness import PATIENCE, LocalCluster, eventually, standing_still
 
 from clusterkit.ops.cli import views
-from clusterkit.ops.live import status
-from clusterkit.ops.live.session import operator_app
-from clusterkit.runtime.base.deaths import DEAD_LETTERS
-from clusterkit.runtime.builtin.drill import DRILL, key
+from clusterkit.ops.remote import status
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._builtin.drill import DRILL, key
+from clusterkit.runtime._config.x_death import DEAD_LETTERS
 
 NODES = [
     {"name": "cpu", "pool": "prefork", "queues": ["cpu"], "concurrency": 2},

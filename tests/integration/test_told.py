@@ -20,8 +20,8 @@ from harness import PATIENCE, LocalCluster, eventually, standing_still
 from labcluster import FIGURES
 
 from clusterkit.ops.queues import transport
-from clusterkit.runtime.base.deaths import DEAD_LETTERS, NOTICES
-from clusterkit.runtime.base.sizes import LARGEST_MESSAGE
+from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
 from clusterkit.runtime.errors import DeadLetterError, MessageTooLargeError, ResultTooLargeError
 
 SETTINGS = everypool.SETTINGS
@@ -207,7 +207,11 @@ def test_who_waits_for_the_end_of_a_chain_is_told(app: Celery) -> None:
 
 
 def test_another_tells_when_the_process_that_did_is_gone(cluster: LocalCluster, app: Celery) -> None:
-    telling = [one for one in cluster.processes() if "clusterkit.runtime.notices" in one.cmdline()]
+    telling = [
+        one
+        for one in cluster.processes()
+        if "clusterkit.runtime.services.deadletter_notifier" in one.cmdline()
+    ]
     assert len(telling) == 1
     telling[0].kill()
     result = group([app.signature(UNKNOWN, queue=queue) for queue in POOLS], app=app).apply_async()

@@ -28,18 +28,18 @@ from pytest_celery import (
 )
 from pytest_docker_tools import container, fxtr, volume
 
+from clusterkit.ops.build import images, release
 from clusterkit.ops.compose import images as compose_images
 from clusterkit.ops.compose import plan
 from clusterkit.ops.compose.plan import Project, Service
+from clusterkit.ops.config import cluster_files, topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster, Pool, WorkerNode
-from clusterkit.ops.live.management import Broker
-from clusterkit.ops.plan import clusterfiles, topology
-from clusterkit.ops.record import appenvironment, secrets
-from clusterkit.ops.record.secrets import Role, Secrets
-from clusterkit.ops.supply import images, release
+from clusterkit.ops.remote.management import Broker
+from clusterkit.ops.state import app_environment, secrets
+from clusterkit.ops.state.secrets import Role, Secrets
 from clusterkit.runtime import client
-from clusterkit.runtime.base.capabilities import fitted
+from clusterkit.runtime._config.capabilities import fitted
 
 ROOT = Path(__file__).resolve().parents[2]
 DEBIAN: Final = "trixie"
@@ -62,7 +62,7 @@ class Kit:
     def services(self, cluster: Cluster) -> dict[str, Service]:
         """What the containers get."""
         project = Project(cluster, (), ())
-        environment = appenvironment.load(cluster)
+        environment = app_environment.load(cluster)
         planned = plan.services(project, self.secrets, environment, self.release, compose_images.cores())
         return {service.name: service for service in planned}
 
@@ -86,7 +86,7 @@ def kit(tmp_path_factory: pytest.TempPathFactory) -> Kit:
     made = secrets.ensure(tmp_path_factory.mktemp("secrets") / "secrets.yml")
     built = release.build(cluster, {compose_images.target(DEBIAN)})
     tags = compose_images.ensure(cluster, built, DEBIAN, print)
-    found = compose_images.manifest(cluster, tags["worker"], built.id, appenvironment.load(cluster))
+    found = compose_images.manifest(cluster, tags["worker"], built.id, app_environment.load(cluster))
     return Kit(cluster, made, built.id, tags, found["tasks"])
 
 
@@ -267,13 +267,13 @@ def celery_worker_cluster(
 def _connect(kit: Kit, role: Role, path: Path, request: pytest.FixtureRequest) -> Celery:
     broker = request.getfixturevalue("celery_broker_cluster")[0].container
     store = request.getfixturevalue("celery_backend_cluster")[0].container
-    file = clusterfiles.cluster_file(kit.cluster, kit.secrets, role, kit.tasks)
+    file = cluster_files.cluster_file(kit.cluster, kit.secrets, role, kit.tasks)
     reached = replace(
         file,
         broker_url=_moved(file.broker_url, *broker.get_addr(f"{AMQP}/tcp")),
         result_url=_moved(file.result_url, *store.get_addr(f"{RESULTS}/tcp")),
     )
-    clusterfiles.write(reached, path / f"{role}.json")
+    cluster_files.write(reached, path / f"{role}.json")
     return client.connect(path=path / f"{role}.json", timeout=PATIENCE)
 
 

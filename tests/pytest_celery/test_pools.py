@@ -8,7 +8,7 @@ from harness import PATIENCE
 from pytest_celery import CeleryTestSetup
 
 from clusterkit.ops.inventory.model import POOLS, Cluster, Pool
-from clusterkit.ops.live import status
+from clusterkit.ops.remote import status
 
 TEXTS = ["the quick brown fox", "jumps over the lazy dog", "the end"]
 

@@ -14,7 +14,7 @@ from typing import Any
 from celery import Celery
 
 from clusterkit.runtime import configure
-from clusterkit.runtime.base.memory import resident
+from clusterkit.runtime._util.memory import resident
 
 app = configure(Celery("batchapp"))
 MEBIBYTE = 2**20

@@ -7,7 +7,7 @@ from typing import Any
 
 import amqp
 
-from clusterkit.runtime.base.queues import REVOKES
+from clusterkit.runtime._config.queues import REVOKES
 
 
 def publish(exchange: str, routing_key: str, body: str = "{}") -> Callable[[amqp.Channel], Any]:

@@ -23,12 +23,12 @@ from tiers import TIER
 
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.live import session
-from clusterkit.ops.live.management import Broker
 from clusterkit.ops.queues import transport
-from clusterkit.ops.record import drain_marks, identity
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.management import Broker
+from clusterkit.ops.state import drain_marks, identity
 from clusterkit.runtime import client
-from clusterkit.runtime.base.nodename import logical
+from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 from harness import BIN, ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT, LocalCluster
 
-from clusterkit.ops.plan import addresses
-from clusterkit.ops.record import pki
-from clusterkit.ops.supply import images
+from clusterkit.ops.build import images
+from clusterkit.ops.config import addresses
+from clusterkit.ops.state import pki
 
 #: The lab of these tests, and how the names of their other labs begin. Of this checkout alone, for all share
 #: one Docker engine; the same each time, so that what an interrupted run left is found again.

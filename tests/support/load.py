@@ -15,8 +15,9 @@ from typing import Self
 from celery import Celery
 from harness import PATIENCE, ROOT, LocalCluster
 
-from clusterkit.runtime import client, results
-from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.runtime import client
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._store import backend
 
 SOURCE = ROOT / "tests" / "apps" / "ledger"
 
@@ -88,7 +89,7 @@ class Load:
         Only new ones are fetched: tests ask often, and a long load leaves tens of thousands.
         """
         file = ClusterFile.load(self._cluster.model.state_dir / "operator.json")
-        with results.client(file, patience=PATIENCE) as store:
+        with backend.client(file, patience=PATIENCE) as store:
             lines = store.lrange(f"clusterkit:executions:{self.run}", len(self._known), -1)
         self._known += [Execution(*json.loads(line)) for line in lines]
         return self._known

@@ -16,11 +16,11 @@ import testservers
 from celery import Celery
 from ports import free_ports
 
+from clusterkit.ops.config import result_acl
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.ops.plan import result_acl
-from clusterkit.runtime import results
-from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._store import backend
 
 ROOT = Path(__file__).parents[2]
 PASSWORD = "a-password-for-all"
@@ -171,7 +171,7 @@ class Store:
             redbeat_lock_timeout=30,
             beat_schedule={"sum": {"task": "add", "schedule": 1.0, "args": (1, 2)}},
         )
-        results.attach(app, self.file(role))
+        backend.attach(app, self.file(role))
         app.task(name="add")(add)
         app.task(name="total")(total)
         return app

@@ -7,8 +7,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from clusterkit.ops.record.servers import system_programs
-from clusterkit.ops.supply import conda, servers
+from clusterkit.ops.build import conda, servers
+from clusterkit.ops.state.servers import system_programs
 
 ROOT = Path(__file__).resolve().parents[2]
 

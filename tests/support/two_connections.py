@@ -19,7 +19,7 @@ import time
 
 from celery import Celery
 
-from clusterkit.runtime.settings import protect
+from clusterkit.runtime._setup import protect
 
 
 def connected() -> tuple[ssl.SSLSocket, ssl.SSLSocket]:

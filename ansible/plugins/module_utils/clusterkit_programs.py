@@ -161,7 +161,7 @@ serverurl = unix://{literal(layout.socket)}
 supervisor.rpcinterface_factory = supervisor.rpcinterface:make_main_rpcinterface
 
 [rpcinterface:pace]
-supervisor.rpcinterface_factory = clusterkit.ops.live.supervisord:pace
+supervisor.rpcinterface_factory = clusterkit.ops.remote.supervisord:pace
 
 [include]
 files = {literal(layout.sets)}/*.conf

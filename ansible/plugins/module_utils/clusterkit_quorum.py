@@ -1,1 +1,1 @@
-../../../deploy/clusterkit/runtime/base/quorum.py
+../../../deploy/clusterkit/runtime/_util/quorum_members.py

@@ -1,1 +1,1 @@
-../../../deploy/clusterkit/ops/live/unitstates.py
+../../../deploy/clusterkit/ops/remote/unit_states.py

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from clusterkit.runtime.settings import configure
+    from clusterkit.runtime._setup import configure
 
 __all__ = ["__version__", "configure"]
 #: Of the whole kit; the packages take it from here.
@@ -24,6 +24,6 @@ def __getattr__(name: str) -> Any:
     """Import `configure` when it is asked for: the operator's command need not wait for Celery."""
     if name != "configure":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from clusterkit.runtime.settings import configure  # noqa: PLC0415
+    from clusterkit.runtime._setup import configure  # noqa: PLC0415
 
     return configure

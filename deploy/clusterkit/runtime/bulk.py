@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any, Final
 import celery
 from celery import current_app, uuid
 
+from clusterkit.runtime._publish.frames import Maker
+from clusterkit.runtime._publish.pipeline import WINDOW, Message, Pipeline
+from clusterkit.runtime._publish.producer import AMQP
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError, RefusedError
-from clusterkit.runtime.publishing.frames import Maker
-from clusterkit.runtime.publishing.pipeline import WINDOW, Message, Pipeline
-from clusterkit.runtime.publishing.publish import AMQP
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -24,14 +24,17 @@ from celery import Celery
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime import configure, results
-from clusterkit.runtime.base.clusterfile import (
+from clusterkit.runtime import configure
+from clusterkit.runtime._config.cluster_file import (
     CONFIG_VARIABLE,
     DEFAULT_CLUSTER,
     STATE_DIRECTORY,
     ClusterFile,
 )
-from clusterkit.runtime.base.pipes import is_read
+from clusterkit.runtime._publish import connecting
+from clusterkit.runtime._setup import join
+from clusterkit.runtime._store import backend
+from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
@@ -44,8 +47,6 @@ from clusterkit.runtime.errors import (
     WaitTimeoutError,
     report,
 )
-from clusterkit.runtime.publishing import connecting
-from clusterkit.runtime.settings import join
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -185,10 +186,10 @@ def connected(app: Celery, file: ClusterFile, timeout: float) -> Connection:
 
 def _check_result_store(file: ClusterFile, timeout: float) -> None:
     try:
-        results.ping(file, timeout)
+        backend.ping(file, timeout)
     except redis.exceptions.RedisError as error:
         raise ClusterUnreachableError(
-            f"the result store of cluster {file.cluster!r} at {results.describe(file)}"
+            f"the result store of cluster {file.cluster!r} at {backend.describe(file)}"
             f" did not answer: {error}",
             next_step=_look(file.cluster),
         ) from error
@@ -276,7 +277,7 @@ def wait(
         WaitTimeoutError, InterruptedByUserError: it is still running, and goes on.
         ClusterUnreachableError: the result store went away.
     """
-    tasks = results.tasks_of(result) if isinstance(result, ResultSet) else [result]
+    tasks = backend.tasks_of(result) if isinstance(result, ResultSet) else [result]
     ignored = [one.id for one in tasks if getattr(one, "ignored", False)]
     if ignored:
         raise BadInputError(
@@ -335,7 +336,7 @@ def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> boo
 def _wait_for_group(
     result: GroupResult, timeout: float | None, on_progress: Callable[[int, int], None] | None
 ) -> list[Any]:
-    tasks = ResultSet(list(results.tasks_of(result)), app=result.app)
+    tasks = ResultSet(list(backend.tasks_of(result)), app=result.app)
     values: dict[str, Any] = {}
     due = 0.0
 

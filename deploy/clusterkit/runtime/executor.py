@@ -24,10 +24,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import Celery, current_app
 
-from clusterkit.runtime import client, results
-from clusterkit.runtime.builtin import calls
+from clusterkit.runtime import client
+from clusterkit.runtime._builtin import calls
+from clusterkit.runtime._publish.dispatch import Chunk, Dispatcher
+from clusterkit.runtime._store import backend
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.publishing.dispatch import Chunk, Dispatcher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -484,7 +485,7 @@ def _connected(app: Celery | None) -> Celery:
         NoClusterError, ClusterUnreachableError: as ``client.connect``.
     """
     found: Celery = app or current_app._get_current_object()  # noqa: SLF001
-    if isinstance(found.backend, results.Backend):
+    if isinstance(found.backend, backend.Backend):
         return found
     if app is None:
         return client.connect()

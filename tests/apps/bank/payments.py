@@ -20,7 +20,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from clusterkit.runtime import outbox
-from clusterkit.runtime.builtin.drill import DRILL
+from clusterkit.runtime._builtin.drill import DRILL
 
 
 def pay_with_sqlalchemy(run: str, number: int) -> None:

@@ -9,7 +9,8 @@ import pytest
 from celery import Celery
 from celery_suite.app import app as suite_app
 
-from clusterkit.runtime import client, results
+from clusterkit.runtime import client
+from clusterkit.runtime._store import backend
 
 
 @pytest.fixture(scope="session")
@@ -17,7 +18,7 @@ def celery_session_app() -> Celery:
     """The app of the worker node, as its operator."""
     app = client.connect(suite_app, path=Path(os.environ["CLUSTERKIT_SUITE"]))
     # Most tests are skipped unless the result store is called redis.
-    own = f"{results.Backend.__module__}:{results.Backend.__name__}"
+    own = f"{backend.Backend.__module__}:{backend.Backend.__name__}"
     app.loader.override_backends = {"redis": own}
     app.conf.result_backend = app.conf.result_backend.removeprefix(f"{own}+")
     return app

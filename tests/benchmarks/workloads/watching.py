@@ -11,7 +11,7 @@ from http import HTTPStatus
 import psutil
 from otlp import collecting
 
-from clusterkit.runtime.base.profiles import NO_EVENTS_VARIABLE, PROFILE_VARIABLE
+from clusterkit.runtime._config.profiles import NO_EVENTS_VARIABLE, PROFILE_VARIABLE
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.scene import Scene
 from tests.benchmarks.systems import KIT_DEFAULT, Kind

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from clusterkit.ops.config.role_values import RoleValues
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.plan.rolevalues import RoleValues
 
 ROOT = Path(__file__).parents[3]
 

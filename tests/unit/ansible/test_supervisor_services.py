@@ -17,7 +17,7 @@ import psutil
 import pytest
 from ansible.module_utils.clusterkit_programs import Layout
 
-from clusterkit.runtime.base.environment import VARIABLE, packed
+from clusterkit.runtime._deploy.environment import VARIABLE, packed
 
 Call = Callable[..., dict[str, Any]]
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from clusterkit.ops.record import pki
+from clusterkit.ops.state import pki
 
 Call = Callable[..., dict[str, Any]]
 

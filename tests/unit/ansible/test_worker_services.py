@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from clusterkit.ops.config.role_values import RoleValues
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.plan.rolevalues import RoleValues
-from clusterkit.runtime.base import profiles
+from clusterkit.runtime._config import profiles
 
 ROOT = Path(__file__).parents[3]
 

@@ -12,7 +12,7 @@ from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, Ignore, Reject
 from resultstore import Store
 
-from clusterkit.runtime.base import ignored
+from clusterkit.runtime._compat import ignored_results
 
 from .test_results import store
 
@@ -27,7 +27,7 @@ calls: Counter[str] = Counter()
 @pytest.fixture(scope="module")
 def app(store: Store) -> Iterator[Celery]:
     """An app whose worker runs beside the tests; `heard` returns what it is called with."""
-    ignored.tell()
+    ignored_results.tell()
     app = store.app("worker")
 
     @app.task(name="fail")

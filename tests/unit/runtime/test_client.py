@@ -20,9 +20,9 @@ from celery.result import AsyncResult, GroupResult
 from resultstore import Store, running
 
 from clusterkit.runtime import client
+from clusterkit.runtime._publish.frames import CapturingProducer
+from clusterkit.runtime._setup import protect
 from clusterkit.runtime.errors import BadInputError, NoClusterError, TaskFailedError, WaitTimeoutError
-from clusterkit.runtime.publishing.frames import CapturingProducer
-from clusterkit.runtime.settings import protect
 
 
 @pytest.fixture

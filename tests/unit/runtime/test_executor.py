@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from clusterkit.runtime import client, configure, results
+from clusterkit.runtime import client, configure
+from clusterkit.runtime._publish.dispatch import Dispatcher
+from clusterkit.runtime._store import backend
 from clusterkit.runtime.bulk import Submission, submit_many
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.executor import CallFuture, ClusterExecutor, _Calls, _Mapped, _Submitted, _Work
-from clusterkit.runtime.publishing.dispatch import Dispatcher
 from tasks import compute
 
 
@@ -140,7 +141,7 @@ def test_mistakes_are_told_before_anything_is_sent() -> None:
 def connected(monkeypatch: pytest.MonkeyPatch) -> Celery:
     """An app that is connected to a cluster, as far as an executor can tell before it sends anything."""
 
-    class Connected(results.Backend):
+    class Connected(backend.Backend):
         def __init__(self) -> None:
             self.key_prefix = b"k"
 

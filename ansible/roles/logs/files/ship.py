@@ -75,7 +75,7 @@ def text(message: Any) -> str:
 
 
 def fields(message: str) -> dict[str, str]:
-    """Return what a line of JSON says (clusterkit.runtime.base.jsonlog); another one is a message alone."""
+    """Return what a line of JSON says (clusterkit.runtime._config.json_log); another one is a message alone."""
     if message.startswith('{"time"'):
         try:
             return {"message": "", **{key: str(value) for key, value in json.loads(message).items()}}

@@ -1,1 +1,1 @@
-../../../../deploy/clusterkit/runtime/base/capabilities.py
+../../../../deploy/clusterkit/runtime/_config/capabilities.py

@@ -1,7 +1,7 @@
 ---
 - name: Count the cores, and look whether the release can say that it is alive
   host_resources:
-    files: "{{ __worker_programs | dirname }}/lib/python3*/site-packages/clusterkit/runtime/base/watchdog.py"
+    files: "{{ __worker_programs | dirname }}/lib/python3*/site-packages/clusterkit/runtime/*/watchdog.py"
   register: __worker_resources
 
 - name: Work out the sizes

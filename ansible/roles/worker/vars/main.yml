@@ -13,14 +13,14 @@ __worker_writable: >-
 __worker_files:
   - path: "{{ __worker_config }}"
     content: "{{ worker_cluster_file | to_nice_json }}"
-# A node's size is no part of its command: these pools change theirs while they run (clusterkit.runtime.worker.resize).
+# A node's size is no part of its command: these pools change theirs while they run (clusterkit.runtime._worker.resize).
 __worker_resized_pools: [prefork, gevent, eventlet]
 __worker_sizes: "{{ __worker_directory }}/sizes"
 __worker_programs: "{{ worker_release_directory }}/{{ worker_release }}/venv/bin"
 __worker_celery: "{{ __worker_programs }}/celery"
 # Role service puts there in which slot a node runs.
 __worker_slot: "{slot}"
-# Seconds for which a node's main process may stand still (clusterkit.runtime.base.watchdog): with the start of another it is a
+# Seconds for which a node's main process may stand still (clusterkit.runtime._util.watchdog): with the start of another it is a
 # minute until the node serves again. The broker itself gives a node up after two missed heartbeats, 60 s. Of the pool
 # solo the main process runs the tasks: there a long task cannot be told from a loop that stands still.
 __worker_watchdog: 40

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, load, print_json, stdout
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def audit(
@@ -24,8 +24,8 @@ def audit(
       clusterkit cluster audit --cluster lab
       clusterkit cluster audit --lines 500 --json | jq '.[] | select(.outcome != "ok")'
     """
-    from clusterkit.ops.record import audit as record
-    from clusterkit.ops.record import lock
+    from clusterkit.ops.state import audit as record
+    from clusterkit.ops.state import lock
 
     loaded = load(cluster, containers=True)
     found = record.entries(loaded, lines)

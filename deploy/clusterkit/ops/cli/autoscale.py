@@ -9,10 +9,10 @@ import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
-    from clusterkit.ops.change.autoscale import Scaled
+    from clusterkit.ops.operations.autoscale import Scaled
 
 
 def autoscale(
@@ -36,7 +36,7 @@ def autoscale(
       clusterkit cluster autoscale --cluster prod --dry-run
       clusterkit cluster autoscale --cluster prod --remove auto2   # the cloud is about to take it back
     """
-    from clusterkit.ops.change.autoscale import Autoscaler
+    from clusterkit.ops.operations.autoscale import Autoscaler
 
     loaded = brought_up(cluster)
     scaler = Autoscaler(loaded, stderr, dry_run=dry_run)

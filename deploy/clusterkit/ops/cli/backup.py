@@ -1,4 +1,4 @@
-"""The commands ``cluster backup`` and ``restore``; the work is in ``clusterkit.ops.change.backup``."""
+"""The commands ``cluster backup`` and ``restore``; the work is in ``clusterkit.ops.operations.backup``."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from clusterkit.ops.cli.options import ROOT, ClusterName, Json, brought_up, load, print_json, stderr, stdout
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from clusterkit.ops.change.backup import Restored
-    from clusterkit.ops.record.vault import Vault
+    from clusterkit.ops.operations.backup import Restored
+    from clusterkit.ops.state.vault import Vault
 
 #: Said wherever it matters.
 _NOT_PART = "Messages and results are not part of it (make queue-dump drains a queue into a file)."
@@ -50,7 +50,7 @@ def backup(
       clusterkit cluster backup
       clusterkit cluster backup /mnt/backups/monday.backup --password-file ~/.backup-password
     """
-    from clusterkit.ops.change import backup as backups
+    from clusterkit.ops.operations import backup as backups
 
     wanted = brought_up(cluster)
     path = file or backups.default_path(wanted)
@@ -99,7 +99,7 @@ def restore(
       clusterkit cluster restore monday.backup --cluster lab
       clusterkit cluster restore monday.backup --cluster lab --keep-inventory   # new hosts
     """
-    from clusterkit.ops.change import backup as backups
+    from clusterkit.ops.operations import backup as backups
 
     content = backups.read(file, _vault(password_file, new=False))
     directory = _directory(cluster, content.cluster)
@@ -159,7 +159,7 @@ def _directory(cluster: str, name: str) -> Path:
 
 
 def _vault(password_file: Path | None, *, new: bool) -> Vault:
-    from clusterkit.ops.record import vault
+    from clusterkit.ops.state import vault
 
     if password_file:
         return vault.Vault(password_file)

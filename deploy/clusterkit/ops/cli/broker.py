@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli.options import (
     ClusterName,
     Json,
@@ -17,8 +18,7 @@ from clusterkit.ops.cli.options import (
     stderr,
     stdout,
 )
-from clusterkit.ops.supply.images import RELEASES, Release
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 Timeout = Annotated[
     int,
@@ -44,7 +44,7 @@ def restart(
       clusterkit broker restart --cluster lab
       clusterkit broker restart --cluster lab --host h2
     """
-    from clusterkit.ops.change import brokers
+    from clusterkit.ops.operations import brokers
 
     loaded = brought_up(cluster)
     done = brokers.restart(loaded, host, stderr, gate_timeout=timeout)
@@ -85,21 +85,21 @@ def upgrade(
       clusterkit broker upgrade --cluster lab --bundle .cluster/bundles/trixie.tar
       clusterkit broker upgrade --cluster lab --to forky
     """
-    from clusterkit.ops.change import brokers, brokerswitch
-    from clusterkit.ops.record.brokerupgrade import BrokerUpgrade
+    from clusterkit.ops.operations import broker_full_stop, brokers
+    from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
 
     loaded = brought_up(cluster)
     unfinished = BrokerUpgrade.load(loaded)
     done = unfinished or brokers.upgrade(loaded, bundle, stderr, release=to or "", gate_timeout=timeout)
     if isinstance(done, BrokerUpgrade):
         if not unfinished:
-            steps = brokerswitch.steps(loaded, done)
+            steps = broker_full_stop.steps(loaded, done)
             confirm_steps(steps, "all brokers stop for this upgrade", yes=yes)
-        switched = brokerswitch.switch(loaded, done, stderr, gate_timeout=timeout, force=force)
+        switched = broker_full_stop.switch(loaded, done, stderr, gate_timeout=timeout, force=force)
         if as_json:
             print_json(switched.to_json())
         else:
-            brokerswitch.show(loaded, switched, stdout)
+            broker_full_stop.show(loaded, switched, stdout)
     elif as_json:
         print_json(done.to_json())
     else:

@@ -8,7 +8,7 @@ import typer
 
 from clusterkit.ops.cli.options import Json, OwnClusterName, load, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ComparisonError
-from clusterkit.ops.compare.works import Selection  # noqa: TC001 - typer reads it
+from clusterkit.ops.compare.workloads import Selection  # noqa: TC001 - typer reads it
 
 
 def compare(

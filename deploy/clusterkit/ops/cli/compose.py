@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from clusterkit.ops.build.images import COMPOSE_RELEASES, ComposeRelease
 from clusterkit.ops.cli.options import ROOT, AllowMissing, Json, OwnClusterName, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.supply.images import COMPOSE_RELEASES, ComposeRelease
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ def down(
 
 def _load(name: str) -> Cluster:
     from clusterkit.ops.inventory import loader
-    from clusterkit.ops.record import identity
+    from clusterkit.ops.state import identity
 
     cluster = loader.load(name, ROOT)
     identity.check_inventory(cluster)
@@ -142,7 +142,7 @@ def _load(name: str) -> Cluster:
 def _show(cluster: Cluster, done: Up) -> None:
     """Print what runs now, where to look, and what to type next."""
     from clusterkit.ops.cli import views
-    from clusterkit.ops.plan import urls
+    from clusterkit.ops.config import urls
 
     views.show_probes(done.probes, stdout)
     changes = f"{done.changes} containers started" if done.changes else "no change"

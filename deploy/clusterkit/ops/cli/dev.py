@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.options import AllowMissing, ClusterName, live_stdout, load, stderr
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 Source = Annotated[
     str, typer.Option("--app-source", help="The folder to run; default: the inventory's app_source.")

@@ -1,4 +1,4 @@
-"""The commands ``clusterkit dlq ...``: the work is in ``clusterkit.ops.queues.deadletters``."""
+"""The commands ``clusterkit dlq ...``: the work is in ``clusterkit.ops.queues.dead_letters``."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from rich.text import Text
 
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, brought_up, confirm, print_json, stderr, stdout
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.queues.letters import HIDDEN, Letter, Reason, Selection, readable
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.ops.queues.dead_message import HIDDEN, Letter, Reason, Selection, readable
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.deadletters import Replayed, Survey
+    from clusterkit.ops.queues.dead_letters import Replayed, Survey
 
 #: Letters listed unless told otherwise, and characters of a task's arguments shown in the list.
 _LIMIT, _SHORT = 50, 40
@@ -64,10 +64,10 @@ def list_letters(
       clusterkit dlq list --task shop.orders.confirm --reason rejected
       clusterkit dlq list --limit 0 --json | jq -r '.letters[] | [.task, .reason] | @tsv' | sort | uniq -c
     """
-    from clusterkit.ops.queues import deadletters
+    from clusterkit.ops.queues import dead_letters
 
     loaded = brought_up(cluster, containers=True)
-    found = deadletters.letters(loaded, Selection((), task, queue, reason), _warn)
+    found = dead_letters.letters(loaded, Selection((), task, queue, reason), _warn)
     shown = islice(found, limit or None)
     if as_json:
         _print_list(shown, redact=redact)
@@ -135,9 +135,9 @@ def show(
       clusterkit dlq show 1adc7e9e
       clusterkit dlq show 1adc7e9e --redact
     """
-    from clusterkit.ops.queues import deadletters
+    from clusterkit.ops.queues import dead_letters
 
-    found = deadletters.show(brought_up(cluster, containers=True), name, _warn)
+    found = dead_letters.show(brought_up(cluster, containers=True), name, _warn)
     if as_json:
         print_json({"letters": [letter.to_json(redact=redact, whole=True) for letter in found]})
         return
@@ -195,15 +195,15 @@ def replay(
       clusterkit dlq replay --task shop.orders.confirm
       clusterkit dlq replay --all --to default
     """
-    from clusterkit.ops.queues import deadletters
-    from clusterkit.ops.record.lock import recorded
+    from clusterkit.ops.queues import dead_letters
+    from clusterkit.ops.state.lock import recorded
 
     selection = _selected(names, task, queue, reason, every=every)
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: replay dead letters"
     with recorded(loaded), Progress(title, ["Replay"], stderr) as progress:
         progress.start("Replay")
-        done = deadletters.replay(loaded, selection, to=to, force=force, report=progress.doing)
+        done = dead_letters.replay(loaded, selection, to=to, force=force, report=progress.doing)
     if as_json:
         print_json({"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)})
     else:
@@ -238,12 +238,12 @@ def drop(
       clusterkit dlq drop --reason expired --yes
       clusterkit queue load .cluster/local/dropped/20260102-030405-678901.jsonl   # back again
     """
-    from clusterkit.ops.queues import deadletters
-    from clusterkit.ops.record.lock import recorded
+    from clusterkit.ops.queues import dead_letters
+    from clusterkit.ops.state.lock import recorded
 
     selection = _selected(names, task, queue, reason, every=every)
     loaded = brought_up(cluster, containers=True)
-    found = deadletters.survey(loaded, selection, lambda _: None)
+    found = dead_letters.survey(loaded, selection, lambda _: None)
     if found.meant:
         _confirm_drop(loaded, found, yes=yes)
     # With microseconds: a script may drop some, and others within the same second.
@@ -253,7 +253,7 @@ def drop(
         title = f"cluster {loaded.name}: drop dead letters"
         with recorded(loaded), Progress(title, ["Drop"], stderr) as progress:
             progress.start("Drop")
-            dropped = deadletters.drop(loaded, selection, found, path, progress.doing)
+            dropped = dead_letters.drop(loaded, selection, found, path, progress.doing)
     if as_json:
         print_json({"dropped": dropped, "file": str(path) if dropped else None})
     elif dropped:

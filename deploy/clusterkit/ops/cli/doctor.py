@@ -8,7 +8,7 @@ import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def doctor(

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 WorkerHost = Annotated[str, typer.Argument(help="The host, as the inventory names it.")]
 
@@ -34,7 +34,7 @@ def drain(
       clusterkit cluster drain h4 --cluster lab --reason 'new disk'
       clusterkit cluster drain h4 --cluster lab --timeout 600   # says what still runs then
     """
-    from clusterkit.ops.change import drain as draining
+    from clusterkit.ops.operations import drain as draining
 
     loaded = brought_up(cluster)
     done = draining.drain(loaded, host, draining.DrainOptions(reason, timeout, force), stderr)
@@ -51,8 +51,8 @@ def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: J
     Examples:
       clusterkit cluster undrain h4 --cluster lab
     """
-    from clusterkit.ops.change import drain as draining
     from clusterkit.ops.cli import views
+    from clusterkit.ops.operations import drain as draining
 
     loaded = brought_up(cluster)
     done = draining.undrain(loaded, host, stderr)

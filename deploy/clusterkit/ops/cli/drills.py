@@ -11,7 +11,7 @@ from rich.table import Table
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, load, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 commands = typer.Typer(
     no_args_is_help=True, rich_markup_mode=None, help="Cause faults on purpose, and count what they cost."

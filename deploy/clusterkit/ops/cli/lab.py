@@ -9,13 +9,13 @@ from typing import Annotated
 import typer
 from rich.table import Table
 
+from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli.options import ROOT, Json, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.lab import lab as labs
 from clusterkit.ops.lab import ssh
 from clusterkit.ops.lab.plan import DEFAULT_HOSTS, MOST_HOSTS
-from clusterkit.ops.supply.images import RELEASES, Release
 
 DEFAULT_LAB = "lab"
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 import typer
 from typer.core import TyperGroup
 
+from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli import (
     audit,
     autoscale,
@@ -53,10 +54,9 @@ from clusterkit.ops.cli.options import (
     stdout,
 )
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.supply.images import RELEASES, Release
 from clusterkit.runtime import __version__
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
-from clusterkit.runtime.base.pipes import is_read
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
@@ -66,7 +66,7 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
-    from clusterkit.ops.live.status import Status
+    from clusterkit.ops.remote.status import Status
 
 EXIT_CODES = """
 Exit codes: 0 done; 2 usage; 3 inventory; 4 preflight (nothing was changed); 5 deployment;
@@ -142,8 +142,8 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
     Examples:
       clusterkit cluster preflight --cluster lab
     """
-    from clusterkit.ops.change import prepare
     from clusterkit.ops.cli import views
+    from clusterkit.ops.operations import prepare
 
     loaded = load(cluster)
     found = prepare.preflight(loaded, stderr)
@@ -183,19 +183,19 @@ def up(
       clusterkit cluster up --cluster lab --bundle .cluster/bundles/trixie.tar   # made by clusterkit bundle
       clusterkit cluster up --cluster lab --times
     """
-    from clusterkit.ops.change import up
     from clusterkit.ops.cli import views
-    from clusterkit.ops.live import times
-    from clusterkit.ops.record import drain_marks
+    from clusterkit.ops.operations import up
+    from clusterkit.ops.remote import timings
+    from clusterkit.ops.state import drain_marks
 
     loaded = load(cluster)
     done = up.up(loaded, stderr, bundle, full=full, allow_missing=allow_missing)
     if as_json:
-        taken = {"times": [asdict(each) for each in times.by_task(done.ran)]} if show_times else {}
+        taken = {"times": [asdict(each) for each in timings.by_task(done.ran)]} if show_times else {}
         print_json({**done.to_json(loaded), **taken})
         return
     if show_times:
-        stdout.print(times.table(done.ran, done.seconds))
+        stdout.print(timings.table(done.ran, done.seconds))
     views.show_deployed(loaded, done, stdout)
     views.show_drained(drain_marks.marks(loaded), stdout)
 
@@ -219,7 +219,7 @@ def show_status(
       clusterkit cluster status --watch
       clusterkit cluster status --json | jq '.nodes[] | {name, pool, running}'
     """
-    from clusterkit.ops.live import session
+    from clusterkit.ops.remote import session
 
     loaded = brought_up(cluster)
     if watch:
@@ -272,8 +272,8 @@ def check(
       clusterkit cluster check --deadline 120   # behind a backlog
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.live import problems, session
-    from clusterkit.ops.record import drain_marks
+    from clusterkit.ops.remote import problems, session
+    from clusterkit.ops.state import drain_marks
 
     loaded = brought_up(cluster, containers=True)
     probes = session.check(loaded, deadline)
@@ -318,7 +318,7 @@ def logs(
       clusterkit cluster logs --service worker-cpu --follow
       clusterkit cluster logs --task 849ee2fc-1a95-4140-8d6a-596abcd32a19
     """
-    from clusterkit.ops.live import logfiles
+    from clusterkit.ops.remote import logs as logfiles
 
     if task:
         if follow:
@@ -346,7 +346,7 @@ def restart(
       clusterkit cluster restart
       clusterkit cluster restart worker-cpu flower
     """
-    from clusterkit.ops.change import restart
+    from clusterkit.ops.operations import restart
 
     names = restart.restart(brought_up(cluster), services or [], stderr, timeout)
     if as_json:
@@ -391,8 +391,8 @@ def rotate(
       clusterkit cluster rotate --cluster lab --authority
       clusterkit cluster rotate --cluster lab --due   # for a timer
     """
-    from clusterkit.ops.live import certificates
-    from clusterkit.ops.plan.clusterfiles import CA_FILE
+    from clusterkit.ops.config.cluster_files import CA_FILE
+    from clusterkit.ops.remote import certificates
 
     if if_due and authority:
         raise BadInputError(
@@ -407,8 +407,8 @@ def rotate(
             return
         authority = due.authority
     # Celery and Ansible are not waited for by a timer that has nothing to do.
-    from clusterkit.ops.change import rotate
     from clusterkit.ops.cli import views
+    from clusterkit.ops.operations import rotate
 
     ends = rotate.rotate(loaded, stderr, authority=authority, only=due.hosts if due else ())
     views.show_certificates(ends, stdout)
@@ -428,7 +428,7 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     Examples:
       clusterkit cluster down
     """
-    from clusterkit.ops.change import down
+    from clusterkit.ops.operations import down
 
     loaded = brought_up(cluster)
     down.down(loaded, stderr)
@@ -450,7 +450,7 @@ def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
       clusterkit cluster destroy
       clusterkit cluster destroy --yes
     """
-    from clusterkit.ops.change import down
+    from clusterkit.ops.operations import down
 
     loaded = load(cluster)
     if not yes:
@@ -477,7 +477,7 @@ def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> N
     Examples:
       clusterkit broker remove h5 --cluster lab   # then take h5 out of the group brokers
     """
-    from clusterkit.ops.change import brokers
+    from clusterkit.ops.operations import brokers
 
     loaded = brought_up(cluster)
     brokers.remove(loaded, host, stderr)
@@ -497,7 +497,7 @@ def replace_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> 
     Examples:
       clusterkit broker replace h3 --cluster lab && clusterkit cluster up --cluster lab
     """
-    from clusterkit.ops.change import brokers
+    from clusterkit.ops.operations import brokers
 
     loaded = brought_up(cluster)
     brokers.remove(loaded, host, stderr)
@@ -523,14 +523,14 @@ def bundle(
       clusterkit bundle --debian bookworm --cluster lab
       clusterkit cluster up --cluster lab --bundle .cluster/bundles/bookworm.tar
     """
+    from clusterkit.ops.build import bundle as bundles
     from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.plan import needs
-    from clusterkit.ops.supply import bundle as bundles
+    from clusterkit.ops.config import host_requirements
 
     loaded = load(cluster)
     with Progress(f"bundle for Debian {debian}", ["Packages"], stderr) as progress:
         progress.start("Packages")
-        made = bundles.build(ROOT, debian, needs.alternatives(loaded), progress.doing)
+        made = bundles.build(ROOT, debian, host_requirements.alternatives(loaded), progress.doing)
     megabytes = made.path.stat().st_size // 1_000_000
     if as_json:
         print_json({"path": str(made.path), "megabytes": megabytes, "packages": made.packages})
@@ -587,7 +587,7 @@ def flower(
       clusterkit flower
       clusterkit flower --open
     """
-    from clusterkit.ops.plan import urls
+    from clusterkit.ops.config import urls
 
     loaded = brought_up(cluster, containers=True)
     where = loaded.state_dir / "secrets.yml"

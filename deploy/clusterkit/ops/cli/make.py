@@ -28,7 +28,7 @@ if __name__ == "__main__":  # before the large imports; see ansible/bin/ansible-
 
 from clusterkit.ops.cli.main import main, parser
 from clusterkit.ops.common.makeflags import given
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError, report
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -77,8 +77,8 @@ def metrics(
     """
     from prometheus_client.parser import text_string_to_metric_families
 
-    from clusterkit.ops.live import figures
-    from clusterkit.ops.live import metrics as live
+    from clusterkit.ops.remote import metrics as live
+    from clusterkit.ops.remote import rates
 
     loaded = brought_up(cluster, containers=True)
     if out:
@@ -96,7 +96,7 @@ def metrics(
         stdout.print(table)
     for one in samples:
         if one.name == "clusterkit_source_up" and not one.value:
-            line = f"[yellow]warning[/] {figures.silence(loaded, one.labels['source'])}"
+            line = f"[yellow]warning[/] {rates.silence(loaded, one.labels['source'])}"
             stderr.print(line, highlight=False, soft_wrap=True)
 
 

@@ -17,11 +17,11 @@ from clusterkit.ops.cli.options import (
     stdout,
 )
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
-    from clusterkit.ops.change.move import Moved
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.operations.move import Moved
 
 
 def move(
@@ -46,7 +46,7 @@ def move(
       clusterkit cluster move --cluster blue --to green --schedule-only   # as soon as green is up
       clusterkit cluster move --cluster blue --to green                   # when producers use green
     """
-    from clusterkit.ops.change import move as moving
+    from clusterkit.ops.operations import move as moving
 
     new = brought_up(to)
     old = brought_up(cluster)  # last, for the advice of errors is about that one

@@ -15,7 +15,7 @@ from rich.markup import escape
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.record import drain_marks, identity
+from clusterkit.ops.state import drain_marks, identity
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, NoClusterError
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, load, print_json, stderr, stdout
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 commands = typer.Typer(
     no_args_is_help=True,
@@ -49,7 +49,7 @@ def export(
     Examples:
       clusterkit producer export web /tmp/web --cluster lab
     """
-    from clusterkit.ops.change import producers
+    from clusterkit.ops.operations import producers
 
     loaded = brought_up(cluster, containers=True)
     written = producers.export(loaded, name, out)
@@ -80,7 +80,7 @@ def rotate(name: Name, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     Examples:
       clusterkit producer rotate web --cluster lab
     """
-    from clusterkit.ops.change import producers
+    from clusterkit.ops.operations import producers
 
     loaded = brought_up(cluster)
     producers.rotate(loaded, name, stderr)

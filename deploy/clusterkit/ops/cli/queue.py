@@ -9,7 +9,7 @@ import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
 from clusterkit.ops.common.progress import Progress
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 commands = typer.Typer(
     no_args_is_help=True,
@@ -36,7 +36,7 @@ def dump(
       clusterkit queue dump celery.dead dead.jsonl
     """
     from clusterkit.ops.queues import dump
-    from clusterkit.ops.record.lock import recorded
+    from clusterkit.ops.state.lock import recorded
 
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: dump queue {queue}"
@@ -74,7 +74,7 @@ def load_file(
       clusterkit queue load cpu.jsonl --queue io
     """
     from clusterkit.ops.queues import dump
-    from clusterkit.ops.record.lock import recorded
+    from clusterkit.ops.state.lock import recorded
 
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: load {file}"
@@ -109,7 +109,7 @@ def remove(
       clusterkit queue remove cpu --to compute
     """
     from clusterkit.ops.queues import removal
-    from clusterkit.ops.record.lock import alone
+    from clusterkit.ops.state.lock import alone
 
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: remove queue {queue}"

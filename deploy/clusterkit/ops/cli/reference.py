@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, get_args, get_origin
 
 from clusterkit.ops.cli import make
 from clusterkit.ops.common import errors as ops_errors
+from clusterkit.ops.config import network, result_acl, topology
 from clusterkit.ops.doctor.doctor import RULES
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.inventory.appvariables import SecretSource
+from clusterkit.ops.inventory.app_variables import SecretSource
 from clusterkit.ops.inventory.autoscale import Autoscale
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model import (
@@ -28,11 +29,10 @@ from clusterkit.ops.inventory.model import (
     Sizes,
     WorkerNode,
 )
-from clusterkit.ops.plan import network, result_acl, topology
 from clusterkit.runtime import errors as runtime_errors
-from clusterkit.runtime.base import counts
+from clusterkit.runtime._config import counters
 from clusterkit.runtime.errors import ClusterkitError
-from clusterkit.runtime.metrics import METRICS
+from clusterkit.runtime.services.metrics import METRICS
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -260,10 +260,10 @@ What the kit tells Prometheus ([how to get it](../howto/metrics.md)). Times are 
 
 - `node` is a worker node of the inventory, such as `cpu@h4`, and `worker` what runs it, by Celery's name.
   While a node is replaced it has two, and the new one counts from 0: add up what `rate()` gives.
-- `task` is the task's name. A worker counts {counts.MOST_NAMES} by name, and all others as `{counts.OTHER}`.
+- `task` is the task's name. A worker counts {counters.MOST_NAMES} by name, and all others as `{counters.OTHER}`.
   If the app has no more than that, all are there from the start, with 0.
-- Workers report every {counts.INTERVAL:.0f} s. A report is kept for {counts.KEPT} s, also when one has ended.
-- Buckets of histograms end at {", ".join(f"{end:g}" for end in counts.BOUNDS)} s.
+- Workers report every {counters.INTERVAL:.0f} s. A report is kept for {counters.KEPT} s, also when one has ended.
+- Buckets of histograms end at {", ".join(f"{end:g}" for end in counters.BOUNDS)} s.
 
 Generated from the code that makes them: `make reference`.
 

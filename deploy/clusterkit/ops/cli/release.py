@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, brought_up, print_json, stderr, stdout
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
-    from clusterkit.ops.change.rollout import RolloutResult
+    from clusterkit.ops.operations.rollout import RolloutResult
 
 Source = Annotated[
     str,
@@ -51,7 +51,7 @@ def release(
       clusterkit cluster release --cluster lab --canary h5 --serial 2
       clusterkit cluster release --cluster lab --source git+https://example.org/app@v2
     """
-    from clusterkit.ops.change import rollout
+    from clusterkit.ops.operations import rollout
 
     loaded = brought_up(cluster)
     options = rollout.RolloutOptions(canary, serial, allow_missing)
@@ -74,7 +74,7 @@ def rollback(
       clusterkit cluster rollback --cluster lab
       clusterkit cluster rollback 1f0c2a9b7d3e --cluster lab
     """
-    from clusterkit.ops.change import rollout
+    from clusterkit.ops.operations import rollout
 
     loaded = brought_up(cluster)
     options = rollout.RolloutOptions(canary, serial, allow_missing)
@@ -90,8 +90,8 @@ def list_releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False)
       clusterkit cluster releases --cluster lab
       clusterkit cluster releases --json | jq '.[] | select(.current) | .entry.id'
     """
-    from clusterkit.ops.change import rollout
     from clusterkit.ops.cli import views
+    from clusterkit.ops.operations import rollout
 
     loaded = brought_up(cluster)
     found = rollout.known(loaded)
@@ -102,7 +102,7 @@ def list_releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False)
 
 
 def _show(rolled: RolloutResult, *, as_json: bool) -> None:
-    from clusterkit.ops.change import rollout
+    from clusterkit.ops.operations import rollout
 
     if as_json:
         print_json(asdict(rolled))

@@ -8,7 +8,7 @@ import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def scale(
@@ -30,7 +30,7 @@ def scale(
       clusterkit cluster scale cpu 8
       clusterkit cluster scale cpu 1 --cluster lab --timeout 3600
     """
-    from clusterkit.ops.change import scale as scaling
+    from clusterkit.ops.operations import scale as scaling
 
     loaded = brought_up(cluster)
     done = scaling.scale(loaded, node, size, stderr, timeout=timeout)

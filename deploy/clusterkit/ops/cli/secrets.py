@@ -5,7 +5,7 @@ from __future__ import annotations
 import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, load, print_json, stdout
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 commands = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="The app's secrets, without values.")
 
@@ -26,10 +26,10 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
       clusterkit secrets list --cluster lab
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.record import variablechanges
+    from clusterkit.ops.state import variable_changes
 
     loaded = load(cluster, containers=True)
-    found = variablechanges.secrets_of(loaded)
+    found = variable_changes.secrets_of(loaded)
     if as_json:
         print_json([one.to_json() for one in found])
     elif found:

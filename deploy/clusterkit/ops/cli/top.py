@@ -7,7 +7,7 @@ import sys
 import typer
 
 from clusterkit.ops.cli.options import ClusterName, brought_up
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 
@@ -29,7 +29,7 @@ def top(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
             "this needs a terminal",
             next_step=f"{loaded.make('cluster-metrics')} and {loaded.make(status)} print the same once",
         )
-    from clusterkit.ops.cli.topscreen import Top
+    from clusterkit.ops.cli.top_screen import Top
 
     screen = Top(loaded)
     screen.run()

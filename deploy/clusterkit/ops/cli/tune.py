@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, load, print_json, stderr, stdout
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 
@@ -25,7 +25,7 @@ def discover(
       clusterkit cluster discover --cluster lab
       clusterkit cluster discover --seconds 60 --json | jq '.hosts[] | {name, unused}'
     """
-    from clusterkit.ops.live import discover as discovery
+    from clusterkit.ops.remote import discover as discovery
 
     loaded = load(cluster)
     found = discovery.discover(loaded, seconds)
@@ -57,8 +57,8 @@ def tune(
       clusterkit cluster tune --task tasks.compute.monte_carlo_pi --args '[200000]'
       clusterkit cluster tune --apply && make cluster-up
     """
-    from clusterkit.ops.change import tune as tuning
-    from clusterkit.ops.live.session import operator_app
+    from clusterkit.ops.operations import tune as tuning
+    from clusterkit.ops.remote.session import operator_app
 
     loaded = brought_up(cluster)
     if arguments != "[]" and not task:

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli.options import (
     ClusterName,
     Json,
@@ -16,8 +17,7 @@ from clusterkit.ops.cli.options import (
     stderr,
     stdout,
 )
-from clusterkit.ops.supply.images import RELEASES, Release
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def upgrade(
@@ -39,15 +39,15 @@ def upgrade(
     Examples:
       clusterkit cluster upgrade --cluster lab --to forky
     """
-    from clusterkit.ops.change import hostupgrade
+    from clusterkit.ops.operations import host_upgrade
 
     loaded = brought_up(cluster)
-    wanted = hostupgrade.plan(loaded, to, stderr, force=force)
+    wanted = host_upgrade.plan(loaded, to, stderr, force=force)
     if wanted.turns:
-        steps = hostupgrade.steps(loaded, wanted)
+        steps = host_upgrade.steps(loaded, wanted)
         confirm_steps(steps, "there is no way back from this upgrade", yes=yes)
-    done = hostupgrade.upgrade(loaded, wanted, stderr, force=force)
+    done = host_upgrade.upgrade(loaded, wanted, stderr, force=force)
     if as_json:
         print_json(done.to_json())
     else:
-        hostupgrade.show(loaded, done, stdout)
+        host_upgrade.show(loaded, done, stdout)

@@ -10,9 +10,9 @@ from rich.markup import escape
 from rich.text import Text
 
 from clusterkit.ops.common.tables import new_table
-from clusterkit.ops.live.problems import RETIRING
-from clusterkit.ops.plan import urls
-from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.ops.config import urls
+from clusterkit.ops.remote.problems import RETIRING
+from clusterkit.runtime._config.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-    from clusterkit.ops.change.rollout import KnownRelease
-    from clusterkit.ops.change.up import Deployed
+    from clusterkit.ops.config.host_requirements import HostFacts
     from clusterkit.ops.doctor.doctor import Finding
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.live.probing import Probes
-    from clusterkit.ops.live.status import NodeStatus, Status
-    from clusterkit.ops.plan.needs import HostFacts
-    from clusterkit.ops.record.drain_marks import DrainMark
-    from clusterkit.ops.record.variablechanges import Secret
+    from clusterkit.ops.operations.rollout import KnownRelease
+    from clusterkit.ops.operations.up import Deployed
+    from clusterkit.ops.remote.probes import Probes
+    from clusterkit.ops.remote.status import NodeStatus, Status
+    from clusterkit.ops.state.drain_marks import DrainMark
+    from clusterkit.ops.state.variable_changes import Secret
 
 _UNKNOWN: Final = "unknown"
 #: A task of the default app that anybody can try.

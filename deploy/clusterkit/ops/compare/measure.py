@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.comparison.app import CALL
-from clusterkit.ops.compare import usage, works
+from clusterkit.ops.compare import usage, workloads
 from clusterkit.ops.compare.child import Child, ChildError
-from clusterkit.ops.compare.figures import Compared, Figure
+from clusterkit.ops.compare.measurements import Compared, Figure
 from clusterkit.ops.compare.variants import PLAIN, VARIANTS, Variant
 from clusterkit.runtime.errors import TaskFailedError
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import psutil
 
     from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.compare.works import Work
+    from clusterkit.ops.compare.workloads import Work
     from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds a variant has for a round: at least, and as many times the plain loop's; and for a first call.
@@ -101,7 +101,7 @@ def sized(work: Work, setting: Setting) -> Work:
         place = _make_ready(VARIANTS[0], work, setting, stack)
         _measure(place, _FIRST_PATIENCE)
         _refuse_failed(place, work)
-        return work.filled(works.own_count(place.seconds[0] / len(work.calls)))
+        return work.filled(workloads.own_count(place.seconds[0] / len(work.calls)))
 
 
 def _make_ready(variant: Variant, work: Work, setting: Setting, stack: contextlib.ExitStack) -> _Place:

@@ -7,12 +7,12 @@ import time
 from html import escape
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.compare import picture, tables
+from clusterkit.ops.compare import chart, tables
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from clusterkit.ops.compare.figures import Compared, Comparison
+    from clusterkit.ops.compare.measurements import Compared, Comparison
 
 PAGE, PICTURE, TABLE, DATA = "report.html", "compare.svg", "compare.csv", "compare.json"
 
@@ -38,7 +38,7 @@ def write(comparison: Comparison, directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     files = {
         PAGE: page(comparison),
-        PICTURE: picture.svg(comparison),
+        PICTURE: chart.svg(comparison),
         TABLE: comparison.to_csv(),
         DATA: json.dumps(comparison.to_json(), indent=2) + "\n",
     }
@@ -61,7 +61,7 @@ def page(comparison: Comparison) -> str:
             f'<p class="soft">{escape(tables.machine(comparison))}</p>',
             problems,
             reading,
-            f'<div class="wide">{picture.svg(comparison)}</div>',
+            f'<div class="wide">{chart.svg(comparison)}</div>',
             *map(_section, comparison.works),
             f'<p class="soft">{escape(tables.LEGEND)}</p>',
             "</body></html>",

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.comparison import app as comparison_app
 from clusterkit.comparison import calls as comparison
-from clusterkit.ops.change import down, restart, up
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.compare import measure, report, sentences, usage, works
+from clusterkit.ops.compare import measure, report, summary, usage, workloads
 from clusterkit.ops.compare.child import Child
-from clusterkit.ops.compare.figures import Comparison, machine
+from clusterkit.ops.compare.measurements import Comparison, machine
 from clusterkit.ops.compare.variants import chosen
-from clusterkit.ops.live import session
+from clusterkit.ops.operations import down, restart, up
+from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from clusterkit.ops.compare.variants import Variant
-    from clusterkit.ops.compare.works import Selection, Work
+    from clusterkit.ops.compare.workloads import Selection, Work
     from clusterkit.ops.inventory.model import Cluster
 
 #: The app that a cluster to compare on runs.
@@ -63,7 +63,7 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
     variants = chosen(wanted.names)
     paths = _paths()
     comparison.add_paths(paths)
-    mine = [works.own(wanted.function, wanted.arguments, wanted.calls)] if wanted.function else []
+    mine = [workloads.own(wanted.function, wanted.arguments, wanted.calls)] if wanted.function else []
     cores = len(os.sched_getaffinity(0))
     setting = measure.Setting(wanted.rounds, cores, wanted.concurrency, paths, cluster)
     if mine and not wanted.calls and len(mine[0].calls) == 1:
@@ -82,7 +82,7 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
             progress.start(work.name)
             found.append(measure.compare(work, variants, setting, progress))
     compared = Comparison(started, cores, wanted.rounds, machine(cluster.root, brokers), tuple(found))
-    compared = replace(compared, reading=tuple(sentences.sentences(compared)))
+    compared = replace(compared, reading=tuple(summary.sentences(compared)))
     stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(started))
     directory = cluster.state_dir / "compare" / stamp
     report.write(compared, directory)
@@ -111,18 +111,18 @@ def _paths() -> tuple[str, ...]:
 @contextlib.contextmanager
 def _kits_own(wanted: Wanted) -> Iterator[list[Work]]:
     """Yield the kit's works; while it lasts the site to crawl is served."""
-    cpu = works.cpu_works(wanted.calls) if wanted.selection != "io" else []
+    cpu = workloads.cpu_works(wanted.calls) if wanted.selection != "io" else []
     if wanted.selection == "cpu":
         yield cpu
         return
-    pages = wanted.calls or works.CALLS
-    with Child("site", str(works.PAGE_DELAY), str(pages)) as site:
-        yield [*cpu, works.crawl(site.line(_SITE_START), pages)]
+    pages = wanted.calls or workloads.CALLS
+    with Child("site", str(workloads.PAGE_DELAY), str(pages)) as site:
+        yield [*cpu, workloads.crawl(site.line(_SITE_START), pages)]
 
 
 def _allow(cluster: Cluster, planned: Sequence[Work], paths: Sequence[str]) -> None:
     """Let the cluster's workers call the functions of ``planned``, and nothing else."""
-    allowed = {"functions": works.functions(planned), "paths": list(paths)}
+    allowed = {"functions": workloads.functions(planned), "paths": list(paths)}
     (cluster.home / comparison_app.ALLOWED_FILE).write_text(json.dumps(allowed), encoding="utf-8")
 
 

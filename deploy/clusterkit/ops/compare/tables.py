@@ -6,14 +6,14 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.tables import new_table
-from clusterkit.ops.compare.figures import MEGABYTE
+from clusterkit.ops.compare.measurements import MEGABYTE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rich.console import Console
 
-    from clusterkit.ops.compare.figures import Compared, Comparison, Figure
+    from clusterkit.ops.compare.measurements import Compared, Comparison, Figure
 
 #: What each column shows of a variant that ran.
 COLUMNS: Final[dict[str, Callable[[Compared, Figure], str]]] = {

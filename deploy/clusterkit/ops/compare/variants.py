@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
 from clusterkit.ops.inventory.model import AUTO_CONCURRENCY, POOLS, Pool
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 import httpx
 
-from clusterkit.ops.change import rollout
+from clusterkit.ops.build import images, release
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import images as compose_images
 from clusterkit.ops.compose import plan
-from clusterkit.ops.live import session, status
-from clusterkit.ops.live.hooks import ReleaseHooks
-from clusterkit.ops.live.services import Hosts
-from clusterkit.ops.live.status import ServiceStatus
-from clusterkit.ops.plan import clusterfiles, routes, topology, urls
-from clusterkit.ops.record import appenvironment, releases, variablechanges
-from clusterkit.ops.record import secrets as secret_store
-from clusterkit.ops.record.lock import alone
-from clusterkit.ops.supply import images, release
-from clusterkit.runtime.base.capabilities import fitted
+from clusterkit.ops.config import cluster_files, routes, topology, urls
+from clusterkit.ops.operations import rollout
+from clusterkit.ops.remote import session, status
+from clusterkit.ops.remote.hooks import ReleaseHooks
+from clusterkit.ops.remote.services import Hosts
+from clusterkit.ops.remote.status import ServiceStatus
+from clusterkit.ops.state import app_environment, releases, variable_changes
+from clusterkit.ops.state import secrets as secret_store
+from clusterkit.ops.state.lock import alone
+from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
+    from clusterkit.ops.build.images import ComposeRelease
     from clusterkit.ops.compose.plan import Project
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.live.probing import Probes
-    from clusterkit.ops.live.status import NodeStatus, Status
-    from clusterkit.ops.record.secrets import Secrets
-    from clusterkit.ops.supply.images import ComposeRelease
+    from clusterkit.ops.remote.probes import Probes
+    from clusterkit.ops.remote.status import NodeStatus, Status
+    from clusterkit.ops.state.secrets import Secrets
 
 _BUILD, _IMAGES, _SERVERS, _WORKERS = "App release", "Images", "Servers", "Workers"
 #: Seconds until containers that were started have to be healthy; on two cores it takes 10 to 30.
@@ -79,7 +79,7 @@ def up(
         ClusterUnhealthyError: a worker node did not answer its probes.
     """
     cluster = project.cluster
-    environment = appenvironment.load(cluster)
+    environment = app_environment.load(cluster)
     phases = [_BUILD, _IMAGES, _SERVERS, _WORKERS, session.PROBE]
     with alone(cluster), Progress(f"{project.name}: up", phases, console) as progress:
         progress.start(_BUILD)
@@ -98,7 +98,7 @@ def up(
         record = releases.Record.load(cluster)
         if not allow_missing:
             rollout.check_tasks(cluster, record.tasks(), manifest["tasks"])
-        changes = variablechanges.compare(cluster, environment, secrets)
+        changes = variable_changes.compare(cluster, environment, secrets)
         progress.tell(*changes.remarks())
         planned = plan.services(project, secrets, environment, built.id, compose_images.cores())
         hooks = ReleaseHooks(
@@ -113,7 +113,7 @@ def up(
         )
         with hooks.around():
             plan.write(project, planned, tags)
-            clusterfiles.write_here(cluster, secrets, manifest["tasks"])
+            cluster_files.write_here(cluster, secrets, manifest["tasks"])
             progress.start(_SERVERS)
             compose.up_brokers()
             compose.up(*cluster.group("results"))

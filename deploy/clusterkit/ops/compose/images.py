@@ -12,21 +12,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.build import images
+from clusterkit.ops.build.wheels import Target
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
-from clusterkit.ops.plan import routes
-from clusterkit.ops.record import appenvironment
-from clusterkit.ops.supply import images
-from clusterkit.ops.supply.wheels import Target
-from clusterkit.runtime.base.environment import VARIABLE
+from clusterkit.ops.config import routes
+from clusterkit.ops.state import app_environment
+from clusterkit.runtime._deploy.environment import VARIABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from clusterkit.ops.build.images import ComposeRelease
+    from clusterkit.ops.build.release import Release
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.record.appenvironment import AppEnvironment
-    from clusterkit.ops.supply.images import ComposeRelease
-    from clusterkit.ops.supply.release import Release
+    from clusterkit.ops.state.app_environment import AppEnvironment
 
     Tell = Callable[[str], None]
 
@@ -148,7 +148,7 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
         ReleaseError: it cannot be imported.
     """
     python = f"/opt/clusterkit/releases/{release}/venv/bin/python"
-    given = environment.to_ansible()[appenvironment.COMMON]
+    given = environment.to_ansible()[app_environment.COMMON]
     unpack = ["-I", "-m", "clusterkit.runtime.base.environment", python] if given else []
     command = [f"--entrypoint={python}", image, *unpack, "-m", "clusterkit.runtime.manifest"]
     arguments = [cluster.celery_app, *filter(None, [cluster.outbox])]

@@ -1,6 +1,6 @@
 """What a Compose project is made of: the inventory and the variants as one model, and what each service gets.
 
-A service's files, environment and command are those of the Ansible role (``clusterkit.ops.plan.rolevalues``).
+A service's files, environment and command are those of the Ansible role (``clusterkit.ops.config.role_values``).
 """
 
 from __future__ import annotations
@@ -13,18 +13,19 @@ from typing import TYPE_CHECKING, Any, Final
 import yaml
 
 from clusterkit.ops.common.errors import InventoryError
+from clusterkit.ops.config import cluster_files as clusterfiles
+from clusterkit.ops.config import flower, result_acl, topology
+from clusterkit.ops.config.role_values import RoleValues
 from clusterkit.ops.inventory.model import Host, WorkerNode
-from clusterkit.ops.plan import clusterfiles, flower, result_acl, topology
-from clusterkit.ops.plan.rolevalues import RoleValues
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.record.appenvironment import AppEnvironment
-    from clusterkit.ops.record.secrets import Secrets
+    from clusterkit.ops.state.app_environment import AppEnvironment
+    from clusterkit.ops.state.secrets import Secrets
 
 #: What Compose fills into the Compose files and which these are, below the cluster's state directory.
 ENVIRONMENT_FILE: Final = "compose.env"

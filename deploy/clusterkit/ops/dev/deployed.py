@@ -17,7 +17,7 @@ from supervisor.xmlrpc import Faults, SupervisorTransport
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.dev.launcher import SLOT
-from clusterkit.runtime.base import environment as app_environment
+from clusterkit.runtime._deploy import environment as app_environment
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -27,15 +27,15 @@ SLOT: Final = "{slot}"
 #: From prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
 #: None of these imports the app.
-_PRELOADED: Final = ("celery.bin.celery", "clusterkit.runtime.settings", "clusterkit.runtime.worker.consumer")
+_PRELOADED: Final = ("celery.bin.celery", "clusterkit.runtime._setup", "clusterkit.runtime._worker.consumer")
 
 
 def check(name: str, source: str) -> None:
     """Import the app ``name`` and print its manifest as JSON, or print the error and exit with 1."""
     from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
 
+    from clusterkit.runtime._deploy.manifest import manifest  # noqa: PLC0415
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
-    from clusterkit.runtime.manifest import manifest  # noqa: PLC0415
 
     with os.fdopen(os.dup(1), "w") as output:
         os.dup2(2, 1)  # the app may print

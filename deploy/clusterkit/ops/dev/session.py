@@ -12,18 +12,18 @@ from dataclasses import replace
 from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.change import up
-from clusterkit.ops.change.keys import Keys
 from clusterkit.ops.common.errors import DeployError
+from clusterkit.ops.config import addresses, routes, urls
 from clusterkit.ops.dev import source as sources
 from clusterkit.ops.dev.deployed import Supervisor
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.dev.source import Source
-from clusterkit.ops.live.logfiles import Printer
-from clusterkit.ops.plan import addresses, routes, urls
-from clusterkit.ops.record import devsession, releases
-from clusterkit.ops.record.devsession import DevProcess, DevSession
-from clusterkit.ops.record.lock import alone
+from clusterkit.ops.operations import up
+from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.remote.logs import Printer
+from clusterkit.ops.state import dev_session, releases
+from clusterkit.ops.state.dev_session import DevProcess, DevSession
+from clusterkit.ops.state.lock import alone
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -238,7 +238,7 @@ class _Session:
             ],
         )
         if session != self._recorded:
-            devsession.save(self._cluster, session)
+            dev_session.save(self._cluster, session)
             self._recorded = session
 
     def _shut_down(self) -> None:
@@ -255,7 +255,7 @@ class _Session:
             pending = self._restore(pending)
             self._poll()
             time.sleep(_POLL_INTERVAL)
-        devsession.remove(self._cluster)
+        dev_session.remove(self._cluster)
         self._say("the deployed release serves again")
 
     def _kill_all(self) -> None:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.build import app_wheel, plain_folder, project
 from clusterkit.ops.inventory.model import app_source
-from clusterkit.ops.supply import appwheel, plainfolder, project
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Source:
         if named.kind != "path" or not folder.is_dir():
             raise BadInputError(f"the app's source {named.location} is not a folder", next_step=advice)
         module = re.split("[.:]", cluster.celery_app)[0]
-        root = plainfolder.import_root(folder, module)
+        root = plain_folder.import_root(folder, module)
         if not ((root / module).is_dir() or (root / f"{module}.py").exists()):
             raise BadInputError(
                 f"{folder} does not contain the module {module!r} of celery_app",
@@ -62,7 +62,7 @@ class Source:
     def dependency_files(self) -> set[Path]:
         """Return the existing files that declare or pin the app's dependencies."""
         found = {path for pattern in _DEPENDENCY_FILES for path in self.folder.glob(pattern)}
-        lock = appwheel.lock(self.folder)
+        lock = app_wheel.lock(self.folder)
         return found | {lock} if lock else found
 
 
@@ -76,7 +76,7 @@ class _Snapshot:
 def _scan(folders: Iterable[Path]) -> _Snapshot:
     found = _Snapshot(set(), {})
     for folder in folders:
-        ignored = plainfolder.ignored(folder)
+        ignored = plain_folder.ignored(folder)
         for top, directories, files in os.walk(folder):
             place = Path(top)
             found.directories.add(place)

@@ -6,8 +6,8 @@ import json
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.doctor.rules import NEARLY, Severity, Symptom, rule
-from clusterkit.ops.live import queueproblems
-from clusterkit.runtime.base.deaths import DEAD_LETTERS, NOTICES
+from clusterkit.ops.remote import queue_problems
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -61,7 +61,7 @@ def _some(names: list[str]) -> str:
 def replicas_down(facts: Facts) -> Iterator[Symptom]:
     """Quorum queue members are down on a broker that runs: one more failure may stop those queues."""
     for node, queues in facts.members_down.items():
-        problem = queueproblems.of_members(facts.cluster, node, queues)
+        problem = queue_problems.of_members(facts.cluster, node, queues)
         yield Symptom(problem.what, f"queues affected: {len(queues)}", problem.next_step)
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.change import prepare
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.doctor import broker, facts, keeping, workers
+from clusterkit.ops.doctor import broker, facts, retention, workers
 from clusterkit.ops.doctor.rules import Severity
+from clusterkit.ops.operations import prepare
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -32,15 +32,15 @@ RULES: Final[tuple[Rule, ...]] = (
     workers.processes_too_small,
     workers.settings_not_applied,
     workers.priority_without_effect,
-    keeping.store_forgets,
-    keeping.store_nearly_full,
-    keeping.schedule_to_nowhere,
-    keeping.schedule_overdue,
-    keeping.no_backup,
-    keeping.next_up_refused,
-    keeping.drift,
-    keeping.one_host_has_all,
-    keeping.workers_may_starve_servers,
+    retention.store_forgets,
+    retention.store_nearly_full,
+    retention.schedule_to_nowhere,
+    retention.schedule_overdue,
+    retention.no_backup,
+    retention.next_up_refused,
+    retention.drift,
+    retention.one_host_has_all,
+    retention.workers_may_starve_servers,
 )
 
 

@@ -14,16 +14,17 @@ from typing import TYPE_CHECKING, Any, Final
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.ops.change import baseline, prepare, schedule
 from clusterkit.ops.common.errors import DeployError, PreflightError
+from clusterkit.ops.config import addresses, topology
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.live import queueproblems, scheduleproblems, session
-from clusterkit.ops.plan import addresses, topology
-from clusterkit.ops.record import audit
-from clusterkit.ops.record import secrets as secret_store
-from clusterkit.runtime import results
-from clusterkit.runtime.base.clusterfile import ClusterFile
-from clusterkit.runtime.base.nodename import logical
+from clusterkit.ops.operations import baseline, prepare, schedule
+from clusterkit.ops.remote import queue_problems, session
+from clusterkit.ops.remote import schedule_problems as scheduleproblems
+from clusterkit.ops.state import audit
+from clusterkit.ops.state import secrets as secret_store
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime._store import backend
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -173,7 +174,7 @@ def _ask_cluster(cluster: Cluster, app: Celery) -> dict[str, Any]:
             "version": broker.version(),
             "brokers": brokers,
             "queues": queues,
-            "members_down": queueproblems.members_down(broker),
+            "members_down": queue_problems.members_down(broker),
             "rights": _rights(broker.definitions()),
             "own_rights": _rights(topology.definitions(cluster, secret_store.of(cluster))),
             "workers": _ask_workers(cluster, app, brokers, queues),
@@ -220,7 +221,7 @@ def _control_queues(queues: list[Answer]) -> list[str]:
 
 def _ask_store(cluster: Cluster) -> dict[str, Any]:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
-    store = results.client(file, patience=results.PATIENCE, timeout=_STORE_TIMEOUT, decode_responses=True)
+    store = backend.client(file, patience=backend.PATIENCE, timeout=_STORE_TIMEOUT, decode_responses=True)
     try:
         with store:
             return {

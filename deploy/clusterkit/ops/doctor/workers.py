@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.config import routes, topology
 from clusterkit.ops.doctor.rules import NEARLY, Severity, Symptom, rule
 from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
-from clusterkit.ops.plan import routes, topology
-from clusterkit.runtime.base import capabilities
-from clusterkit.runtime.base.profiles import PROFILES
-from clusterkit.runtime.worker import replacement
+from clusterkit.runtime._config import capabilities
+from clusterkit.runtime._config.profiles import PROFILES
+from clusterkit.runtime._worker import recycling
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -201,7 +201,7 @@ def processes_too_small(facts: Facts) -> Iterator[Symptom]:
     """Pool processes are replaced after a few tasks each, because they may have little memory."""
     for worker in facts.nodes:
         done = sum(worker.stats["total"].values())
-        replaced = worker.stats.get(replacement.STATS, {}).get("memory", 0)
+        replaced = worker.stats.get(recycling.STATS, {}).get("memory", 0)
         if replaced >= _MANY and done < _FEW * replaced:
             yield Symptom(
                 f"{worker.name} starts a new process after every few tasks",

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
-from clusterkit.runtime.builtin.drill import ON_PURPOSE
+from clusterkit.runtime._builtin.drill import ON_PURPOSE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

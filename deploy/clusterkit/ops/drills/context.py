@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.build import images
+from clusterkit.ops.build.images import docker
 from clusterkit.ops.lab import machines
 from clusterkit.ops.lab.machines import Lab
-from clusterkit.ops.live import session
-from clusterkit.ops.supply import images
-from clusterkit.ops.supply.images import docker
+from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
+    from clusterkit.ops.drills.host_actions import Hosts, ScriptRun
     from clusterkit.ops.drills.load import Sender
-    from clusterkit.ops.drills.onhosts import Hosts, ScriptRun
     from clusterkit.ops.drills.producer import Producer
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
 

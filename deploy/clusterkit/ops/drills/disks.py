@@ -16,7 +16,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Final, Literal
 
 from clusterkit.ops.drills.context import is_lab
-from clusterkit.ops.drills.onhosts import Hosts, Timer
+from clusterkit.ops.drills.host_actions import Hosts, Timer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -15,15 +15,15 @@ from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError
-from clusterkit.ops.drills import accounting, deadletters, disks, outcome, publish_log, scheduler_checks
+from clusterkit.ops.drills import accounting, dead_letters, disks, outcome, publish_log, scheduler_checks
 from clusterkit.ops.drills.context import FaultContext
 from clusterkit.ops.drills.executions import Store
+from clusterkit.ops.drills.host_actions import Hosts
 from clusterkit.ops.drills.load import Options, Sender, seconds
-from clusterkit.ops.drills.onhosts import Hosts
 from clusterkit.ops.drills.producer import Producer
 from clusterkit.ops.drills.publish_log import PublishLog
-from clusterkit.ops.live import session
-from clusterkit.runtime.base.deaths import NOTICES
+from clusterkit.ops.remote import session
+from clusterkit.runtime._config.x_death import NOTICES
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ def _account(  # noqa: PLR0913 - all that is known at the end
     store = Store(cluster.state_dir / "operator.json", context.drill)
     sent, executions = publish_log.read(Path(options.log)), store.executions()
     results = store.results([publish_log.task_id(context.drill, number) for number in sent])
-    dead |= deadletters.take(cluster, context.drill, keep=False)
+    dead |= dead_letters.take(cluster, context.drill, keep=False)
     spec = fault.value
     kept = scheduler_checks.count(executions)
     return outcome.Outcome(
@@ -213,7 +213,7 @@ def _settle(cluster: Cluster, drill: str, path: Path, tell: Callable[[str], None
             if len(executions) != seen or waiting:
                 seen, changed = len(executions), time.monotonic()
             if left and len(left) <= _FEW:
-                dead = deadletters.take(cluster, drill, keep=True)
+                dead = dead_letters.take(cluster, drill, keep=True)
             quiet = time.monotonic() - changed
             # What is through may still be running for a second time, or about to.
             if not waiting and (quiet > _QUIET or (not left and quiet > _QUIET / 3)):

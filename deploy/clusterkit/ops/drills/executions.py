@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.backends.base import decompress_payload
 
-from clusterkit.runtime import results
-from clusterkit.runtime.base.clusterfile import ClusterFile
-from clusterkit.runtime.builtin import drill
+from clusterkit.runtime._builtin import drill
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._store import backend
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -56,7 +56,7 @@ class Store:
     """The result store, as the operator reads it."""
 
     def __init__(self, operator_file: Path, drill_id: str) -> None:
-        self._client = results.client(ClusterFile.load(operator_file), patience=_PATIENCE)
+        self._client = backend.client(ClusterFile.load(operator_file), patience=_PATIENCE)
         self._drill = drill_id
         self._notes: list[dict[str, Any]] = []
 

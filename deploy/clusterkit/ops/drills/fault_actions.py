@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from rich.console import Console
 
-from clusterkit.ops.change import brokers, restart, rollout, scale
+from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.drills import disks, scheduler_checks
-from clusterkit.ops.live import queueproblems, session
-from clusterkit.ops.record import releases
-from clusterkit.ops.supply import release
+from clusterkit.ops.operations import brokers, restart, rollout, scale
+from clusterkit.ops.remote import queue_problems, session
+from clusterkit.ops.state import releases
 from clusterkit.runtime.errors import ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from clusterkit.ops.drills.context import FaultContext
-    from clusterkit.ops.drills.onhosts import ScriptRun
+    from clusterkit.ops.drills.host_actions import ScriptRun
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
 
     Action = Callable[[FaultContext], AbstractContextManager[None]]
@@ -239,8 +239,8 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
         # The node may have crashed and be starting, and the alarm takes some seconds to clear.
         with contextlib.suppress(ClusterUnreachableError), session.monitor(context.cluster) as broker:
             if all(one.running and not one.disk_alarm for one in broker.nodes()):
-                time.sleep(queueproblems.COUNTED)  # statistics from after the fault
-                down = set[str]().union(*queueproblems.members_down(broker).values())
+                time.sleep(queue_problems.COUNTED)  # statistics from after the fault
+                down = set[str]().union(*queue_problems.members_down(broker).values())
                 break
         if time.monotonic() > give_up_at:
             raise DeployError(

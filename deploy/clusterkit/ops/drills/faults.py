@@ -7,7 +7,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.drills import context, disks, fault_actions, message_faults
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -22,15 +22,15 @@ from celery import Celery
 
 from clusterkit.ops.drills.publish_log import SPECIAL, PublishLog, task_id
 from clusterkit.runtime import client, configure
-from clusterkit.runtime.builtin.drill import DRILL
+from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime._publish.frames import Maker
+from clusterkit.runtime._publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.errors import RefusedError
-from clusterkit.runtime.publishing.frames import Maker
-from clusterkit.runtime.publishing.pipeline import WINDOW, Message, Pipeline
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from clusterkit.runtime.builtin.drill import Kind
+    from clusterkit.runtime._builtin.drill import Kind
 
 #: Publishes a thread does in a second at most: one takes a few milliseconds, on a busy machine up to 50.
 _PER_THREAD: Final = 10

@@ -2,7 +2,7 @@
 
 Celery as it comes refuses these, ignores what is wrong with them, or fails the task. What would end a stock
 worker is in no drill, for a drill may be run on one: the kit's own check is tested with that
-(``clusterkit.runtime.worker.validation``).
+(``clusterkit.runtime._worker.validation``).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime.builtin.drill import DRILL
+from clusterkit.runtime._builtin.drill import DRILL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -15,15 +15,15 @@ from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.fault_actions import rolling_release
 from clusterkit.ops.drills.malformed import KINDS, content
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
-from clusterkit.runtime.base import revoked
-from clusterkit.runtime.builtin.drill import DRILL
+from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime._store import revokes as revoked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
     from clusterkit.ops.drills.context import FaultContext
-    from clusterkit.runtime.builtin.drill import Kind
+    from clusterkit.runtime._builtin.drill import Kind
 
 #: Messages of each special kind.
 _MESSAGES: Final = 3

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import addresses
 from clusterkit.ops.drills import drill, report
 from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.outcome import Run
-from clusterkit.ops.plan import addresses
-from clusterkit.ops.record.lock import alone
-from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.ops.state.lock import alone
+from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:

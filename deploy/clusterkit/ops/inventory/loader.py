@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import hostgroups, rules
-from clusterkit.ops.inventory.complaints import describe, is_consequence
+from clusterkit.ops.inventory import host_groups, rules
+from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import (
     OF_THE_APP,
     AppSource,
@@ -29,8 +29,8 @@ from clusterkit.ops.inventory.model import (
     Settings,
     WorkerNode,
 )
-from clusterkit.ops.inventory.yamlsource import Document, KeyPath, Position, Problem, read, spell
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, read, spell
+from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
@@ -139,8 +139,8 @@ class _Loader:
                     f"Ansible would read this as part of the inventory, the kit reads only {HOSTS_FILE}",
                 )
 
-    def _read_hosts(self) -> hostgroups.HostGroups:
-        groups = hostgroups.parse(read(self.directory / HOSTS_FILE))
+    def _read_hosts(self) -> host_groups.HostGroups:
+        groups = host_groups.parse(read(self.directory / HOSTS_FILE))
         if not groups.problems and (self.directory / SCALED_FILE).exists():
             groups.add_scaled(read(self.directory / SCALED_FILE))
         self.problems += groups.problems
@@ -206,11 +206,11 @@ class _Loader:
                 if not of_all and file.is_file() and file.suffix in _VARIABLE_FILE_ENDINGS:
                     document = read(file)
                     self.problems += document.problems
-                    self.problems += hostgroups.only_ansible_variables(
+                    self.problems += host_groups.only_ansible_variables(
                         document, document.data, (), "in this file"
                     )
 
-    def _read_settings(self, groups: hostgroups.HostGroups) -> Settings | None:
+    def _read_settings(self, groups: host_groups.HostGroups) -> Settings | None:
         self._add(_templates(self.raw, ()))
         try:
             settings = Settings.model_validate(self._with_home(self.raw))
@@ -237,7 +237,7 @@ class _Loader:
             return raw
         return {**raw, "home": (self.root / Path(home).expanduser()).resolve()}
 
-    def _cluster(self, settings: Settings, groups: hostgroups.HostGroups) -> Cluster:
+    def _cluster(self, settings: Settings, groups: host_groups.HostGroups) -> Cluster:
         nodes = tuple(
             node.model_copy(update={"hosts": node.hosts or groups.members["workers"]})
             for node in settings.worker_nodes

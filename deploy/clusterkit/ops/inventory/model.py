@@ -16,8 +16,8 @@ from urllib.parse import parse_qs, urlsplit
 
 from pydantic import AfterValidator, BeforeValidator, Discriminator, Field, Tag, model_validator
 
-from clusterkit.ops.inventory import appneeds
-from clusterkit.ops.inventory.appvariables import (
+from clusterkit.ops.inventory import app_requirements
+from clusterkit.ops.inventory.app_variables import (
     APP_VARIABLES,
     Environment,
     Secret,
@@ -27,11 +27,11 @@ from clusterkit.ops.inventory.appvariables import (
 from clusterkit.ops.inventory.autoscale import Autoscale  # noqa: TC001 - pydantic needs it
 from clusterkit.ops.inventory.hooks import Hooks  # noqa: TC001 - pydantic needs it
 from clusterkit.ops.inventory.strict import Model, nothing_as_empty
-from clusterkit.ops.inventory.yamlsource import say
-from clusterkit.runtime.base.clusterfile import DEFAULT_CLUSTER, user_of
-from clusterkit.runtime.base.profiles import LEAST_DELIVERY_LIMIT, PROFILES
-from clusterkit.runtime.base.profiles import Name as ProfileName
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.ops.inventory.yaml_source import say
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER, user_of
+from clusterkit.runtime._config.profiles import LEAST_DELIVERY_LIMIT, PROFILES
+from clusterkit.runtime._config.profiles import Name as ProfileName
+from clusterkit.runtime._util.suggest import did_you_mean
 
 Pool = Literal["prefork", "threads", "gevent", "eventlet", "solo"]
 Backend = Literal["systemd", "supervisor", "compose"]
@@ -260,8 +260,12 @@ Concurrency = Annotated[
 ]
 Size = Annotated[str, BeforeValidator(_size)]
 Port = Annotated[int, Field(ge=1, le=HIGHEST_PORT)]
-Packages = Annotated[tuple[Annotated[str, AfterValidator(appneeds.package)], ...], Field(strict=False)]
-Directories = Annotated[tuple[Annotated[str, AfterValidator(appneeds.directory)], ...], Field(strict=False)]
+Packages = Annotated[
+    tuple[Annotated[str, AfterValidator(app_requirements.package)], ...], Field(strict=False)
+]
+Directories = Annotated[
+    tuple[Annotated[str, AfterValidator(app_requirements.directory)], ...], Field(strict=False)
+]
 
 
 #: The profile of a queue that names none.

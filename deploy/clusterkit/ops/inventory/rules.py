@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
 
-from clusterkit.ops.inventory.appvariables import APP_VARIABLES
+from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.model import (
     Backend,
     Settings,
@@ -23,14 +23,14 @@ from clusterkit.ops.inventory.model import (
     profile_defaults,
     profiles_of,
 )
-from clusterkit.ops.inventory.yamlsource import spell
-from clusterkit.runtime.base.clusterfile import OWN_PRODUCERS
-from clusterkit.runtime.base.suggest import did_you_mean
+from clusterkit.ops.inventory.yaml_source import spell
+from clusterkit.runtime._config.cluster_file import OWN_PRODUCERS
+from clusterkit.runtime._util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from clusterkit.ops.inventory.yamlsource import KeyPath
+    from clusterkit.ops.inventory.yaml_source import KeyPath
 
 #: (where, what) of a problem or a warning.
 Finding = tuple["KeyPath", str]

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Final
 
 import yaml
 
+from clusterkit.ops.build import images
+from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory.loader import SCALED_FILE
 from clusterkit.ops.lab import machines, plan, ssh
 from clusterkit.ops.lab.machines import Lab
-from clusterkit.ops.record import brokerupgrade, drain_marks, releases
-from clusterkit.ops.supply import images
-from clusterkit.ops.supply.images import docker
+from clusterkit.ops.state import broker_upgrade, drain_marks, releases
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 if TYPE_CHECKING:
@@ -192,7 +192,7 @@ def down(lab: Lab) -> list[str]:
         docker("network", "rm", lab.network)
     shutil.rmtree(lab.directory, ignore_errors=True)
     # The next lab's hosts are in the middle of nothing, and run no release.
-    for name in (brokerupgrade.FILE, drain_marks.FILE, releases.FILE):
+    for name in (broker_upgrade.FILE, drain_marks.FILE, releases.FILE):
         (lab.directory.parent / name).unlink(missing_ok=True)
     _remove_inventory(lab)
     return list(there)

@@ -12,9 +12,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.lab import plan
-from clusterkit.ops.supply.images import docker
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ import shutil
 import subprocess
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.build import images
+from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
-from clusterkit.ops.record.vault import write_private
-from clusterkit.ops.supply import images
-from clusterkit.ops.supply.images import docker
+from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

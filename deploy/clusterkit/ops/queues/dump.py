@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Self
 from clusterkit.ops.queues import files
 from clusterkit.ops.queues.files import Writer, writing
 from clusterkit.ops.queues.transport import Publisher, Reader, check_queue, connected, interruptible
-from clusterkit.runtime.base.deaths import DEAD_LETTERS
+from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
 if TYPE_CHECKING:

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kombu.transport.native_delayed_delivery import level_name
 
-from clusterkit.ops.live import queueproblems, session
-from clusterkit.ops.plan.topology import DELAY_BITS, EXCHANGE
+from clusterkit.ops.config.topology import DELAY_BITS, EXCHANGE
 from clusterkit.ops.queues.transport import Publisher, Reader, connected, interruptible
-from clusterkit.runtime.base.deaths import DEAD_LETTERS, NOTICES
-from clusterkit.runtime.base.queues import DELAY
+from clusterkit.ops.remote import queue_problems, session
+from clusterkit.runtime._config.queues import DELAY
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
+from clusterkit.runtime._worker.rates import TURN
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
-from clusterkit.runtime.worker.rates import TURN
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -104,7 +104,7 @@ class Shovel:
             # A message that is on its way from one queue to the next is in the broker's counts alone.
             while True:
                 self._report("waiting until the broker has counted what is left")
-                time.sleep(queueproblems.COUNTED)
+                time.sleep(queue_problems.COUNTED)
                 there = broker.queues()
                 left = [name for name in names if there[name].messages or not there[name].counted]
                 if self._empty(names):

@@ -23,13 +23,13 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from kombu.transport.native_delayed_delivery import calculate_routing_key
 
-from clusterkit.ops.plan import topology
+from clusterkit.ops.config import topology
 from clusterkit.runtime import configure
-from clusterkit.runtime.base import properties
-from clusterkit.runtime.base.clusterfile import ClusterFile
+from clusterkit.runtime._compat import properties
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._publish import priorities
+from clusterkit.runtime._setup import join
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, PublishTimeoutError
-from clusterkit.runtime.publishing import priorities
-from clusterkit.runtime.settings import join
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

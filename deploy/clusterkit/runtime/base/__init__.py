@@ -1,1 +1,1 @@
-"""Names, files and settings as data: what the other rooms go by."""
+"""Module names that the commands of deployed services use; they must work in every release."""

@@ -17,9 +17,9 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
-from clusterkit.runtime.base import sizes
+from clusterkit.runtime._config import size_limits
+from clusterkit.runtime._publish import frames
 from clusterkit.runtime.outbox import database
-from clusterkit.runtime.publishing import frames
 
 if TYPE_CHECKING:
     from celery.canvas import Signature
@@ -45,7 +45,7 @@ def add(signature: Signature, using: Any = "default", *, key: str | None = None)
         if "task" not in headers:  # the event task-sent
             continue
         complete = message.to_message(0)
-        sizes.check(complete.body, headers["task"])
+        size_limits.check(complete.body, headers["task"])
         database.run(
             using,
             database.ADD,

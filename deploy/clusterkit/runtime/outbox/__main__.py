@@ -19,8 +19,8 @@ import threading
 
 from celery.app.utils import find_app
 
+from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.app import app
-from clusterkit.runtime.base.clusterfile import CONFIG_VARIABLE
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 from clusterkit.runtime.outbox import backlog
 from clusterkit.runtime.outbox.database import find

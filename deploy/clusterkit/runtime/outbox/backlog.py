@@ -11,13 +11,13 @@ import time
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime import results
+from clusterkit.runtime._store import backend
 from clusterkit.runtime.outbox.database import MESSAGES, run
 
 if TYPE_CHECKING:
     import threading
 
-    from clusterkit.runtime.base.clusterfile import ClusterFile
+    from clusterkit.runtime._config.cluster_file import ClusterFile
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def count(using: Any) -> Backlog:
 
 def tell(cluster: ClusterFile, using: Any, ended: threading.Event) -> None:
     """Keep the result store informed of what waits in the outbox of ``using``, until ``ended``."""
-    store = results.client(cluster, patience=0)
+    store = backend.client(cluster, patience=0)
     while not ended.is_set():
         try:
             store.set(KEY, json.dumps(asdict(count(using))), ex=KEPT)

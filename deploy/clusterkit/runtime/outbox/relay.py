@@ -17,11 +17,11 @@ from amqp.exceptions import ChannelError
 from celery import uuid
 from kombu.transport.native_delayed_delivery import calculate_routing_key
 
-from clusterkit.runtime.base.queues import DELAY
+from clusterkit.runtime._config.queues import DELAY
+from clusterkit.runtime._publish import connecting
+from clusterkit.runtime._publish.pipeline import Message, Pipeline, target
 from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.outbox.database import MESSAGES, RELAY, run
-from clusterkit.runtime.publishing import connecting
-from clusterkit.runtime.publishing.pipeline import Message, Pipeline, target
 
 if TYPE_CHECKING:
     import threading

@@ -11,7 +11,8 @@ from celery import Celery
 from celery.exceptions import Reject
 from kombu.utils.imports import symbol_by_name
 
-from clusterkit.runtime import configure, results
+from clusterkit.runtime import configure
+from clusterkit.runtime._store import backend
 
 app = configure(Celery("promises"))
 #: What `grow` keeps.
@@ -43,7 +44,7 @@ class UnprintableError(BaseException):
 
 def note(task: celery.Task) -> None:
     """Append the process to the list of the task's runs."""
-    with results.client(app.conf.clusterkit_cluster_file, patience=30) as store:
+    with backend.client(app.conf.clusterkit_cluster_file, patience=30) as store:
         store.rpush(f"clusterkit:executions:{task.request.id}", os.getpid())
 
 
@@ -110,7 +111,7 @@ app.task(name="promises.app.ignored", ignore_result=True)(echo.run)
 def note_time(of: str) -> None:
     """Note when this began, among the runs ``of`` a test."""
     began = time.time()
-    with results.client(app.conf.clusterkit_cluster_file, patience=30) as store:
+    with backend.client(app.conf.clusterkit_cluster_file, patience=30) as store:
         store.rpush(f"clusterkit:executions:{of}", str(began))
 
 
@@ -132,7 +133,7 @@ def sleep_once(task: celery.Task, seconds: float) -> str:
 def hold(task: celery.Task, gate: str) -> str:
     """Wait until a test has opened the gate."""
     note(task)
-    with results.client(app.conf.clusterkit_cluster_file, patience=30) as store:
+    with backend.client(app.conf.clusterkit_cluster_file, patience=30) as store:
         while not store.exists(f"clusterkit:executions:{gate}"):
             time.sleep(0.2)
     return "ended"

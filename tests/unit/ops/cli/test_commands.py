@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from clusterkit.ops.change import backup as backups
-from clusterkit.ops.change.rollout import RolloutResult
 from clusterkit.ops.cli import backup, dlq, options, release
 from clusterkit.ops.cli.main import app
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.live.status import NodeStatus
-from clusterkit.ops.queues.deadletters import Replayed, Survey
-from clusterkit.ops.queues.letters import Letter
+from clusterkit.ops.operations import backup as backups
+from clusterkit.ops.operations.rollout import RolloutResult
+from clusterkit.ops.queues.dead_letters import Replayed, Survey
+from clusterkit.ops.queues.dead_message import Letter
 from clusterkit.ops.queues.transport import Message
-from clusterkit.ops.record import lock, secrets
-from clusterkit.ops.record.vault import VAULT_VARIABLE, Vault
+from clusterkit.ops.remote.status import NodeStatus
+from clusterkit.ops.state import lock, secrets
+from clusterkit.ops.state.vault import VAULT_VARIABLE, Vault
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, NoClusterError
 from tests.unit.ops.conftest import Inventory
 

@@ -25,7 +25,7 @@ HEADING = re.compile(r"^#+ +(.+)$", re.MULTILINE)
 #: A path of this repository in backticks, maybe with a line or a name behind it; not one with a placeholder.
 FOLDERS = "ansible|clients|compose|deploy|docs|requirements|tasks|tests"
 REPOSITORY_PATH = re.compile(rf"((?:{FOLDERS})/[\w./-]*)(?:::?[\w:]+)?")
-#: clusterkit.ops.change.up:up, or without the first word, as in the architecture page.
+#: clusterkit.ops.operations.up:up, or without the first word, as in the architecture page.
 MODULE = re.compile(r"(?<![\w./-])(?:clusterkit\.)?((?:ops|runtime)(?:\.\w+)+(?::\w+(?:\.\w+)*)?)(?![\w/])")
 #: In a picture of rooms: one that imports another, or one that stands alone.
 ARROW = re.compile(r"^ *(\w+)(?: --> (\w+))?$", re.MULTILINE)

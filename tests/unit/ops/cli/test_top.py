@@ -11,10 +11,10 @@ import pytest
 from screen import lines_of
 from textual.pilot import Pilot
 
-from clusterkit.ops.cli import topscreen
-from clusterkit.ops.cli.topscreen import Line, Top, shares
+from clusterkit.ops.cli import top_screen
+from clusterkit.ops.cli.top_screen import Line, Top, shares
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.live import metrics
+from clusterkit.ops.remote import metrics
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -30,7 +30,7 @@ def watch(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Open the screen, and have somebody ``use`` it."""
     monkeypatch.setattr(metrics, "login", lambda _: ("prometheus", "a password"))
     monkeypatch.setattr(metrics, "read", lambda *_: RECORDED)
-    monkeypatch.setattr(topscreen, "problems", lambda _: [Line("problem", PROBLEM)])
+    monkeypatch.setattr(top_screen, "problems", lambda _: [Line("problem", PROBLEM)])
 
     def run(use: Use, size: tuple[int, int] = (80, 24)) -> None:
         async def opened() -> None:
@@ -107,7 +107,7 @@ def test_without_metrics_it_says_so_and_comes_back_by_itself(
     def silent(*_: object) -> str:
         raise ClusterUnreachableError("no monitor has metrics", next_step="make cluster-logs")
 
-    monkeypatch.setattr(topscreen, "INTERVAL", 0.1)
+    monkeypatch.setattr(top_screen, "INTERVAL", 0.1)
 
     async def look(pilot: Pilot[None]) -> None:
         monkeypatch.setattr(metrics, "read", silent)
@@ -134,7 +134,7 @@ def test_the_password_is_read_once_and_again_after_an_error(
             raise ClusterUnreachableError("401 Unauthorized", next_step="make cluster-logs")
         return RECORDED
 
-    monkeypatch.setattr(topscreen, "INTERVAL", 0.01)
+    monkeypatch.setattr(top_screen, "INTERVAL", 0.01)
 
     async def look(pilot: Pilot[None]) -> None:
         while len(happened) < 7:

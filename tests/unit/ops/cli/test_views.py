@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import pytest
 from rich.console import Console
 
-from clusterkit.ops.change.rollout import KnownRelease
 from clusterkit.ops.cli import views
-from clusterkit.ops.live.status import NodeStatus, Status
-from clusterkit.ops.plan import clusterfiles
-from clusterkit.ops.record import drain_marks, releases
-from clusterkit.ops.record.secrets import ensure
+from clusterkit.ops.config import cluster_files
+from clusterkit.ops.operations.rollout import KnownRelease
+from clusterkit.ops.remote.status import NodeStatus, Status
+from clusterkit.ops.state import drain_marks, releases
+from clusterkit.ops.state.secrets import ensure
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 def test_only_a_task_that_the_app_has_is_advised(inventory: Inventory, task: str, advised: str) -> None:
     cluster = inventory.load()
     secrets = ensure(cluster.state_dir / "secrets.yml")
-    file = clusterfiles.cluster_file(cluster, secrets, "producer", {task: None})
-    clusterfiles.write(file, cluster.state_dir / "client.json")
+    file = cluster_files.cluster_file(cluster, secrets, "producer", {task: None})
+    cluster_files.write(file, cluster.state_dir / "client.json")
     said = io.StringIO()
     views.show_next(cluster, "cluster-status", Console(file=said))
     assert said.getvalue().splitlines()[0] == f"next      {advised}"

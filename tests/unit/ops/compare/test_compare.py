@@ -13,8 +13,8 @@ import pytest
 
 from clusterkit.comparison import app as comparison_app
 from clusterkit.comparison import calls as comparison
-from clusterkit.ops.compare import measure, picture, report, sentences, tables, works
-from clusterkit.ops.compare.figures import Compared, Comparison, Figure
+from clusterkit.ops.compare import chart, measure, report, summary, tables, workloads
+from clusterkit.ops.compare.measurements import Compared, Comparison, Figure
 from clusterkit.ops.compare.site import page
 from clusterkit.ops.compare.variants import VARIANTS, chosen
 from clusterkit.runtime.errors import BadInputError
@@ -31,7 +31,7 @@ def figure(name: str, seconds: float, **values: object) -> Figure:
 def comparison_of(*figures: Figure) -> Comparison:
     work = Compared("primes", "cpu", "count the primes <here>", figures)
     found = Comparison(0.0, 2, 3, {"processor": "a processor", "Python": "3.11"}, (work,))
-    return Comparison(0.0, 2, 3, found.machine, found.works, tuple(sentences.sentences(found)))
+    return Comparison(0.0, 2, 3, found.machine, found.works, tuple(summary.sentences(found)))
 
 
 QUIET = comparison_of(
@@ -56,13 +56,13 @@ QUIET = comparison_of(
 def test_a_list_is_the_arguments_of_every_call_and_a_list_of_lists_those_of_several(
     text: str, calls: tuple[tuple[object, ...], ...]
 ) -> None:
-    assert works.read_calls(text) == calls
+    assert workloads.read_calls(text) == calls
 
 
 @pytest.mark.parametrize("text", ["[30", "30", '{"n": 30}'])
 def test_arguments_that_are_no_json_list_are_refused(text: str) -> None:
     with pytest.raises(BadInputError, match="ARGS is"):
-        works.read_calls(text)
+        workloads.read_calls(text)
 
 
 @pytest.mark.parametrize(
@@ -71,17 +71,17 @@ def test_arguments_that_are_no_json_list_are_refused(text: str) -> None:
 )
 def test_a_function_that_cannot_be_used_is_refused_with_the_form_or_the_reason(name: str) -> None:
     with pytest.raises(BadInputError, match=r"module:function|cannot be used"):
-        works.own(name, "[]", None)
+        workloads.own(name, "[]", None)
 
 
 def test_a_function_of_the_readers_gets_its_calls_in_turn() -> None:
-    work = works.own("clusterkit.comparison.calls:count_primes", "[[0, 3], [0, 4]]", 5)
+    work = workloads.own("clusterkit.comparison.calls:count_primes", "[[0, 3], [0, 4]]", 5)
     assert work.calls == ((0, 3), (0, 4), (0, 3), (0, 4), (0, 3))
 
 
 @pytest.mark.parametrize(("seconds", "count"), [(0.015, 100), (0.0, 200), (0.001, 200), (60.0, 4)])
 def test_as_many_calls_as_make_a_comparison(seconds: float, count: int) -> None:
-    assert works.own_count(seconds) == count
+    assert workloads.own_count(seconds) == count
 
 
 def test_the_plain_loop_is_always_there_and_an_unknown_system_is_named() -> None:
@@ -149,14 +149,14 @@ def test_the_report_holds_every_figure_and_needs_nothing_else(tmp_path: Path) ->
 
 
 def test_the_picture_is_svg_with_a_bar_for_each_variant_and_figure() -> None:
-    root = ET.fromstring(picture.svg(QUIET))  # noqa: S314 - made here
+    root = ET.fromstring(chart.svg(QUIET))  # noqa: S314 - made here
     bars = [one for one in root.iter() if one.get("class") in {"plain", "local", "celery"}]
     assert len(bars) == 3 * len(QUIET.works[0].figures)
     assert "green: Celery's pools" in "".join(root.itertext())
 
 
 def test_a_pool_of_celery_is_one_also_where_its_servers_took_no_time_that_could_be_seen() -> None:
-    found = picture.svg(comparison_of(figure("plain", 1.5), figure("solo", 1.6)))
+    found = chart.svg(comparison_of(figure("plain", 1.5), figure("solo", 1.6)))
     assert 'class="celery"' in found
     assert 'class="local"' not in found
     celery = comparison_of(figure("plain", 1.5), figure("prefork", 0.8)).works[0].figures[1]

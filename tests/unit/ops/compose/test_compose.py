@@ -12,19 +12,19 @@ import pytest
 import yaml
 from rich.console import Console
 
+from clusterkit.ops.build.images import ComposeRelease
 from clusterkit.ops.cli import compose as cli
 from clusterkit.ops.common.errors import DeployError, InventoryError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import compose
 from clusterkit.ops.compose import plan as composeplan
 from clusterkit.ops.compose.plan import Project, Service
+from clusterkit.ops.config.role_values import RoleValues
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.plan.rolevalues import RoleValues
-from clusterkit.ops.record import appenvironment, secrets
-from clusterkit.ops.record.secrets import Secrets
-from clusterkit.ops.supply.images import ComposeRelease
-from clusterkit.runtime.base.environment import VARIABLE, packed
+from clusterkit.ops.state import app_environment, secrets
+from clusterkit.ops.state.secrets import Secrets
+from clusterkit.runtime._deploy.environment import VARIABLE, packed
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -53,7 +53,7 @@ def plan(cluster: Cluster, passwords: Secrets, *variants: str) -> dict[str, Serv
     project = composeplan.project(cluster, list(variants))
     return {
         one.name: one
-        for one in composeplan.services(project, passwords, appenvironment.load(cluster), "r1", CORES)
+        for one in composeplan.services(project, passwords, app_environment.load(cluster), "r1", CORES)
     }
 
 

@@ -14,9 +14,9 @@ from harness import eventually
 from clusterkit.ops.dev import launcher
 from clusterkit.ops.dev.deployed import Service, service
 from clusterkit.ops.dev.processes import Process, Tail
-from clusterkit.ops.record import devsession, lock
-from clusterkit.ops.record.devsession import DevProcess, DevSession
-from clusterkit.runtime.base.environment import packed
+from clusterkit.ops.state import dev_session, lock
+from clusterkit.ops.state.dev_session import DevProcess, DevSession
+from clusterkit.runtime._deploy.environment import packed
 from tests.unit.ops.conftest import Inventory
 
 OPTIONS = {"directory": "/state", "stdout_logfile": "/100%%/worker.log", "stopwaitsecs": "20"}
@@ -110,6 +110,6 @@ def test_the_record_of_a_killed_session_is_ignored(inventory: Inventory) -> None
     cluster = inventory.load()
     session = DevSession("/project", ["worker-io"], [DevProcess("worker-io.b", 7, 1.0)])
     with lock.alone(cluster):
-        devsession.save(cluster, session)
-        assert devsession.load(cluster) == session
-    assert devsession.load(cluster) is None
+        dev_session.save(cluster, session)
+        assert dev_session.load(cluster) == session
+    assert dev_session.load(cluster) is None

@@ -15,12 +15,12 @@ from typing import Any
 
 from rich.console import Console
 
-from clusterkit.ops.change import prepare
 from clusterkit.ops.cli.options import load
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.doctor import facts
 from clusterkit.ops.doctor.facts import Facts
-from clusterkit.runtime.worker.replacement import STATS
+from clusterkit.ops.operations import prepare
+from clusterkit.runtime._worker.recycling import STATS
 
 #: What the rules need of each answer to a control command.
 KEPT = {

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from clusterkit.ops.doctor import keeping, workers
+from clusterkit.ops.doctor import retention, workers
 from clusterkit.ops.doctor.doctor import RULES, judge
 from clusterkit.ops.doctor.facts import Facts
 from clusterkit.ops.doctor.rules import Severity
@@ -112,9 +112,9 @@ def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:
 
 
 def test_only_hosts_that_were_changed_are_named_and_not_knowing_is_a_finding(healthy: Facts) -> None:
-    (found,) = keeping.drift.look(replace(healthy, drift={"h1": [], "h2": ["firewall (changed)"]}))
+    (found,) = retention.drift.look(replace(healthy, drift={"h1": [], "h2": ["firewall (changed)"]}))
     assert (found.what.split()[0], found.seen) == ("h2", "firewall (changed)")
-    (found,) = keeping.drift.look(replace(healthy, drift=None))
+    (found,) = retention.drift.look(replace(healthy, drift=None))
     assert "cannot be compared" in found.what
 
 
@@ -147,17 +147,17 @@ def test_a_worker_node_on_a_host_that_left_the_inventory_is_stopped_there(invent
 
 def test_a_cluster_on_hosts_needs_a_backup_that_has_its_passwords(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, backend="systemd")
-    (never,) = keeping.no_backup.look(facts)
+    (never,) = retention.no_backup.look(facts)
     assert never.what == "there is no backup of this cluster"
-    (old,) = keeping.no_backup.look(replace(facts, backed_up=facts.secrets_changed - 60))
+    (old,) = retention.no_backup.look(replace(facts, backed_up=facts.secrets_changed - 60))
     assert old.what == "passwords or certificates changed since the last backup"
-    assert list(keeping.no_backup.look(replace(facts, backed_up=facts.secrets_changed + 60))) == []
+    assert list(retention.no_backup.look(replace(facts, backed_up=facts.secrets_changed + 60))) == []
 
 
 def test_one_host_with_all_messages_is_told_of_where_there_are_hosts_enough(inventory: Inventory) -> None:
     alone = recorded("healthy", inventory, backend="systemd")
-    assert list(keeping.one_host_has_all.look(alone)) == []
-    brokers, results = keeping.one_host_has_all.look(
+    assert list(retention.one_host_has_all.look(alone)) == []
+    brokers, results = retention.one_host_has_all.look(
         recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
     )
     assert brokers.what == "all tasks that wait are on localhost alone, and are lost with it"
@@ -166,7 +166,7 @@ def test_one_host_with_all_messages_is_told_of_where_there_are_hosts_enough(inve
 
 def test_worker_nodes_beside_a_broker_need_a_limit_of_memory(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, backend="systemd")
-    (found,) = keeping.workers_may_starve_servers.look(facts)
+    (found,) = retention.workers_may_starve_servers.look(facts)
     assert found.seen == "localhost is in `brokers` and `results`; no memory_max: cpu, io, default"
     apart = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
-    assert list(keeping.workers_may_starve_servers.look(apart)) == []
+    assert list(retention.workers_may_starve_servers.look(apart)) == []

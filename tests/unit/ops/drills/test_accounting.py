@@ -11,7 +11,7 @@ import pytest
 from clusterkit.ops.drills import accounting, executions, publish_log, scheduler_checks
 from clusterkit.ops.drills.accounting import Account, Window
 from clusterkit.ops.drills.publish_log import PublishLog, Sent, task_id
-from clusterkit.runtime.builtin.drill import ON_PURPOSE
+from clusterkit.runtime._builtin.drill import ON_PURPOSE
 
 if TYPE_CHECKING:
     from pathlib import Path

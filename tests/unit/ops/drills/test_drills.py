@@ -18,18 +18,18 @@ from typer.testing import CliRunner
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config.topology import definitions
 from clusterkit.ops.drills import drill, outcome, publish_log, report, runs, tables
 from clusterkit.ops.drills.accounting import Window, make
 from clusterkit.ops.drills.faults import Fault
+from clusterkit.ops.drills.host_actions import Hosts
 from clusterkit.ops.drills.load import LONG, SHORT, Options, milliseconds
-from clusterkit.ops.drills.onhosts import Hosts
 from clusterkit.ops.drills.outcome import Outcome, Run
 from clusterkit.ops.drills.producer import Producer
 from clusterkit.ops.drills.publish_log import PublishLog, Sent, task_id, unanswered
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.plan.topology import definitions
 from clusterkit.runtime.errors import BadInputError
-from tests.unit.ops.plan.test_topology import SECRETS
+from tests.unit.ops.config.test_topology import SECRETS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -123,7 +123,12 @@ def test_only_the_clusters_own_process_that_tells_callers_is_killed(
 ) -> None:
     # Not the usual home: this machine sees the processes of a lab's hosts, too.
     cluster = inventory.load().model_copy(update={"home": tmp_path / "home"})
-    waits = [sys.executable, "-c", "import time; time.sleep(1000)", "clusterkit.runtime.notices"]
+    waits = [
+        sys.executable,
+        "-c",
+        "import time; time.sleep(1000)",
+        "clusterkit.runtime.services.deadletter_notifier",
+    ]
     ours, others = (
         subprocess.Popen(waits, env={"CLUSTERKIT_CONFIG": f"{home}/worker/cluster.json"})
         for home in (cluster.home, f"{cluster.home}2")

@@ -13,8 +13,8 @@ from fuzz import Fuzzed
 from workernode import Node
 
 from clusterkit.ops.drills.malformed import KINDS, content
-from clusterkit.runtime.builtin.drill import DRILL
-from clusterkit.runtime.worker.validation import MalformedTaskError, check
+from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime._worker.validation import MalformedTaskError, check
 
 
 @pytest.fixture

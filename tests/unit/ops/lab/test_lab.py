@@ -14,12 +14,12 @@ import pytest
 import yaml
 from typer.testing import CliRunner, Result
 
+from clusterkit.ops.build import images
 from clusterkit.ops.cli import lab as cli
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.lab import lab, machines, plan, ssh
 from clusterkit.ops.lab.machines import Lab
-from clusterkit.ops.supply import images
 from clusterkit.runtime.errors import BadInputError
 
 NETWORK = ipaddress.IPv4Network("198.18.4.0/24")

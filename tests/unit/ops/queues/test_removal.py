@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from clusterkit.ops.plan.topology import EXCHANGE
+from clusterkit.ops.config.topology import EXCHANGE
 from clusterkit.ops.queues import removal
 from clusterkit.runtime.errors import BadInputError
 

@@ -10,8 +10,8 @@ from kombu.transport.native_delayed_delivery import calculate_routing_key
 
 from clusterkit.ops.queues.shovel import seconds_left
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime.base.delays import LONGEST
-from clusterkit.runtime.worker.rates import TURN
+from clusterkit.runtime._compat.delays import LONGEST
+from clusterkit.runtime._worker.rates import TURN
 
 NOW = datetime(2027, 1, 1, 12, tzinfo=UTC).timestamp()
 

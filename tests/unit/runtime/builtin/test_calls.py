@@ -15,8 +15,8 @@ from celery.exceptions import Ignore, Reject, Retry
 from kombu.utils import json
 
 from clusterkit.runtime import configure
-from clusterkit.runtime.base.sizes import LARGEST_MESSAGE
-from clusterkit.runtime.builtin import calls
+from clusterkit.runtime._builtin import calls
+from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError
 from tasks.app import app as default_app
 from tasks.compute import fibonacci, tile_pixels
@@ -78,7 +78,7 @@ def test_public_functions_of_opted_in_modules_are_allowed() -> None:
         "tasks.compute:checked",
         "tasks.compute:fibonacci.run",
         "tasks.text:count_words",
-        "clusterkit.runtime.builtin.calls:resolve",
+        "clusterkit.runtime._builtin.calls:resolve",
         "celery.app.base:Celery",
     ],
 )

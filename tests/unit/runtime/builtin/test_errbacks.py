@@ -6,7 +6,7 @@ from typing import Any
 
 from celery import Celery
 
-from clusterkit.runtime.builtin import errbacks
+from clusterkit.runtime._builtin import errbacks
 from clusterkit.runtime.errors import DeadLetterError
 
 

@@ -9,10 +9,10 @@ from celery import Celery
 from celery.app.defaults import DEFAULTS
 
 from clusterkit.runtime import configure
-from clusterkit.runtime.base.clusterfile import ClusterFile
-from clusterkit.runtime.base.no_loss import NO_LOSS, weakened
-from clusterkit.runtime.builtin.drill import DRILL
-from clusterkit.runtime.settings import join
+from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.no_loss import NO_LOSS, weakened
+from clusterkit.runtime._setup import join
 
 #: What the app needs to reach the cluster's queues at all.
 SHARED = {"task_default_exchange", "task_default_exchange_type"}

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from amqp.method_framing import frame_writer
 
-from clusterkit.runtime.worker.acks import Acks
+from clusterkit.runtime._worker.acks import Acks
 
 FRAME = struct.Struct(">BHIHHQBB")
 

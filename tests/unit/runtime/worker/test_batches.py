@@ -14,11 +14,11 @@ from celery import bootsteps
 from celery.exceptions import Reject
 from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
-from clusterkit.runtime.base.profiles import MOST_WAIT, WAIT_VARIABLE
-from clusterkit.runtime.worker import batches
-from clusterkit.runtime.worker.batches import Batches, Progress
-from clusterkit.runtime.worker.guard import Guard
-from clusterkit.runtime.worker.request import exception_of
+from clusterkit.runtime._config.profiles import MOST_WAIT, WAIT_VARIABLE
+from clusterkit.runtime._worker import batches
+from clusterkit.runtime._worker.batches import Batches, Progress
+from clusterkit.runtime._worker.error_boundary import Guard
+from clusterkit.runtime._worker.request import exception_of
 
 SUCCESS = (0, "", 0.001)
 

@@ -14,11 +14,11 @@ from celery.concurrency import solo, thread
 from kombu.asynchronous import Hub
 from kombu.asynchronous.timer import Timer
 
-from clusterkit.runtime.base.watchdog import watchdog
-from clusterkit.runtime.settings import protect
-from clusterkit.runtime.worker import consumer as consumer_module
-from clusterkit.runtime.worker.consumer import Consumer, _came_back_uncounted
-from clusterkit.runtime.worker.events import GATHER
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._util.watchdog import watchdog
+from clusterkit.runtime._worker import consumer as consumer_module
+from clusterkit.runtime._worker.consumer import Consumer, _came_back_uncounted
+from clusterkit.runtime._worker.events import GATHER
 
 
 @pytest.mark.parametrize(("pool", "expected"), [(solo.TaskPool, 0), (thread.TaskPool, 30)])

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from clusterkit.runtime.settings import protect
-from clusterkit.runtime.worker import control
-from clusterkit.runtime.worker.consumer import Consumer
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._worker import control
+from clusterkit.runtime._worker.consumer import Consumer
 
 
 def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:
@@ -46,7 +46,7 @@ def test_who_may_only_revoke_gives_no_other_command_and_gets_no_answer() -> None
 
 def test_the_consumer_starts_with_the_kits_step_for_control_commands() -> None:
     steps = Consumer.Blueprint.default_steps
-    assert "clusterkit.runtime.worker.control:ControlStep" in steps
+    assert "clusterkit.runtime._worker.control:ControlStep" in steps
     assert "celery.worker.consumer.control:Control" not in steps
 
 

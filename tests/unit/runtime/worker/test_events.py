@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from clusterkit.runtime.worker import events
-from clusterkit.runtime.worker.events import Dispatcher, Together
+from clusterkit.runtime._worker import events
+from clusterkit.runtime._worker.events import Dispatcher, Together
 
 
 class Producer:

@@ -18,9 +18,9 @@ from fuzz import Fuzzed
 from greenlet import GreenletExit, greenlet
 from workernode import Node
 
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.settings import protect
-from clusterkit.runtime.worker.consumer import Consumer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

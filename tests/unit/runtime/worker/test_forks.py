@@ -14,7 +14,7 @@ import os, subprocess, sys
 import gevent
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
-from clusterkit.runtime.worker import forks
+from clusterkit.runtime._worker import forks
 
 for _ in range(int(sys.argv[1])):
     forks.isolate()

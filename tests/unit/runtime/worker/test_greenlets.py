@@ -10,7 +10,7 @@ import gevent
 import pytest
 from celery.concurrency.gevent import TaskPool
 
-from clusterkit.runtime.worker.greenlets import Greenlets
+from clusterkit.runtime._worker.greenlets import Greenlets
 
 SEEN: contextvars.ContextVar[str] = contextvars.ContextVar("seen", default="nothing")
 

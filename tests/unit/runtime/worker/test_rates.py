@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from clusterkit.runtime.worker import rates
-from clusterkit.runtime.worker.rates import Limiter, Rate, Schedule
+from clusterkit.runtime._worker import rates
+from clusterkit.runtime._worker.rates import Limiter, Rate, Schedule
 
 START = 1_000_000_000.0
 

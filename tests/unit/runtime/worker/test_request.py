@@ -16,11 +16,11 @@ from fuzz import Fuzzed
 from harness import PATIENCE
 from workernode import Node
 
-from clusterkit.runtime.base.counts import SENT, counters
-from clusterkit.runtime.publishing import rejections
-from clusterkit.runtime.settings import protect
-from clusterkit.runtime.worker.consumer import Consumer
-from clusterkit.runtime.worker.request import Request
+from clusterkit.runtime._config.counters import SENT, counters
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._store import rejections
+from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime._worker.request import Request
 
 
 class OwnRequest(celery.worker.request.Request):

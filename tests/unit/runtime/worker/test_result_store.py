@@ -20,13 +20,13 @@ from fuzz import Fuzzed
 from resultstore import ADDRESSES, Store, running, unwritable, wait_until
 from workernode import Node
 
-from clusterkit.runtime import results
-from clusterkit.runtime.base import revoked
-from clusterkit.runtime.base.counts import SENT
-from clusterkit.runtime.publishing import frames
-from clusterkit.runtime.settings import protect
-from clusterkit.runtime.worker import revokes
-from clusterkit.runtime.worker.consumer import Consumer
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._publish import frames
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._store import backend
+from clusterkit.runtime._store import revokes as revoked
+from clusterkit.runtime._worker import revokes
+from clusterkit.runtime._worker.consumer import Consumer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,7 +37,7 @@ class Worker:
 
     def __init__(self, store: Store) -> None:
         self.app = protect(Celery("unit", broker="memory://", set_as_current=False))
-        results.attach(self.app, store.file("worker"))
+        backend.attach(self.app, store.file("worker"))
         self.id = str(uuid.uuid4())
         self.runs: list[Any] = []
 

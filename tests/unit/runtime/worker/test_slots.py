@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from celery.concurrency import get_implementation
 
-from clusterkit.runtime.worker.greenlets import Greenlets
-from clusterkit.runtime.worker.slots import Slots
+from clusterkit.runtime._worker.greenlets import Greenlets
+from clusterkit.runtime._worker.slots import Slots
 
 pytestmark = pytest.mark.filterwarnings(r"ignore:\s*Eventlet is deprecated", "ignore:Celery module with")
 

@@ -16,10 +16,10 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from workernode import Node
 
-from clusterkit.runtime.publishing import frames
-from clusterkit.runtime.settings import protect
-from clusterkit.runtime.worker import failures, tracing
-from clusterkit.runtime.worker.consumer import Consumer
+from clusterkit.runtime._publish import frames
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._worker import failures, tracing
+from clusterkit.runtime._worker.consumer import Consumer
 
 #: A trace and a span of it, as another program writes them.
 PARENT = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331")

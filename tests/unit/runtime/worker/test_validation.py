@@ -13,9 +13,9 @@ from celery import Celery
 from celery.concurrency import solo
 from workernode import Node
 
-from clusterkit.runtime.base.properties import UNREADABLE
-from clusterkit.runtime.worker import validation
-from clusterkit.runtime.worker.validation import MalformedTaskError, check
+from clusterkit.runtime._compat.properties import UNREADABLE
+from clusterkit.runtime._worker import validation
+from clusterkit.runtime._worker.validation import MalformedTaskError, check
 
 HEADERS = {"task": "shop.ping", "id": "1"}
 EMBED = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}

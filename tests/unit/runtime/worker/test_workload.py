@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from amqp import spec
 
-from clusterkit.runtime.base import memory
-from clusterkit.runtime.worker import workload
-from clusterkit.runtime.worker.depths import Depths
-from clusterkit.runtime.worker.workload import Host, Workload
+from clusterkit.runtime._util import memory
+from clusterkit.runtime._worker import workload
+from clusterkit.runtime._worker.queue_depth import Depths
+from clusterkit.runtime._worker.workload import Host, Workload
 
 
 def worker(channel: Any, *peers: str) -> Any:

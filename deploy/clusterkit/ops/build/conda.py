@@ -1,0 +1,226 @@
+"""Installs pinned conda-forge packages into a per-user cache.
+
+`python -m clusterkit.ops.build.conda SPECS LOCK` resolves the match specs in SPECS and writes the lock file.
+An installation reads only the lock: it downloads no index and solves nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import hashlib
+import json
+import os
+import platform
+import shutil
+import ssl
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import httpx
+
+from clusterkit.ops.common.errors import PreflightError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+#: The environment variable with the URL of a mirror of the channel.
+MIRROR: Final = "CLUSTERKIT_CONDA_MIRROR"
+_CHANNEL: Final = "conda-forge"
+#: `uname -m` -> conda's name of the platform.
+_PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
+#: The oldest glibc that the pinned packages must support: that of RHEL 8 and Debian 10.
+_GLIBC: Final = "2.28"
+#: Dependencies that the servers never load. Erlang's package asks for Perl: 13 MB and 2,500 files.
+_UNUSED: Final = frozenset({"perl", "libxcrypt"})
+#: Seconds. A short connect timeout makes the fallback quick; a caching proxy may be slow to respond.
+_TIMEOUT: Final = httpx.Timeout(60, connect=10)
+_DOWNLOADS: Final = 4
+#: Written last: an environment without this file was interrupted.
+_COMPLETE: Final = ".complete"
+
+
+class UnavailableError(Exception):
+    """The packages cannot be downloaded or installed on this machine; the message says why."""
+
+
+def pinned(lock: Path) -> dict[str, str]:
+    """Return this machine's packages from a lock file, as path in the channel -> SHA-256 in hex.
+
+    Raises:
+        UnavailableError: the lock has no packages for this processor or C library.
+    """
+    machine, (library, version) = platform.machine(), platform.libc_ver()
+    packages: dict[str, str] | None = json.loads(lock.read_bytes()).get(_PLATFORMS.get(machine))
+    if not packages:
+        raise UnavailableError(f"no packages are pinned for {machine}")
+    if library != "glibc" or _numbers(version) < _numbers(_GLIBC):
+        raise UnavailableError(f"its packages need glibc {_GLIBC} or later")
+    return packages
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in version.split(".")[:2]]
+
+
+def prefix_of(packages: Mapping[str, str]) -> Path:
+    """Return the directory in the user's cache where ``packages`` are installed."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME", ""))
+    if not cache.is_absolute():  # the XDG specification says to ignore a relative path
+        cache = Path.home() / ".cache"
+    digest = hashlib.sha256(json.dumps(packages, sort_keys=True).encode()).hexdigest()
+    return cache / "clusterkit" / f"servers-{digest[:12]}"
+
+
+def is_installed(prefix: Path) -> bool:
+    """Return whether an installation into ``prefix`` has finished."""
+    return (prefix / _COMPLETE).exists()
+
+
+def install(packages: Mapping[str, str], prefix: Path, doing: Callable[[str], None]) -> None:
+    """Install ``packages`` into ``prefix`` unless they are there, and report each step to ``doing``.
+
+    Concurrent calls wait for the first one. An interrupted installation is removed and repeated.
+
+    Raises:
+        UnavailableError: a download failed, or the cache is not writable.
+        PreflightError: a download does not have its pinned hash; nothing was unpacked.
+    """
+    if is_installed(prefix):
+        return
+    doing(f"downloading the servers from {_CHANNEL}")
+    work = prefix.with_suffix(".partial")
+    try:
+        prefix.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with prefix.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if is_installed(prefix):
+                return
+            for leftover in (prefix, work):
+                shutil.rmtree(leftover, ignore_errors=True)
+            work.mkdir()
+            try:
+                archives = _download_all(packages, work)
+                doing("unpacking the servers")
+                asyncio.run(_link(archives, prefix, work))
+            finally:
+                shutil.rmtree(work, ignore_errors=True)
+            (prefix / _COMPLETE).touch()
+    except OSError as error:
+        raise UnavailableError(f"cannot install into {prefix.parent}: {error}") from error
+
+
+def _channel() -> str:
+    """Return the channel's URL, without a trailing slash."""
+    import rattler  # noqa: PLC0415 - a 90 MB library that a warm cache does not need
+
+    return (os.environ.get(MIRROR) or rattler.Channel(_CHANNEL).base_url).rstrip("/")
+
+
+def _download_all(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
+    """Download and verify ``packages``; return each file with its hash.
+
+    Not with rattler, which unpacks an archive before it has checked the hash, and has no connect timeout.
+    """
+    channel = _channel()
+    try:
+        # The default context trusts the system's CAs and SSL_CERT_FILE; httpx reads the proxy variables.
+        with (
+            httpx.Client(
+                base_url=channel, verify=ssl.create_default_context(), timeout=_TIMEOUT, follow_redirects=True
+            ) as client,
+            ThreadPoolExecutor(_DOWNLOADS) as pool,
+        ):
+            download = partial(_download, client, folder)
+            # The first alone, so that an unreachable channel costs one timeout.
+            first, *others = packages.items()
+            return dict([download(first), *pool.map(download, others)])
+    # httpx raises the last two for a proxy variable with a scheme that it does not support, such as SOCKS.
+    except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
+        raise UnavailableError(f"the download failed: {str(error) or type(error).__name__}") from error
+
+
+def _download(client: httpx.Client, folder: Path, package: tuple[str, str]) -> tuple[Path, str]:
+    path, expected = package
+    target, digest = folder / Path(path).name, hashlib.sha256()
+    with client.stream("GET", path) as response, target.open("wb") as file:
+        if not response.is_success:
+            raise UnavailableError(f"the download of {path} failed with HTTP {response.status_code}")
+        for chunk in response.iter_bytes():
+            digest.update(chunk)
+            file.write(chunk)
+    if digest.hexdigest() != expected:
+        raise PreflightError(
+            f"{path} from {_CHANNEL} has the SHA-256 {digest.hexdigest()}, not the pinned {expected};"
+            " nothing was installed",
+            next_step=f"check the proxy or the mirror ({MIRROR}), then run the command again",
+        )
+    return target, expected
+
+
+async def _link(archives: Mapping[Path, str], prefix: Path, work: Path) -> None:
+    """Unpack ``archives`` into ``prefix``, and replace the build path in their files with it."""
+    import rattler  # noqa: PLC0415 - as above
+    from rattler.exceptions import InstallerError  # noqa: PLC0415
+
+    records = []
+    for archive, digest in archives.items():
+        name, version, build = archive.name.removesuffix(".conda").removesuffix(".tar.bz2").rsplit("-", 2)
+        package = rattler.PackageRecord(
+            name, version, rattler.BuildString(build), 0, "noarch", sha256=bytes.fromhex(digest)
+        )
+        records.append(rattler.RepoDataRecord(package, archive.name, archive.as_uri(), work.as_uri()))
+    try:
+        await rattler.install(
+            records, prefix, cache_dir=work / "unpacked", execute_link_scripts=False, show_progress=False
+        )
+    except InstallerError as error:
+        raise UnavailableError(f"cannot install into {prefix.parent}: {error}") from error
+
+
+async def _solve(specs: list[str], subdir: str) -> dict[str, str]:
+    """Return the newest packages for ``specs`` on the platform ``subdir``, as in the lock file."""
+    import rattler  # noqa: PLC0415 - as above
+
+    system = [
+        rattler.GenericVirtualPackage(
+            rattler.PackageName(name), rattler.Version(version), rattler.BuildString("0")
+        )
+        for name, version in (("__glibc", _GLIBC), ("__linux", "4.18"), ("__unix", "0"))
+    ]
+    platforms = [rattler.Subdir(subdir), rattler.Subdir("noarch")]
+    records = await rattler.solve([_channel()], specs, platforms=platforms, virtual_packages=system)
+    return {
+        f"{record.subdir}/{record.file_name}": record.sha256.hex()
+        for record in records
+        if record.sha256 and record.name.normalized not in _UNUSED
+    }
+
+
+def _pin(specs_file: Path, lock: Path) -> None:
+    """Update ``lock``. A platform that it does not have yet is added if the channel has packages for it."""
+    from rattler.exceptions import SolverError  # noqa: PLC0415 - as above
+
+    lines = (line.partition("#")[0].strip() for line in specs_file.read_text(encoding="utf-8").splitlines())
+    specs = [line for line in lines if line]
+    solved = json.loads(lock.read_bytes())
+    for subdir in _PLATFORMS.values():
+        try:
+            solved[subdir] = asyncio.run(_solve(specs, subdir))
+        except SolverError as error:
+            if subdir in solved:
+                raise
+            sys.stderr.write(f"warning: no packages pinned for {subdir}: {error}\n")
+    lock.write_text(json.dumps(solved, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["install", lock_file]:
+            wanted = pinned(Path(lock_file))
+            install(wanted, prefix_of(wanted), lambda _: None)
+        case files:
+            _pin(*map(Path, files))

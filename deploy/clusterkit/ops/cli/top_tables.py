@@ -1,0 +1,159 @@
+"""The tables of `make cluster-top`: as many columns as there are, as wide as the terminal."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+from rich.cells import cell_len, set_cell_size
+from rich.text import Text
+
+from clusterkit.ops.cli.views import brief
+from clusterkit.ops.remote.rates import NodeFigures, QueueFigures, TaskFigures
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+Row = TypeVar("Row", QueueFigures, NodeFigures, TaskFigures)
+
+_BARS: Final = "▁▂▃▄▅▆▇█"
+#: Cells that a name and a trend have at least.
+_SHORTEST_NAME: Final = 12
+_SHORTEST_TREND: Final = 9
+
+
+@dataclass(frozen=True)
+class Column(Generic[Row]):
+    """A column of figures; ``value`` is what rows are sorted by, and ``text`` what is shown of it."""
+
+    title: str
+    width: int
+    value: Callable[[Row], Any]
+    text: Callable[[Row], str]
+    is_bad: Callable[[Row], bool] = lambda _: False
+
+
+@dataclass(frozen=True)
+class Table(Generic[Row]):
+    """A table whose rows begin with a name and end with a trend.
+
+    The columns of each take as many cells, all together: so trends of several tables stand below each other.
+    """
+
+    name: str
+    columns: tuple[Column[Row], ...]
+
+    def sorted(self, rows: Sequence[Row], by: int) -> list[Row]:
+        """Return ``rows``, the largest of column ``by`` first; 0 are the names, from A to Z."""
+        rows = sorted(rows, key=lambda row: row.name)
+        if by:
+            rows.sort(key=lambda row: self.columns[by - 1].value(row) or 0, reverse=True)
+        return rows
+
+    def heading(self, by: int, width: int, longest: int) -> Text:
+        """Return the titles, that of column ``by`` underlined; the longest name has ``longest`` cells."""
+        name, _ = self._widths(width, longest)
+        line = Text(no_wrap=True, style="bold")
+        line.append(self.name, "underline" if not by else "").append(" " * (name - len(self.name)))
+        for number, column in enumerate(self.columns, 1):
+            line.append(" " * (column.width - len(column.title)))
+            line.append(column.title, "underline" if number == by else "")
+        return line.append("  trend")
+
+    def line(self, row: Row, width: int, longest: int) -> Text:
+        """Return a row."""
+        name, trend = self._widths(width, longest)
+        line = Text(_shortened(row.name, name), no_wrap=True)
+        for column in self.columns:
+            line.append(column.text(row).rjust(column.width), "bold red" if column.is_bad(row) else "")
+        return line.append(f"  {_drawn(row.trend, trend)}", "cyan")
+
+    def _widths(self, width: int, longest: int) -> tuple[int, int]:
+        """Return the cells for names, and for trends."""
+        room = width - sum(column.width for column in self.columns) - 2
+        name = max(min(longest, room - _SHORTEST_TREND), _SHORTEST_NAME)
+        return name, max(room - name, 0)
+
+
+def _shortened(name: str, cells: int) -> str:
+    """Return ``name`` in so many cells: names that are alike differ at their ends."""
+    if cell_len(name) > cells:
+        name = f"{name[: cells // 3]}…{name[cells // 3 + 1 - cells :]}"
+    return set_cell_size(name, cells)
+
+
+def _drawn(points: Sequence[float], cells: int) -> str:
+    """Return the last ``points`` as bars, the largest as the highest."""
+    shown = points[-cells:] if cells else ()
+    most = max(shown, default=0) or 1
+    return "".join(_BARS[round(point / most * (len(_BARS) - 1))] for point in shown)
+
+
+def _rate(rate: float | None) -> str:
+    return "" if rate is None else f"{rate:.1f}" if rate < 100 else f"{rate:.0f}"  # noqa: PLR2004 - three digits
+
+
+def _seconds(seconds: float | None) -> str:
+    return "" if seconds is None else brief(seconds)
+
+
+def _counted(ever: int, lately: int) -> str:
+    return f"{ever} +{lately}" if lately else str(ever)
+
+
+QUEUES: Final = Table[QueueFigures](
+    "queue",
+    (
+        Column("ready", 9, lambda queue: queue.ready, lambda queue: str(queue.ready)),
+        Column("unacked", 9, lambda queue: queue.unacknowledged, lambda queue: str(queue.unacknowledged)),
+        Column(
+            "consumers",
+            11,
+            lambda queue: queue.consumers,
+            lambda queue: str(queue.consumers),
+            lambda queue: queue.is_left_alone,
+        ),
+        Column("in/s", 8, lambda queue: queue.came, lambda queue: _rate(queue.came)),
+        Column("out/s", 8, lambda queue: queue.finished, lambda queue: _rate(queue.finished)),
+    ),
+)
+NODES: Final = Table[NodeFigures](
+    "worker node",
+    (
+        Column(
+            "busy",
+            9,
+            lambda node: node.busy / node.slots if node.slots else 0,
+            lambda node: f"{node.busy}/{node.slots}" if node.slots else "",
+        ),
+        Column("tasks/s", 9, lambda node: node.began, lambda node: _rate(node.began)),
+        Column("wait 95%", 10, lambda node: node.waited, lambda node: _seconds(node.waited)),
+        Column(
+            "state",
+            17,
+            lambda node: bool(node.problem),
+            lambda node: node.problem or "ok",
+            lambda node: bool(node.problem),
+        ),
+    ),
+)
+TASKS: Final = Table[TaskFigures](
+    "task",
+    (
+        Column("tasks/s", 9, lambda task: task.began, lambda task: _rate(task.began)),
+        Column(
+            "failed",
+            12,
+            lambda task: (task.failed_lately, task.failed),
+            lambda task: _counted(task.failed, task.failed_lately),
+            lambda task: task.failed_lately > 0,
+        ),
+        Column(
+            "retried",
+            12,
+            lambda task: (task.retried_lately, task.retried),
+            lambda task: _counted(task.retried, task.retried_lately),
+        ),
+        Column("ran", 12, lambda task: task.ran, lambda task: _seconds(task.ran)),
+    ),
+)

@@ -1,0 +1,39 @@
+"""Stops a cluster, or takes it away with all that was made for it."""
+
+from __future__ import annotations
+
+import shutil
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.state.lock import alone
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+
+
+def down(cluster: Cluster, console: Console) -> None:
+    """Stop every service; what they have on disk stays."""
+    with (
+        alone(cluster),
+        Progress(f"cluster {cluster.name}: down", playbook.phases(cluster, "down"), console) as progress,
+    ):
+        playbook.run(cluster, "down", session.base_variables(cluster), progress)
+
+
+def destroy(cluster: Cluster, console: Console) -> None:
+    """Stop every service and remove all that was made for the cluster, its messages and secrets too."""
+    if cluster.state_dir.exists() or cluster.home.exists():
+        with (
+            alone(cluster),
+            Progress(
+                f"cluster {cluster.name}: destroy", playbook.phases(cluster, "destroy"), console
+            ) as progress,
+        ):
+            playbook.run(cluster, "destroy", session.base_variables(cluster), progress)
+    if not cluster.tls:  # on hosts the playbook has removed it; here it is also where Ansible worked
+        shutil.rmtree(cluster.home, ignore_errors=True)
+    shutil.rmtree(cluster.state_dir, ignore_errors=True)

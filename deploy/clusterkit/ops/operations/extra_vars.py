@@ -1,0 +1,120 @@
+"""The extra variables of the playbooks: what they need to know beside the inventory."""
+
+from __future__ import annotations
+
+import base64
+import json
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.build import broker_packages, release, servers
+from clusterkit.ops.config import (
+    cluster_files,
+    flower,
+    footprint,
+    host_requirements,
+    monitoring,
+    network,
+    result_acl,
+    topology,
+)
+from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.remote import session
+from clusterkit.ops.state.app_environment import COMMON
+
+if TYPE_CHECKING:
+    from clusterkit.ops.config.host_requirements import HostFacts
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.app_environment import AppEnvironment
+
+#: The inventory groups whose hosts get the release.
+APP_GROUPS: Final = ("workers", "schedulers", "monitors")
+#: The app's variables that count for its logs, too.
+_FOR_LOGS: Final = ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_CERTIFICATE")
+
+
+def targets(cluster: Cluster, hosts: dict[str, HostFacts]) -> dict[str, release.Target]:
+    """Return host -> its Python and architecture, for those of ``hosts`` that get the release."""
+    app_hosts = {host for group in APP_GROUPS for host in cluster.group(group)}
+    return {
+        name: release.Target(facts.python, facts.machine)
+        for name, facts in hosts.items()
+        if name in app_hosts
+    }
+
+
+def for_release(
+    cluster: Cluster,
+    keys: Keys,
+    environment: AppEnvironment,
+    built: release.Release,
+    hosts: dict[str, HostFacts],
+) -> dict[str, Any]:
+    """Return what the playbooks need that bring a release to hosts; ``hosts`` is what the preflight found."""
+    files = {
+        role: cluster_files.to_json(cluster_files.cluster_file(cluster, keys.secrets, role))
+        for role in cluster_files.ROLES_ON_HOSTS
+    }
+    return {
+        **for_servers(cluster, keys, hosts),
+        "cluster_files": files,
+        "cluster_app_environments": environment.to_ansible(),
+        "cluster_log_environment": _for_logs(environment),
+        "cluster_prometheus": monitoring.to_ansible(cluster, keys.secrets, environment.alerts),
+        "cluster_release": {
+            "id": built.id,
+            "archives": {name: str(built.archives[one]) for name, one in targets(cluster, hosts).items()},
+        },
+        "cluster_footprint": footprint.command(cluster),
+        "cluster_handover": [
+            sys.executable,
+            "-m",
+            "clusterkit.ops.remote.handover",
+            str(cluster.state_dir / "operator.json"),
+        ],
+    }
+
+
+def _for_logs(environment: AppEnvironment) -> str:
+    """Return what sends logs is given, as JSON in base64: Ansible would fill in what is between braces."""
+    given = environment.services[COMMON]
+    found = {name: given[name] for name in _FOR_LOGS if name in given}
+    return base64.b64encode(json.dumps(found).encode()).decode()
+
+
+def for_brokers(cluster: Cluster) -> dict[str, Any]:
+    """Return what playbooks on brokers that run already need; the addresses are resolved."""
+    return for_servers(cluster, Keys.load(cluster), {})
+
+
+def for_servers(cluster: Cluster, keys: Keys, hosts: dict[str, HostFacts]) -> dict[str, Any]:
+    """Return what the playbooks need that set servers up: brokers, result stores, Flower, the network."""
+    return {
+        **session.base_variables(cluster),
+        **servers.role_variables(cluster),
+        "cluster_secrets": keys.secrets.to_ansible(),
+        "cluster_pki": keys.pki.to_ansible() if keys.pki else {"ca": "", "hosts": {}},
+        # As a text: Ansible copies all variables for each template, and a structure part by part.
+        "cluster_definitions": json.dumps(topology.definitions(cluster, keys.secrets)),
+        "cluster_consumer_timeout": topology.consumer_timeout_ms(cluster),
+        "cluster_broker_members": topology.members(cluster),
+        "cluster_broker_remedies": _broker_remedies(cluster),
+        "cluster_result_users": [rights.to_ansible() for rights in result_acl.matrix(cluster)],
+        "cluster_flower": flower.to_ansible(cluster, keys.secrets),
+        "cluster_control_addresses": {name: facts.control_address for name, facts in hosts.items()},
+        "cluster_names": network.names(cluster),
+        "cluster_openings": network.firewall(cluster),
+        "cluster_packages": host_requirements.packages(cluster),
+        "cluster_bundle": "",
+        "cluster_broker_packages": broker_packages.pack(cluster),
+    }
+
+
+def _broker_remedies(cluster: Cluster) -> dict[str, str]:
+    """Return what an operator types against a problem of a broker's node; the role fills in the host."""
+    return {
+        "start": cluster.make("cluster-up"),
+        "restart": f"{cluster.make('broker-restart')} HOST={{host}}",
+        "remove": f"{cluster.make('broker-remove')} HOST={{host}}",
+        "replace": f"{cluster.make('broker-replace')} HOST={{host}}",
+    }

@@ -1,0 +1,103 @@
+"""Writes what a producer needs on another machine, and gives it new passwords."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.build import release
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import addresses, cluster_files, producer_guide
+from clusterkit.ops.operations import extra_vars, prepare
+from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.prepare import PREFLIGHT
+from clusterkit.ops.remote import playbook
+from clusterkit.ops.state import secrets
+from clusterkit.ops.state.lock import alone
+from clusterkit.runtime import client
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster, Producer
+
+
+def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
+    """Write the files of the producer ``name`` into ``folder``, which is made; return their paths.
+
+    They are its cluster file, the certificate authority, the kit's library as a wheel, the environment
+    variable that it needs, and a README. Files of an earlier export are replaced.
+
+    Raises:
+        BadInputError: there is no such producer, or ``folder`` is there with something else in it.
+        ClusterUnreachableError: the cluster does not know it yet, or does not answer.
+        ReleaseError: the wheel could not be built.
+    """
+    producer = find(cluster, name)
+    if folder.exists() and any(folder.iterdir()) and not (folder / producer_guide.CLUSTER_FILE).exists():
+        raise BadInputError(
+            f"{folder} has other files, which might be replaced",
+            next_step="name a new folder, such as /tmp/web",
+        )
+    path = cluster_files.path_of(cluster, name)
+    try:
+        client.connect(path=path)
+    except ClusterkitError as error:
+        raise ClusterUnreachableError(
+            f"cluster {cluster.name!r} does not let the producer {name!r} in yet: {error}",
+            next_step=cluster.make("cluster-up"),
+        ) from error
+    file = ClusterFile.load(path)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for old in folder.glob("clusterkit_runtime-*.whl"):
+        old.unlink()
+    wheel = Path(shutil.copy(release.runtime_wheel(cluster.root), folder))
+    written = [folder / producer_guide.CLUSTER_FILE, wheel]
+    cluster_files.write(replace(file, ca_file=cluster_files.CA_FILE if file.ca_file else ""), written[0])
+    if file.ca_file:
+        written.append(Path(shutil.copy(file.ca_file, folder / cluster_files.CA_FILE)))
+    for title, text in producer_guide.texts(producer, file, wheel.name).items():
+        (folder / title).write_text(text, encoding="utf-8")
+        written.append(folder / title)
+    return written
+
+
+def rotate(cluster: Cluster, name: str, console: Console) -> None:
+    """Give the producer ``name`` new passwords; nothing is restarted, and no other user is touched.
+
+    Connections that it has stay; new ones need the new passwords.
+
+    Raises:
+        BadInputError: there is no such producer.
+        PreflightError, DeployError: a host is not fit, or a step failed; the next `cluster-up` goes on.
+    """
+    producer = find(cluster, name)
+    tasks = ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks
+    cluster = addresses.resolved(cluster)
+    phases = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
+    with alone(cluster), Progress(f"cluster {cluster.name}: rotate {name}", phases, console) as progress:
+        hosts = prepare.look(cluster, progress)
+        secrets.forget(cluster, producer.user)
+        keys = Keys.load(cluster)
+        playbook.run(cluster, "rotate", extra_vars.for_servers(cluster, keys, hosts), progress)
+        keys.write_cluster_files(cluster, tasks)
+
+
+def find(cluster: Cluster, name: str) -> Producer:
+    """Return the producer ``name``.
+
+    Raises:
+        BadInputError: there is none; says which was probably meant.
+    """
+    found = {one.name: one for one in cluster.all_producers}
+    if name in found:
+        return found[name]
+    raise BadInputError(
+        f"cluster {cluster.name!r} has no producer {name!r}. {did_you_mean(name, found, otherwise='It has')}",
+        next_step="a new one is added to `producers` in the inventory (docs/howto/producers.md)",
+    )

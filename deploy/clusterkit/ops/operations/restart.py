@@ -1,0 +1,45 @@
+"""Restarts services, one after the other."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import addresses
+from clusterkit.ops.operations import extra_vars
+from clusterkit.ops.remote import playbook
+from clusterkit.ops.state import broker_upgrade
+from clusterkit.ops.state.lock import alone
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+
+
+def restart(
+    cluster: Cluster, services: list[str], console: Console, gate_timeout: int | None = None
+) -> list[str]:
+    """Restart ``services`` (all, when the list is empty) one after the other; return their names.
+
+    A broker goes through the gate of ``clusterkit.ops.operations.brokers``, for which ``gate_timeout`` is.
+    """
+    broker_upgrade.refuse(cluster)
+    cluster = addresses.resolved(cluster)
+    with (
+        alone(cluster),
+        Progress(
+            f"cluster {cluster.name}: restart", playbook.phases(cluster, "restart"), console
+        ) as progress,
+    ):
+        variables = {**extra_vars.for_brokers(cluster), "cluster_services": services}
+        if gate_timeout is not None:
+            variables["broker_gate_timeout"] = gate_timeout
+        outcome = playbook.run(cluster, "restart", variables, progress)
+    return [name for result in outcome.all() for name in result.get("affected", ())]
+
+
+def restart_services(cluster: Cluster, services: list[str]) -> None:
+    """Restart ``services`` one after the other, for a command that has the cluster for itself already."""
+    variables = extra_vars.for_brokers(addresses.resolved(cluster))
+    playbook.run(cluster, "restart", {**variables, "cluster_services": services})

@@ -1,0 +1,189 @@
+"""Brings a cluster up, or to what its inventory says now, and proves that it works."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from rich.markup import escape
+
+from clusterkit.ops.build import bundle as bundles
+from clusterkit.ops.common.errors import DeployError, ReleaseError
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import addresses, urls
+from clusterkit.ops.operations import baseline, prepare, rollout
+from clusterkit.ops.operations.prepare import BUILD, PREFLIGHT
+from clusterkit.ops.remote import playbook, problems, session, status
+from clusterkit.ops.state import app_environment, drain_marks, releases, secrets, servers
+from clusterkit.ops.state.lock import alone, note
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.operations.prepare import Prepared
+    from clusterkit.ops.remote.probes import Probes
+    from clusterkit.ops.remote.status import NodeStatus
+    from clusterkit.ops.remote.timings import Ran
+    from clusterkit.ops.state.releases import Record
+
+
+@dataclass(frozen=True)
+class Deployed:
+    """What an ``up`` did: changes made, seconds taken and by what, the release and nodes that run, probes."""
+
+    changes: int
+    seconds: float
+    release: str
+    nodes: tuple[NodeStatus, ...]
+    probes: Probes
+    changed_hosts: tuple[str, ...]
+    ran: tuple[Ran, ...]
+
+    def to_json(self, cluster: Cluster) -> dict[str, Any]:
+        """Return it as JSON-safe values."""
+        return {
+            "cluster": cluster.name,
+            "changes": self.changes,
+            "changed_hosts": self.changed_hosts,
+            "seconds": round(self.seconds, 1),
+            "release": self.release,
+            "probes_ms": self.probes.answers,
+            "busy": self.probes.busy,
+            "urls": urls.pages(cluster),
+        }
+
+
+def up(  # noqa: PLR0913 - the options of the command
+    cluster: Cluster,
+    console: Console,
+    bundle: Path | None = None,
+    *,
+    keep_release: bool = False,
+    full: bool = False,
+    allow_missing: bool = False,
+) -> Deployed:
+    """Make the hosts what the inventory says, and prove it with a probe per queue and worker node.
+
+    ``bundle`` is an archive of the distribution's packages for hosts that reach no registry. With
+    ``keep_release`` the release that all hosts got last is deployed, whatever the app's source holds by now.
+    When nothing changed since the last run only the probes are left; with ``full`` all is done anyway.
+    With ``allow_missing`` the release may lack task names that the running one has.
+
+    Raises:
+        PreflightError: a host is not fit; nothing was changed.
+        ReleaseError: the app could not be built or imported, or lacks task names, and no service was touched;
+            or a hook failed.
+        DeployError: a step failed.
+        ClusterUnhealthyError: a worker node did not answer its probes.
+    """
+    if bundle:
+        bundles.read(bundle)
+        cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # hosts take all from the bundle
+    environment = app_environment.load(cluster)
+    cluster = addresses.resolved(cluster)
+    phases = [PREFLIGHT, BUILD, *playbook.phases(cluster, "up"), session.PROBE]
+    with (
+        alone(cluster),
+        Progress(f"cluster {cluster.name}: up", phases, console) as progress,
+        contextlib.ExitStack() as later,
+    ):
+        drain_marks.forget_gone(cluster)
+        record = releases.Record.load(cluster)
+        pinned = record.pinned(cluster)
+        if pinned:
+            console.print(
+                f"[yellow]warning[/] {escape(pinned.why_pinned())}", highlight=False, soft_wrap=True
+            )
+        kept = record.current if keep_release else pinned
+        same = None
+        if not (full or bundle):
+            same = baseline.unchanged(cluster, environment, record, kept.id if kept else "", progress)
+        if same:
+            note(release=same.release)
+            probes = _prove(cluster, progress)
+            return Deployed(0, progress.seconds, same.release, same.nodes, probes, (), ())
+        deploy = later.enter_context(playbook.preloaded(cluster, "up", progress))
+        ready = prepare.prepare(cluster, environment, progress, kept.id if kept else "")
+        if bundle:
+            ready.variables["cluster_bundle"] = str(bundle.resolve())
+        went_by = baseline.order(cluster, ready.variables)
+        baseline.forget(cluster)
+        ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
+        old_tasks = kept.tasks if kept else record.tasks()
+        with (
+            _gate(cluster, ready, {} if allow_missing else old_tasks),
+            _hooks(cluster, ready, record, progress) if not kept else contextlib.nullcontext(),
+        ):
+            with _early_broker(cluster, ready, progress):
+                outcome = deploy(ready.variables)
+            note(release=ready.built.id)
+            tasks = prepare.task_names(cluster, outcome, progress, new=record.is_new(ready.built.id))
+            ready.keys.write_cluster_files(cluster, tasks)
+            secrets.forget(cluster)
+            ready.app_variables.keep()
+            if kept:
+                record.stayed()
+            else:
+                record.deployed(ready.built.id, "up", cluster.app_source, tasks)
+            record.update_tasks(tasks)
+            probes = _prove(cluster, progress)
+        nodes = status.nodes(cluster, session.operator_app(cluster))
+        baseline.keep(cluster, went_by, ready.hosts, outcome, nodes)
+        return Deployed(
+            progress.changes,
+            progress.seconds,
+            ready.built.id,
+            nodes,
+            probes,
+            outcome.changed_hosts(),
+            tuple(outcome.ran),
+        )
+
+
+def _prove(cluster: Cluster, progress: Progress) -> Probes:
+    return session.prove(cluster, progress, lambda probes: problems.of_missing(cluster, probes))
+
+
+@contextlib.contextmanager
+def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iterator[None]:
+    """Boot a new private cluster's broker while the release is installed; remove it if that fails."""
+    early = cluster.service_backend == "supervisor" and not servers.has_data(cluster)
+    ready.variables["cluster_early_broker"] = early
+    try:
+        yield
+    except (ReleaseError, DeployError):
+        # The result store follows the release. Until then no queue exists, so the broker holds no message.
+        if early and (cluster.home / "rabbitmq").exists() and not (cluster.home / "valkey").exists():
+            progress.tell("removing the new cluster's empty broker again")
+            with contextlib.suppress(DeployError):  # the first error is the one to report
+                playbook.run(cluster, "destroy", session.base_variables(cluster))
+                shutil.rmtree(cluster.home / "rabbitmq", ignore_errors=True)
+        raise
+
+
+@contextlib.contextmanager
+def _gate(cluster: Cluster, ready: Prepared, old_tasks: dict[str, str | None]) -> Iterator[None]:
+    """Make the playbooks refuse a release that lacks one of ``old_tasks``, before any service changes."""
+    ready.variables["cluster_required_tasks"] = rollout.required_tasks(old_tasks)
+    try:
+        yield
+    except playbook.MissingTasksError as error:
+        rollout.check_tasks(cluster, old_tasks, error.tasks)  # raises, with the number of waiting messages
+        raise
+
+
+@contextlib.contextmanager
+def _hooks(cluster: Cluster, ready: Prepared, record: Record, progress: Progress) -> Iterator[None]:
+    """Run the hooks around what is done within."""
+    hooks = prepare.hooks(cluster, ready, record, "up", progress)
+    if hooks.due and cluster.hooks.before_release:
+        # On all hosts first: an app that one of them cannot import must not migrate anything.
+        playbook.run(cluster, "send", {**ready.variables, "cluster_release_sent": True}, progress)
+    with hooks.around():
+        yield

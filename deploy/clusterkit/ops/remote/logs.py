@@ -1,0 +1,157 @@
+"""Shows what the services of every host logged, wherever their host keeps it: the journal or a file."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import states
+from rich.text import Text
+
+from clusterkit.ops.remote import playbook, session
+from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Seconds between two looks at the hosts.
+_INTERVAL: Final = 1.0
+#: Most lines of a service that one look fetches while following.
+_BURST: Final = 1_000
+_COLOURS: Final = ("cyan", "magenta", "green", "yellow", "blue", "red")
+
+
+def show(cluster: Cluster, service: str, *, lines: int, follow: bool, console: Console) -> None:
+    """Print the last ``lines`` of each service's log (of ``service`` alone, if given); then go on, if asked.
+
+    Raises:
+        BadInputError: no host has a service of that name.
+    """
+    found = _checked(_ask(cluster, service, lines), service, console)
+    printer = Printer(console)
+    printer.show(_logs(cluster, found))
+    cursors = _cursors(found)
+    while follow:
+        time.sleep(_INTERVAL)
+        found = _ask(cluster, service, _BURST, cursors=cursors).of(playbook.Task.READ_LOGS)
+        printer.show(_logs(cluster, found))
+        cursors = {host: cursors.get(host, {}) | new for host, new in _cursors(found).items()}
+
+
+def show_task(cluster: Cluster, task_id: str, service: str, *, entries: int, console: Console) -> None:
+    """Print what all hosts logged of a task, in order and with tracebacks; then what its callers are told.
+
+    Of each service (of ``service`` alone, if given) the last ``entries`` are printed.
+
+    Raises:
+        BadInputError: no host has a service of that name.
+        ClusterUnreachableError: the result store does not answer.
+    """
+    found = _checked(_ask(cluster, service, entries, task_id=task_id), service, console)
+    logged = [
+        (entry["time"], _name(cluster, host, log), entry["lines"])
+        for host, result in found.items()
+        for log in result["logs"]
+        for entry in log["entries"]
+    ]
+    Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
+    result = session.operator_app(cluster).AsyncResult(task_id)
+    if result.state == states.PENDING:
+        told = "nothing yet: it was not sent, waits in a queue, runs, or its result has expired"
+    else:
+        told = result.state + (f" since {result.date_done:%Y-%m-%d %H:%M:%S} UTC" if result.date_done else "")
+    console.print(f"callers are told: {told}", highlight=False, soft_wrap=True)
+
+
+def _ask(
+    cluster: Cluster,
+    service: str,
+    lines: int,
+    *,
+    cursors: dict[str, dict[str, str]] | None = None,
+    task_id: str = "",
+) -> playbook.Outcome:
+    variables = {
+        "service_names": [service] if service else [],
+        "service_log_lines": lines,
+        "service_log_cursors": cursors or {},
+        "service_log_task_id": task_id,
+    }
+    return session.ask(cluster, "logs", variables)
+
+
+def _checked(outcome: playbook.Outcome, service: str, console: Console) -> dict[str, dict[str, Any]]:
+    """Return host -> what its logs have; print of the other hosts why they are not among them.
+
+    Raises:
+        BadInputError: no host has a service of that name.
+    """
+    for failure in outcome.failures:
+        console.print(Text(f"no log of {failure.host}: {failure.said}", style="yellow"), soft_wrap=True)
+    found = outcome.of(playbook.Task.READ_LOGS)
+    slots = {name for result in found.values() for name in result["services"]}
+    # What runs as worker-cpu.b now and then is the service worker-cpu.
+    known = sorted({name.partition(".")[0] for name in slots})
+    if service and service not in slots.union(known):
+        raise BadInputError(
+            f"no service {service!r} has a log. {did_you_mean(service, known)}",
+            next_step=f"services: {', '.join(known) or 'none; the cluster was never up'}",
+        )
+    return found
+
+
+def _cursors(found: dict[str, dict[str, Any]]) -> dict[str, dict[str, str]]:
+    return {
+        host: {log["service"]: log["cursor"] for log in result["logs"] if log["cursor"]}
+        for host, result in found.items()
+    }
+
+
+def _logs(cluster: Cluster, found: dict[str, dict[str, Any]]) -> list[tuple[str, list[str]]]:
+    return [
+        (_name(cluster, host, log), log["lines"])
+        for host, result in sorted(found.items())
+        for log in result["logs"]
+    ]
+
+
+def _name(cluster: Cluster, host: str, log: dict[str, Any]) -> str:
+    return f"{log['service']}@{host}" if len(cluster.hosts) > 1 else log["service"]
+
+
+class Printer:
+    """Prints lines behind their service's name, in a colour of its own."""
+
+    def __init__(self, console: Console) -> None:
+        self._console = console
+        self._colours: dict[str, str] = {}
+
+    def show(self, logs: Sequence[tuple[str, list[str]]]) -> None:
+        """Print lines, each with the name of what logged them."""
+        for name, _ in logs:
+            self._colours.setdefault(name, _COLOURS[len(self._colours) % len(_COLOURS)])
+        width = max(map(len, self._colours), default=0)
+        for name, lines in logs:
+            for line in itertools.chain.from_iterable(map(_readable, lines)):
+                prefix = Text(f"{name:{width}} | ", style=self._colours[name])
+                self._console.print(prefix + Text(line), soft_wrap=True)
+
+
+def _readable(line: str) -> list[str]:
+    """Return ``line`` as people read it: with ``log_format: json`` it is an object (``base.jsonlog``)."""
+    if not line.startswith('{"time"'):
+        return [line]
+    try:
+        entry = json.loads(line)
+        text = f"[{entry['time']}: {entry['level']}/{entry['process']}] {entry['message']}"
+        more = [entry[key] for key in ("traceback", "stack") if key in entry]
+        return "\n".join([text, *more]).splitlines()
+    except (ValueError, KeyError):
+        return [line]

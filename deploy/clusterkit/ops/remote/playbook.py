@@ -1,0 +1,495 @@
+"""Runs the kit's playbooks through ansible-runner, with live progress and errors a person can use."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import functools
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import sys
+import threading
+import uuid
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import yaml
+
+from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
+from clusterkit.ops.common.output import end_of
+from clusterkit.ops.config import routes
+from clusterkit.ops.remote import host_keys, orphans, stopping
+from clusterkit.ops.remote.timings import Ran
+from clusterkit.ops.state import identity, lock
+from clusterkit.runtime._deploy.environment import unpacked
+from clusterkit.runtime._util.redaction import redacted
+from clusterkit.runtime.errors import InterruptedByUserError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from clusterkit.ops.common.progress import Progress
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Python script that runs ansible-playbook.
+_LAUNCHER = Path(__file__).resolve().parents[4] / "ansible" / "bin" / "ansible-playbook"
+#: Runs whose output is kept for a look afterwards.
+_RUNS_KEPT = 10
+#: Actions that only steer the playbook: nothing a person waits for.
+_NO_WORK = {"include_role", "include_tasks", "set_fact", "assert", "validate_argument_spec"}
+_FAILED = {"runner_on_failed", "runner_on_unreachable"}
+#: Events after which a host has ended its step.
+_ENDED = {"runner_on_ok", "runner_on_skipped", *_FAILED}
+#: Tells the callback `kept_modules` where hosts keep the code of Ansible's modules.
+_KEPT_MODULES = "CLUSTERKIT_KEPT_MODULES"
+#: Marks the result of a host whose SSH key was refused.
+_HOST_KEY_REFUSED = "host_key_refused"
+#: Lines of a failed task's output that are shown.
+_TAIL = 40
+#: What Python raises on a full disk. `tempfile` reports the second when it cannot write to any candidate.
+_DISK_FULL = re.compile(r"No space left on device|No usable temporary directory")
+#: What to do about a full disk.
+FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tail` show what uses it"
+
+
+class Task(StrEnum):
+    """Tasks whose results are read here, by their names in the playbooks; a test sees that they are there."""
+
+    ASK_FOR_UNITS = "Ask how the units are"
+    CHECK_QUEUES = "Check that the queues of its tasks are there"
+    CHECK_TASKS = "Check that the release has the required tasks"
+    COUNT_MESSAGES = "Count the messages of each queue"
+    FIND_PROBLEMS = "Find all problems of the host"
+    INSTALL_RELEASE = "Install the release and import the app"
+    KEEP_RESTART = "Keep how the restart went"
+    LIST_FILES = "List what the kit has there"
+    LIST_RELEASES = "List the releases"
+    LOOK_AT_RESOURCES = "Look at the host's resources"
+    LOOK_FOR_PACKAGE = "Look for another version of the package"
+    ASK_NODE = "Ask the node what it runs"
+    READ_AUTHORITY = "Read the host's certificate authority"
+    READ_LOGS = "Read the logs"
+    RUN_HOOK = "Run the hook"
+    RUN_SCRIPT = "Run the host's script"
+    SETTLE_QUEUES = "Enable feature flags, and give each queue a member on every node"
+
+
+class MissingTasksError(ReleaseError):
+    """The release lacks one of `cluster_required_tasks`; ``tasks`` is what it has, name -> queue."""
+
+    def __init__(self, message: str, tasks: dict[str, str | None]) -> None:
+        super().__init__(message)
+        self.tasks = tasks
+
+
+class PlaybookError(DeployError):
+    """A playbook failed after ``plays`` plays or batches had begun."""
+
+    def __init__(self, message: str, plays: int, *, next_step: str = "") -> None:
+        super().__init__(message, next_step=next_step)
+        self.plays = plays
+
+
+@dataclass
+class Outcome:
+    """What a playbook run left behind: results by task name and host, what failed, and what took how long."""
+
+    results: dict[str, dict[str, dict[str, Any]]] = field(default_factory=dict)
+    failures: list[Failure] = field(default_factory=list)
+    ran: list[Ran] = field(default_factory=list)
+    plays: int = 0
+    """Number of plays that began before the first failure; each `serial` batch counts as one."""
+
+    def all(self) -> list[dict[str, Any]]:
+        """Return every result of every task on every host."""
+        return [result for by_host in self.results.values() for result in by_host.values()]
+
+    def changed_hosts(self) -> tuple[str, ...]:
+        """Return the hosts on which something was changed."""
+        return tuple(
+            sorted(
+                {
+                    host
+                    for by_host in self.results.values()
+                    for host, result in by_host.items()
+                    if result.get("changed")
+                }
+            )
+        )
+
+    def manifest(self) -> dict[str, Any]:
+        """Return what the release has to offer that was installed, or found installed."""
+        found = next(iter(self.of(Task.INSTALL_RELEASE).values()))
+        manifest: dict[str, Any] = found["manifest"]
+        return manifest
+
+    def of(self, task: Task) -> dict[str, dict[str, Any]]:
+        """Return the results of ``task``, host -> result; none of hosts that skipped it."""
+        return self.results.get(task, {})
+
+    def retried(self, hosts: list[str], again: Outcome) -> Outcome:
+        """Return this outcome with everything about ``hosts`` replaced by their second run, ``again``."""
+        results = {
+            task: {host: result for host, result in self.results.get(task, {}).items() if host not in hosts}
+            | again.results.get(task, {})
+            for task in self.results | again.results
+        }
+        return Outcome(
+            results,
+            [failure for failure in self.failures if failure.host not in hosts] + again.failures,
+            [ran for ran in self.ran if ran.host not in hosts] + again.ran,
+        )
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A task that failed on a host, or a host that could not be reached."""
+
+    task: str
+    host: str
+    result: dict[str, Any]
+
+    def __str__(self) -> str:
+        return f"{self.host}: {self.task}: {self.said}"
+
+    @property
+    def disk_full(self) -> bool:
+        """Whether Ansible could not unpack its module because the host's disk is full."""
+        return any(_DISK_FULL.search(str(self.result.get(key))) for key in ("module_stderr", "module_stdout"))
+
+    @property
+    def said(self) -> str:
+        """What the task said of it."""
+        if self.disk_full:
+            return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
+        lines = [str(self.result.get("msg") or "failed")]
+        for stream in ("stderr", "stdout", "module_stderr", "module_stdout"):
+            lines += [f"    {line}" for line in end_of(str(self.result.get(stream) or ""), _TAIL)]
+        return "\n".join(lines)
+
+
+def told_once(failures: list[Failure]) -> list[Failure]:
+    """Return ``failures`` without those that another one repeats.
+
+    Who rescues a task and fails then begins with what the task said. Several hosts may fail alike, but for
+    numbers such as times: they become one failure.
+    """
+    told: dict[tuple[str, str], Failure] = {}
+    for number, failure in enumerate(failures):
+        later = (one for one in failures[number + 1 :] if one.host == failure.host)
+        if any(one.said.startswith(failure.said) for one in later):
+            continue
+        key = (failure.task, re.sub(r"[0-9]+", "", failure.said.replace(failure.host, "")))
+        known = told.get(key)
+        told[key] = replace(known, host=f"{known.host}, {failure.host}") if known else failure
+    return list(told.values())
+
+
+def phases(cluster: Cluster, playbook: str) -> list[str]:
+    """Return the names of a playbook's plays, those of imported ones too: they are its phases."""
+    names: list[str] = []
+    for play in yaml.safe_load(_path(cluster, playbook).read_text(encoding="utf-8")):
+        imported = play.get("ansible.builtin.import_playbook")
+        names += phases(cluster, imported.removesuffix(".yml")) if imported else [play["name"]]
+    return names
+
+
+def run(
+    cluster: Cluster,
+    playbook: str,
+    variables: dict[str, Any],
+    progress: Progress | None = None,
+    *,
+    partial: bool = False,
+) -> Outcome:
+    """Run ``playbook`` (a name without ending) on the cluster's hosts with ``variables``.
+
+    With ``partial``, hosts that fail or cannot be reached are in the outcome's ``failures`` and no error.
+
+    Raises:
+        InterruptedByUserError: Ctrl-C.
+        PreflightError: a check before any change found problems, or a host belongs to another checkout.
+        ReleaseError: the release's app cannot be imported, or has tasks for queues that are not there.
+        PlaybookError: another task failed; the message has its output.
+    """
+    if not partial:
+        _check_hosts(cluster, playbook, variables)
+    given: Future[str] = Future()
+    given.set_result(json.dumps(variables))
+    return _run(cluster, playbook, given, progress, partial=partial)
+
+
+@contextlib.contextmanager
+def preloaded(
+    cluster: Cluster, playbook: str, progress: Progress
+) -> Iterator[Callable[[dict[str, Any]], Outcome]]:
+    """Start Ansible now, and yield a function that is :func:`run` for ``playbook``; call it at most once.
+
+    Ansible takes about a second to load. It then waits for its variables, and without them it does nothing.
+    """
+    given: Future[str] = Future()
+    interrupted = threading.Event()
+
+    def go(variables: dict[str, Any]) -> Outcome:
+        _check_hosts(cluster, playbook, variables)
+        in_main = threading.current_thread() is threading.main_thread()
+        numbers = (signal.SIGINT, signal.SIGTERM) if in_main else ()
+        handlers = {number: signal.signal(number, lambda *_: interrupted.set()) for number in numbers}
+        try:
+            given.set_result(json.dumps(variables))
+            return running.result()
+        finally:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+
+    work = functools.partial(_run, cluster, playbook, given, progress, canceled=interrupted.is_set)
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(contextvars.copy_context().run, work)  # the context has the cluster's lock
+        try:
+            yield go
+        finally:
+            given.cancel()
+
+
+def _check_hosts(cluster: Cluster, playbook: str, variables: dict[str, Any]) -> None:
+    # Every command that changes hosts holds the lock. The preflight includes this check.
+    if lock.is_held() and playbook != "preflight" and identity.needs_host_check(cluster):
+        run(cluster, "identity", variables, partial=True)
+
+
+def _run(  # noqa: PLR0913 - options by name
+    cluster: Cluster,
+    playbook: str,
+    variables: Future[str],
+    progress: Progress | None,
+    *,
+    partial: bool = False,
+    canceled: Callable[[], bool] | None = None,
+) -> Outcome:
+    """Do what :func:`run` does. Without ``canceled``, ansible-runner handles SIGINT and SIGTERM itself."""
+    import ansible_runner  # noqa: PLC0415 - a third of a second that other commands need not wait for
+
+    outcome, mark = Outcome(), uuid.uuid4().hex
+    listener = _Listener(cluster, outcome, progress)
+    work = cluster.state_dir / "ansible"
+    artifacts = work / "artifacts" / mark
+    artifacts.mkdir(mode=0o700, parents=True)
+    command = [str(_LAUNCHER), str(_path(cluster, playbook))]
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        with orphans.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
+            runner = ansible_runner.run(
+                private_data_dir=str(work),
+                ident=mark,
+                binary=sys.executable,
+                inventory=str(cluster.directory),
+                cmdline=shlex.join([*command, "--extra-vars", f"@{pipe}"]),
+                envvars={**_environment(cluster), orphans.RUN: mark},
+                event_handler=listener.handle,
+                cancel_callback=canceled,
+                # Just before the playbook starts, ansible-runner writes the whole environment to this file.
+                status_handler=lambda *_, **__: (artifacts / "command").unlink(missing_ok=True),
+                # ansible-runner's default writes facts to disk, a host's environment among them.
+                fact_cache_type="memory",
+                suppress_env_files=True,
+                quiet=True,
+            )
+            if runner.status == "canceled":  # Ctrl-C, which ansible-runner takes and ends the playbook for
+                raise InterruptedByUserError(
+                    f"interrupted in the middle of {playbook}",
+                    next_step="running it again goes on where it stopped",
+                )
+    finally:
+        # Left by a killed command of an earlier version: its variables, and its environment.
+        for left in (*work.glob("variables-*.json"), *work.glob("artifacts/*/command")):
+            left.unlink(missing_ok=True)
+        _forget_old_runs(work)
+        lock.note(outcome.changed_hosts())
+        # ansible-runner puts its own in their place for good: Ctrl-C would do nothing any more.
+        if threading.current_thread() is threading.main_thread():
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+    if progress:
+        progress.idle()
+    if runner.status != "successful" and not (partial and outcome.failures):
+        raise _error(cluster, outcome, runner, playbook, _secrets(cluster, json.loads(variables.result())))
+    if found := outcome.of(Task.READ_AUTHORITY):
+        identity.check_hosts(cluster, {host: result["stdout"] for host, result in found.items()})
+    return outcome
+
+
+@contextlib.contextmanager
+def _piped(path: Path, variables: Future[str]) -> Iterator[Path]:
+    """Serve ``variables``, a JSON text, once through a named pipe at ``path``.
+
+    They include every password and key. A file would stay on disk if this process were killed.
+    """
+
+    def write() -> None:
+        content = b""  # if there are no variables: Ansible refuses an empty file, and exits
+        with contextlib.suppress(CancelledError):
+            content = variables.result().encode()
+        # OSError: Ansible exited before it had read them, and reports why.
+        with contextlib.suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY), "wb") as pipe:
+            path.unlink(missing_ok=True)  # a second reader would block forever
+            pipe.write(content)
+
+    os.mkfifo(path, 0o600)
+    threading.Thread(target=write, daemon=True).start()
+    try:
+        yield path
+    finally:
+        with contextlib.suppress(FileNotFoundError):  # otherwise the writer still waits for a reader
+            reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+            path.unlink(missing_ok=True)
+            os.close(reader)
+
+
+def _forget_old_runs(work: Path) -> None:
+    """Remove the output of all runs but the last ones that have ended.
+
+    ansible-runner would also take them from one that is under way, which then fails: an `up` can take longer
+    than ten looks at the cluster.
+    """
+    with contextlib.suppress(FileNotFoundError):  # another command is at it, too
+        ended = sorted(work.glob("artifacts/*/rc"), key=lambda path: path.stat().st_mtime)
+        for path in ended[:-_RUNS_KEPT]:
+            shutil.rmtree(path.parent)
+
+
+def _path(cluster: Cluster, playbook: str) -> Path:
+    return cluster.root / "ansible" / "playbooks" / f"{playbook}.yml"
+
+
+def _environment(cluster: Cluster) -> dict[str, str]:
+    path = f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}"
+    config = str(cluster.root / "ansible" / "ansible.cfg")
+    return {
+        "ANSIBLE_CONFIG": config,
+        # ansible-runner sets the first to False unless it is set, which overrides ansible.cfg. A shell that
+        # turns checking off for other projects must not do so here either.
+        "ANSIBLE_HOST_KEY_CHECKING": "True",
+        "ANSIBLE_SSH_HOST_KEY_CHECKING": "True",
+        "PATH": path,
+        # Many images set these two. With one Python reads each module that Ansible hands it byte by byte, and
+        # with the other it compiles the module anew for each task on this machine.
+        "PYTHONUNBUFFERED": "",
+        "PYTHONDONTWRITEBYTECODE": "",
+        # ansible-runner silently replaces a result of more than 700,000 characters, such as a log, with {}.
+        "MAX_EVENT_RES": str(sys.maxsize),
+        "ANSIBLE_CALLBACK_PLUGINS": str(cluster.root / "ansible" / "plugins" / "callback"),
+        # Modules of a private cluster run on this machine, and leave nothing outside of `.cluster`.
+        _KEPT_MODULES: "" if cluster.service_backend == "supervisor" else "/var/cache/clusterkit",
+    }
+
+
+class _Listener:
+    """Hears what ansible-runner tells: keeps it in the outcome, and passes it on to who watches."""
+
+    def __init__(self, cluster: Cluster, outcome: Outcome, progress: Progress | None) -> None:
+        self._cluster = cluster
+        self._outcome = outcome
+        self._progress = progress
+        self._ending: dict[str, str] = {}
+        """What the next step waits for that stops services, by host."""
+
+    def handle(self, event: dict[str, Any]) -> bool:
+        """Record an event. Return False, so that ansible-runner does not store it: it may hold secrets."""
+        data = event.get("event_data", {})
+        kind, host = event["event"], data.get("host", "")
+        if self._progress:
+            self._show(self._progress, kind, data)
+        if kind == "playbook_on_play_start" and not self._outcome.failures:
+            self._outcome.plays += 1
+        elif kind == "runner_on_ok":
+            self._outcome.results.setdefault(data["task"], {})[host] = data["res"]
+            self._outcome.ran.append(Ran.of(data))
+        elif kind in _FAILED and not data.get("ignore_errors"):
+            result = data["res"]
+            if kind == "runner_on_unreachable" and (refusal := host_keys.explain(str(result.get("msg")))):
+                result = {**result, "msg": refusal, _HOST_KEY_REFUSED: True}
+            self._outcome.failures.append(Failure(data.get("task", ""), host, result))
+        return False
+
+    def _show(self, progress: Progress, kind: str, data: dict[str, Any]) -> None:
+        task, host = data.get("task", ""), data.get("host", "")
+        action = (data.get("task_action") or "").rpartition(".")[2]
+        if kind == "playbook_on_play_start":
+            progress.start(data["name"])
+        elif kind == "runner_on_start":
+            progress.begin(host, task, self._ending.get(host, "") if action in stopping.ACTIONS else "")
+        elif kind in _ENDED:
+            progress.end(host)
+            if action in stopping.ACTIONS and kind != "runner_on_skipped":
+                self._ending.pop(host, None)  # it was for this step
+        if kind == "runner_on_ok":
+            facts = data["res"].get("ansible_facts") or {}
+            if stopping.FACT in facts:
+                self._ending[host] = stopping.hint(self._cluster, facts[stopping.FACT])
+            if action not in _NO_WORK:
+                progress.done(f"{host}: {task}", changed=bool(data["res"].get("changed")))
+
+
+def _secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
+    """Return the app's secrets that a playbook has got: a traceback of the app may have them in it."""
+    names = {
+        name
+        for secrets in (cluster.secrets, *(node.secrets for node in cluster.worker_nodes))
+        for name in secrets
+    }
+    services = variables.get("cluster_app_environments", {}).values()
+    return [value for one in services for name, value in unpacked(one).items() if name in names]
+
+
+def _refused_manifest(cluster: Cluster, outcome: Outcome) -> Exception | None:
+    """Return the error for a release whose queues or task names failed their check, if that is the case."""
+    failed = {failure.task for failure in outcome.failures}
+    if Task.CHECK_TASKS in failed:
+        return MissingTasksError(outcome.failures[0].said, outcome.manifest()["tasks"])
+    return routes.refusal(cluster, outcome.manifest()) if Task.CHECK_QUEUES in failed else None
+
+
+def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secrets: list[str]) -> Exception:
+    if not outcome.failures:
+        output = runner.stdout.read().strip().splitlines()[-_TAIL:]
+        return PlaybookError(f"playbook {playbook} did not run:\n" + "\n".join(output), outcome.plays)
+    if refused := [one for one in outcome.failures if one.result.get(_HOST_KEY_REFUSED)]:
+        return PlaybookError(
+            "\n".join(f"{one.host}: {one.said}" for one in refused),
+            outcome.plays,
+            next_step=host_keys.NEXT_STEP,
+        )
+    problems = [
+        f"{failure.host}: {problem['what']}\n    {problem['next']}"
+        for failure in outcome.failures
+        for problem in failure.result.get("problems", ())
+    ]
+    if playbook == "preflight":
+        problems += [f"{failure.host}: {failure.said}" for failure in outcome.failures if failure.disk_full]
+    if problems:
+        return PreflightError(
+            "nothing was changed; to be mended first:",
+            problems,
+            next_step="mend them and run the command again",
+        )
+    if any(failure.result.get("import_failed") for failure in outcome.failures):
+        return ReleaseError(
+            "the app cannot be used, so nothing was switched to it:\n"
+            + redacted(str(outcome.failures[0]), secrets),
+            next_step=routes.CORRECT_APP,
+        )
+    if refusal := _refused_manifest(cluster, outcome):
+        return refusal
+    return PlaybookError(
+        redacted("\n".join(map(str, told_once(outcome.failures))), secrets),
+        outcome.plays,
+        next_step="running it again goes on where it stopped;"
+        f" {cluster.make('cluster-logs')} shows the services' logs",
+    )

@@ -1,0 +1,167 @@
+"""Proves that a cluster works: a task through every queue of every worker node, and back.
+
+Behind a backlog or long tasks a probe may wait for hours, and just then somebody adds a host. So for a
+deployment it is proof enough that a node is seen to run the app's own tasks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from amqp.exceptions import MessageNacked
+
+from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._config import counters
+from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime.errors import PublishTimeoutError
+
+if TYPE_CHECKING:
+    from celery import Celery
+    from celery.result import AsyncResult
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Seconds until probes that were not enough are followed by more.
+_ROUND = 1.0
+_POLL_INTERVAL = 0.05
+#: Seconds between two looks at what nodes report: each that runs has written a report in between.
+_LOOK = 1.5 * counters.INTERVAL
+
+Report = Callable[[str], None]
+
+
+@dataclass
+class Probes:
+    """Which worker nodes answered: queue -> node -> milliseconds from sending to result."""
+
+    answers: dict[str, dict[str, float]]
+    missing: dict[str, list[str]] = field(default_factory=dict)
+    busy: dict[str, list[str]] = field(default_factory=dict)
+    """Queue -> nodes that did not answer, because they run other tasks."""
+
+    @property
+    def complete(self) -> bool:
+        """Whether every node answered for each of its queues."""
+        return not self.missing
+
+    def describe_missing(self) -> list[str]:
+        """Return a line per node that did not answer."""
+        return [
+            f"{node} did not answer on queue {queue}"
+            for queue, nodes in self.missing.items()
+            for node in nodes
+        ]
+
+
+def probe(  # noqa: PLR0913 - options by name
+    app: Celery,
+    cluster: Cluster,
+    *,
+    deadline: float,
+    report: Report = lambda _: None,
+    but: Collection[str] = (),
+    busy_will_do: bool = False,
+) -> Probes:
+    """Send probe tasks to every queue until each of its worker nodes has answered, or ``deadline`` s passed.
+
+    The broker gives a queue's messages to its consumers in turn, so a few probes reach every node; more
+    are sent every second to the queues that are not through. Those in ``but`` are left out. With
+    ``busy_will_do`` nobody waits for a node that other tasks keep from its probes.
+    """
+    run = _Run(app, cluster, but)
+    give_up_at = time.monotonic() + deadline
+    next_round = next_look = 0.0
+    total = run.left()
+    while run.left() and time.monotonic() < give_up_at:
+        if time.monotonic() >= next_round:
+            run.send()
+            next_round = time.monotonic() + _ROUND
+            report(f"{total - run.left()} of {total} answered")
+        run.gather()
+        if busy_will_do and time.monotonic() >= next_look:
+            run.look()
+            next_look = time.monotonic() + _LOOK
+        time.sleep(_POLL_INTERVAL)
+    return run.end()
+
+
+class _Run:
+    """Probes on their way, and the nodes that are still waited for."""
+
+    def __init__(self, app: Celery, cluster: Cluster, but: Collection[str]) -> None:
+        self._app = app
+        self._missing: dict[str, set[str]] = defaultdict(set)
+        for name, node in cluster.expected_nodes():
+            for queue in node.queues:
+                if queue not in but:
+                    self._missing[queue].add(name)
+        self._found = Probes({queue: {} for queue in self._missing})
+        self._sent: dict[AsyncResult, tuple[str, float]] = {}
+        self._full: set[str] = set()
+        #: By Celery's name: when a node had last reported at the last look, and what.
+        self._seen: dict[str, tuple[float, counters.Report]] = {}
+
+    def left(self) -> int:
+        return sum(map(len, self._missing.values()))
+
+    def send(self) -> None:
+        for queue, nodes in self._missing.items():
+            try:
+                for _ in range(0 if queue in self._full else 2 * len(nodes)):
+                    result = self._app.send_task(PROBE, queue=queue)
+                    self._sent[result] = (queue, time.monotonic())
+            except PublishTimeoutError as error:
+                if not isinstance(error.__cause__, MessageNacked):
+                    raise
+                self._full.add(queue)
+
+    def gather(self) -> None:
+        for result in [result for result in self._sent if result.ready()]:
+            queue, at = self._sent.pop(result)
+            value: Any = result.result
+            if result.successful():
+                node = logical(value["node"])
+                self._found.answers[queue].setdefault(node, (time.monotonic() - at) * 1000)
+                self._missing[queue].discard(node)
+            result.forget()
+
+    def look(self) -> None:
+        """Wait no more for the nodes that have been at other tasks since the last look."""
+        store = self._app.backend.client
+        written = {name.decode(): at for name, at in store.zrange(counters.INDEX, 0, -1, withscores=True)}
+        before, self._seen = (
+            self._seen,
+            {name: (written.get(name, 0), one) for name, one in counters.read(store).items()},
+        )
+        backlogs = self._full | {queue for queue, at in self._sent.values() if time.monotonic() - at >= _LOOK}
+        self._full.clear()  # it may have room by now
+        for name in before.keys() & self._seen.keys():
+            (then, earlier), (now, report), node = before[name], self._seen[name], logical(name)
+            for queue in (
+                report.queues if now > then else ()
+            ):  # the report of one that hangs stays for a while
+                if node in self._missing.get(queue, ()) and is_busy(
+                    earlier, report, backlog=queue in backlogs
+                ):
+                    self._missing[queue].remove(node)
+                    self._found.busy.setdefault(queue, []).append(node)
+
+    def end(self) -> Probes:
+        for result in self._sent:
+            result.forget()
+        self._found.missing = {queue: sorted(nodes) for queue, nodes in self._missing.items() if nodes}
+        return self._found
+
+
+def is_busy(before: counters.Report, now: counters.Report, *, backlog: bool) -> bool:
+    """Return whether a node works off a ``backlog``, or other tasks than probes have all of its slots."""
+    earlier, tasks = ([one for name, one in each.tasks.items() if name != PROBE] for each in (before, now))
+    started = sum(one.started for one in tasks)
+    if backlog and started > sum(one.started for one in earlier):
+        return True
+    running = started - sum(one.succeeded + one.failed + one.retried for one in tasks)
+    return min(running, now.busy) >= now.slots

@@ -1,0 +1,52 @@
+"""Finds entries of the schedule in the result store that are not sent when they should be."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from kombu.utils.encoding import bytes_to_str
+
+from clusterkit.ops.remote.problems import Problem, restart
+from clusterkit.runtime._compat.crontabs import BEGIN
+from clusterkit.runtime._config.schedule_keys import DUE, LOCK, PREFIX
+from clusterkit.runtime.services.scheduler import last_run_in_future
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Well above the 35 s that a standby scheduler needs to take over.
+_OVERDUE: Final = timedelta(minutes=5)
+#: Names in one message.
+_LISTED: Final = 3
+
+
+def look(cluster: Cluster, store: Any) -> list[Problem]:
+    """Return a problem for overdue entries and one for last runs in the future, by this machine's clock.
+
+    While a scheduler holds the lock, it checks every entry that is due. One that is still overdue then was
+    skipped on purpose: it is disabled, or past its starting deadline.
+
+    Raises:
+        redis.exceptions.RedisError: ``store`` does not answer.
+    """
+    if not cluster.group("schedulers"):
+        return []
+    now, found = datetime.now(UTC), []
+    # Schedules of the app's own classes always have the time BEGIN.
+    late = store.zrangebyscore(DUE, f"({BEGIN.timestamp()}", (now - _OVERDUE).timestamp(), withscores=True)
+    if late and not store.exists(LOCK):
+        names = _listed([bytes_to_str(key).removeprefix(PREFIX) for key, _ in late])
+        minutes = (now.timestamp() - late[0][1]) / 60
+        what = f"the schedule is overdue by {minutes:.0f} min ({names}), and no scheduler is active"
+        found.append(Problem(what, restart(cluster, "scheduler")))
+    if ahead := last_run_in_future(store, now):
+        what = f"the schedule has last runs in the future ({_listed(ahead)}), so these entries are not sent"
+        helps = "correct the clocks of the scheduler hosts; the schedule then recovers within a minute"
+        found.append(Problem(what, helps))
+    return found
+
+
+def _listed(names: list[str]) -> str:
+    more = len(names) - _LISTED
+    return ", ".join(names[:_LISTED]) + (f" and {more} more" if more > 0 else "")

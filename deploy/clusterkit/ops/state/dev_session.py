@@ -1,0 +1,60 @@
+"""The processes of a running `make dev`, recorded for `cluster-status`."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.state import lock
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+
+#: In the state directory.
+_FILE: Final = "dev.json"
+
+
+@dataclass(frozen=True)
+class DevProcess:
+    """A service that `make dev` runs. ``pid`` is 0 while it is down; ``started`` is a Unix time."""
+
+    name: str
+    pid: int = 0
+    started: float = 0
+    stopping: bool = False
+
+
+@dataclass(frozen=True)
+class DevSession:
+    """The source folder, the deployed services that were stopped, and the processes that replace them."""
+
+    source: str
+    replaced: list[str]
+    processes: list[DevProcess]
+    owner: int = field(default_factory=os.getpid)
+
+
+def save(cluster: Cluster, session: DevSession) -> None:
+    """Write ``session`` atomically. The caller holds the cluster's lock."""
+    partial = cluster.state_dir / f"{_FILE}.part"
+    partial.write_text(json.dumps(asdict(session)), encoding="utf-8")
+    partial.replace(cluster.state_dir / _FILE)
+
+
+def load(cluster: Cluster) -> DevSession | None:
+    """Return the running session, or None. A file counts only while its writer holds the cluster's lock."""
+    try:
+        saved = json.loads((cluster.state_dir / _FILE).read_text(encoding="utf-8"))
+    except FileNotFoundError:
+        return None
+    holder = lock.holder(cluster)
+    if not holder or holder.pid != saved["owner"]:
+        return None
+    return DevSession(**{**saved, "processes": [DevProcess(**one) for one in saved["processes"]]})
+
+
+def remove(cluster: Cluster) -> None:
+    """Delete the record of the session."""
+    (cluster.state_dir / _FILE).unlink(missing_ok=True)

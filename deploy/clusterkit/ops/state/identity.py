@@ -1,0 +1,129 @@
+"""Checks that an inventory, the state in `.cluster/<name>/` and the hosts belong to the same cluster.
+
+The name does not prove it: another checkout, or an inventory in another folder, can use the same one.
+
+- The state records the folder of its inventory.
+- Hosts are identified by their certificate authority (CA), which every version of the kit has installed.
+- A private cluster has no CA. If its home is outside the state, the broker's Erlang cookie identifies it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from shlex import quote
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.state import secrets
+from clusterkit.ops.state.vault import write_private
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: In the state directory: the path of the inventory, relative to the checkout if it is inside.
+INVENTORY_FILE: Final = "inventory-path"
+#: In the state's `pki/`: a digest of every CA that the cluster has had. A host may have missed a rotation.
+_AUTHORITIES_FILE: Final = "authorities"
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
+_HELP: Final = "docs/howto/operate.md#only-one-control-machine"
+
+#: The state directories and host names that this process has passed to `check_hosts`.
+_checked: set[tuple[Path, frozenset[str]]] = set()
+
+
+def check_inventory(cluster: Cluster) -> None:
+    """Check that the state of this name was not created from an inventory in another folder.
+
+    Raises:
+        PreflightError: it was.
+    """
+    record = cluster.state_dir / INVENTORY_FILE
+    owner = _read(record).rstrip("\n")
+    if owner and _has_secrets(cluster) and (cluster.root / owner).resolve() != cluster.directory:
+        raise PreflightError(
+            f"cluster {cluster.name!r} was deployed from the inventory {cluster.root / owner},"
+            f" not from {cluster.directory}; nothing was changed",
+            next_step="for a second cluster, give its folder another name; if the inventory was moved:"
+            f" rm {quote(str(record))}",
+        )
+
+
+def claim(cluster: Cluster, *, state_only: bool = False) -> None:
+    """Record the inventory as the owner of the state; the caller holds the cluster's lock.
+
+    With ``state_only`` the caller changes nothing in the cluster's home, so the home is not checked.
+
+    Raises:
+        PreflightError: the state belongs to another inventory, or a private cluster's home to other state.
+    """
+    check_inventory(cluster)
+    if not state_only:
+        _check_home(cluster)
+    inside = cluster.directory.is_relative_to(cluster.root)
+    path = cluster.directory.relative_to(cluster.root) if inside else cluster.directory
+    if _read(cluster.state_dir / INVENTORY_FILE) != f"{path}\n":
+        write_private(cluster.state_dir / INVENTORY_FILE, f"{path}\n".encode())
+
+
+def check_hosts(cluster: Cluster, authorities: Mapping[str, str]) -> None:
+    """Check that each host has no CA yet, or one of this checkout.
+
+    ``authorities`` maps host names to the content of their `ca.pem`, empty for a blank host.
+
+    Raises:
+        PreflightError: lists the hosts that have another CA.
+    """
+    pki = cluster.state_dir / "pki"
+    recorded = set(_read(pki / _AUTHORITIES_FILE).split())
+    known = recorded | _digests(_read(pki / "ca.pem"))
+    found = {host: _digests(pem) for host, pem in sorted(authorities.items())}
+    if foreign := [host for host, digests in found.items() if digests and not digests & known]:
+        raise PreflightError(
+            "no host was changed; these hosts were deployed from another checkout:",
+            [f"{host}: {cluster.home}/ca.pem is not a CA of {cluster.state_dir}" for host in foreign],
+            next_step="run the command in that checkout, or restore its newest backup here with"
+            f" {cluster.make('cluster-restore')} FILE=...; if both are lost, see {_HELP}",
+        )
+    if known != recorded:
+        write_private(pki / _AUTHORITIES_FILE, "".join(f"{one}\n" for one in sorted(known)).encode())
+    _checked.add((cluster.state_dir, frozenset(cluster.hosts)))
+
+
+def needs_host_check(cluster: Cluster) -> bool:
+    """Return whether the cluster has hosts with a CA that this process has not checked yet."""
+    return cluster.tls and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked
+
+
+def _check_home(cluster: Cluster) -> None:
+    if cluster.service_backend != "supervisor" or cluster.home == cluster.state_dir.resolve():
+        return
+    path = cluster.home / "rabbitmq" / ".erlang.cookie"
+    cookie = _read(path)
+    if cookie and not (_has_secrets(cluster) and cookie == secrets.of(cluster).erlang_cookie):
+        raise PreflightError(
+            f"the cluster in {cluster.home} was deployed from another checkout or inventory:"
+            f" its Erlang cookie is not the one in {cluster.state_dir}; nothing was changed",
+            next_step="run the command there, restore its backup here, or set another `home`;"
+            f" if its checkout and backups are lost: rm {quote(str(path))}",
+        )
+
+
+def _has_secrets(cluster: Cluster) -> bool:
+    """Return whether a deployment got past its preflight; one that was refused owns nothing."""
+    return (cluster.state_dir / "secrets.yml").exists()
+
+
+def _digests(pem: str) -> set[str]:
+    """Return a digest of each certificate in ``pem``. Line endings do not count: a terminal changes them."""
+    return {hashlib.sha256("".join(body.split()).encode()).hexdigest() for body in _CERTIFICATE.findall(pem)}
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8")
+    except (FileNotFoundError, PermissionError):  # the preflight reports the home of another user
+        return ""

@@ -1,0 +1,113 @@
+"""Which RabbitMQ and Valkey a private cluster runs.
+
+A cluster with servers from conda-forge has `servers.json` in its home, beside their data. A cluster without
+that file runs the machine's own packages, as did every cluster of earlier versions of the kit.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Self
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.state.vault import write_private
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+
+_FILE: Final = "servers.json"
+#: Where distributions install each server, by the name of its package; the first path that exists is used.
+SYSTEM_PATHS: Final = {
+    "rabbitmq-server": ("/usr/lib/rabbitmq/bin/rabbitmq-server",),
+    "valkey-server": ("/usr/bin/valkey-server", "/usr/bin/redis-server"),
+}
+
+
+@dataclass(frozen=True)
+class Servers:
+    """A conda environment with RabbitMQ, Erlang and Valkey."""
+
+    prefix: Path
+    packages: dict[str, str]
+    """Path in the channel (`linux-64/NAME-VERSION-BUILD.conda`) -> SHA-256 in hex."""
+
+    @property
+    def rabbitmq(self) -> Path:
+        """RabbitMQ's start script; the command line tools are beside it."""
+        # Not the wrappers in bin/, which change into a data directory inside the environment.
+        return self.prefix / "lib/rabbitmq/sbin/rabbitmq-server"
+
+    @property
+    def erlang(self) -> Path:
+        """The directory of `erl`, `escript` and `epmd`."""
+        return self.prefix / "lib/erlang/bin"
+
+    @property
+    def valkey(self) -> Path:
+        """Valkey's server; `valkey-cli` is beside it."""
+        return self.prefix / "bin/valkey-server"
+
+    @classmethod
+    def load(cls, cluster: Cluster) -> Self | None:
+        """Return the servers of ``cluster``, or None if it runs the packages of its hosts.
+
+        Raises:
+            PreflightError: the record cannot be read.
+        """
+        if cluster.service_backend != "supervisor":
+            return None
+        path = cluster.home / _FILE
+        try:
+            content = json.loads(path.read_text(encoding="utf-8"))
+            return cls(Path(content["prefix"]), dict(content["packages"]))
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise PreflightError(
+                f"cannot read {path}, which names the cluster's servers: {error}",
+                next_step=f"repair the file, or delete the cluster with {cluster.make('cluster-destroy')}",
+            ) from error
+
+    def save(self, cluster: Cluster) -> None:
+        """Record that ``cluster`` runs these servers.
+
+        Raises:
+            PreflightError: the cluster's home is not writable.
+        """
+        content = json.dumps({"prefix": str(self.prefix), "packages": self.packages}, indent=1)
+        try:
+            cluster.home.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_private(cluster.home / _FILE, content.encode())
+        except OSError as error:
+            raise PreflightError(
+                f"cannot write to {cluster.home}: {error.strerror}", next_step="set `home` to another path"
+            ) from error
+
+
+def forget(cluster: Cluster) -> None:
+    """Record that ``cluster`` runs the machine's own packages."""
+    (cluster.home / _FILE).unlink(missing_ok=True)
+
+
+def has_data(cluster: Cluster) -> bool:
+    """Return whether a server of the private ``cluster`` was set up, so that it may have written data."""
+    return any((cluster.home / name).exists() for name in ("rabbitmq", "valkey"))
+
+
+def system_programs() -> dict[str, str]:
+    """Return package name -> this machine's own server, from `SYSTEM_PATHS` or PATH; empty if missing."""
+    return {
+        name: next(filter(None, map(shutil.which, [*paths, *(Path(path).name for path in paths)])), "")
+        for name, paths in SYSTEM_PATHS.items()
+    }
+
+
+def programs(cluster: Cluster) -> dict[str, str]:
+    """Return package name -> the server of a private cluster, for those that are installed; else nothing."""
+    if servers := Servers.load(cluster):
+        return {"rabbitmq-server": str(servers.rabbitmq), "valkey-server": str(servers.valkey)}
+    private = cluster.service_backend == "supervisor"
+    return {name: path for name, path in system_programs().items() if path} if private else {}

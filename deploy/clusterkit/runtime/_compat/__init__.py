@@ -1,0 +1,1 @@
+"""Every patch of, and private access to, Celery and its libraries."""

@@ -1,0 +1,1 @@
+"""The cluster file, no-loss settings, queues and broker capabilities."""

@@ -1,0 +1,43 @@
+"""Distinguish the publishes of one task id.
+
+Callers may reuse a task id, so a stored success does not prove that a given message has run. Every message
+from a kit producer carries its publish time (``SENT``), and the worker copies that into the result. Messages
+from other producers have no such header, so nothing can be proven about them.
+
+The functions take a request (``Context`` or message headers) and a stored result: anything with ``get``.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from celery import states
+
+from clusterkit.runtime._config.counters import SENT
+
+#: Header of a retry: ``SENT`` of the call's first message. It relates the retries of one call to each other
+#: without comparing the clocks of the producer and the worker.
+FIRST_SENT: Final = "clusterkit-first-sent"
+
+
+def marks(request: Any) -> dict[str, float]:
+    """Return the fields that identify the publish of ``request`` in a stored result."""
+    return {name: value for name in (SENT, FIRST_SENT) if (value := request.get(name)) is not None}
+
+
+def called_at(request: Any) -> float | None:
+    """Return when the call was first published, in seconds since the epoch; None if unknown."""
+    first: float | None = request.get(FIRST_SENT) or request.get(SENT)
+    return first
+
+
+def succeeded(request: Any, result: Any) -> bool:
+    """Return whether ``result`` is a success of the very publish that ``request`` came from."""
+    sent = request.get(SENT)
+    return sent is not None and result.get(SENT) == sent and result.get("status") == states.SUCCESS
+
+
+def supersedes(request: Any, result: Any) -> bool:
+    """Return whether ``request`` is known to be a later call than the one that stored ``result``."""
+    new, old = called_at(request), called_at(result)
+    return new is not None and old is not None and new > old

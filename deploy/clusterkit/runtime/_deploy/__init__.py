@@ -1,0 +1,1 @@
+"""What a release runs on a host: manifest, hooks and environment."""

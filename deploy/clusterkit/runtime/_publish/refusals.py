@@ -1,0 +1,45 @@
+"""Says what the broker refuses a producer in the words of the inventory, where its rights are.
+
+Which queues there are, and who may send to them, the broker knows best: a producer's file may be older.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime._config.cluster_file import OWN_PRODUCERS
+from clusterkit.runtime._config.queues import named
+from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.errors import NotAllowedError
+
+if TYPE_CHECKING:
+    from amqp.exceptions import AccessRefused
+    from celery import Celery
+
+    from clusterkit.runtime._config.cluster_file import ClusterFile
+
+#: What RabbitMQ (3.10 to 4.x) says of a routing key that a user may not use, and of a wrong password.
+_TOPIC: Final = re.compile(r"access to topic '([^']*)'")
+_LOGIN: Final = "Login was refused"
+
+
+def explained(error: AccessRefused, app: Celery) -> NotAllowedError:
+    """Return the error to raise in place of the broker's: who may not do what, and what would allow it."""
+    cluster: ClusterFile | None = app.conf.get("clusterkit_cluster_file")
+    if cluster is None:
+        return NotAllowedError(f"the broker refused it: {error}")
+    if _LOGIN in str(error):
+        return NotAllowedError(f"the broker refuses the password of {cluster.who}", next_step=cluster.renewal)
+    topic = _TOPIC.search(str(error))
+    if topic is None:
+        return NotAllowedError(f"the broker refuses that to {cluster.who}: {error}")
+    queue = named({"routing_key": topic[1]}) or topic[1]
+    refused = f"{cluster.who} may not send to queue {queue!r}"
+    if queue in cluster.queues:
+        missing = f"add {queue!r} to `queues` of {cluster.who} in the inventory"
+    else:
+        refused += f". {did_you_mean(queue, cluster.queues, otherwise='Queues')}"
+        own = "" if cluster.producer in OWN_PRODUCERS else f" (and of {cluster.who}, if it has some)"
+        missing = f"a new queue is added to `queues`{own} in the inventory"
+    return NotAllowedError(refused, next_step=f"{missing}, and make cluster-up")

@@ -1,0 +1,1 @@
+"""The result store: backend, chords, revokes and counters."""

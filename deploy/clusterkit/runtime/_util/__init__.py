@@ -1,0 +1,1 @@
+"""Helpers that depend on neither Celery nor a cluster."""

@@ -1,0 +1,35 @@
+"""What a host has left of what all its processes share."""
+
+from __future__ import annotations
+
+import os
+
+from clusterkit.runtime._util import memory
+
+_KIB = 1024
+#: A filesystem counts as full below both limits. The share keeps a small, empty one from counting.
+FULL_BYTES = 100 * _KIB * _KIB
+FULL_SHARE = 0.02
+
+
+def is_full(free: int, size: int) -> bool:
+    """Return whether a filesystem of ``size`` bytes counts as full with ``free`` bytes left."""
+    return free < min(FULL_BYTES, FULL_SHARE * size)
+
+
+def room() -> dict[str, float]:
+    """Return what is left of disk and memory, and how much there is, in bytes; and the load of a core.
+
+    The disk is the fuller one of those with the cluster's home and with logs. The load is how many processes
+    run or wait for a core, over the last minute.
+    """
+    disks = [os.statvfs(place) for place in (os.environ.get("CLUSTERKIT_HOME", "/"), "/var/log")]
+    disk = min(disks, key=lambda one: one.f_bavail / max(one.f_blocks, 1))
+    host = memory.of_host()
+    return {
+        "disk_free_bytes": disk.f_bavail * disk.f_frsize,
+        "disk_size_bytes": disk.f_blocks * disk.f_frsize,
+        "memory_available_bytes": host["MemAvailable"] * _KIB,
+        "memory_size_bytes": host["MemTotal"] * _KIB,
+        "load": os.getloadavg()[0] / (os.cpu_count() or 1),
+    }

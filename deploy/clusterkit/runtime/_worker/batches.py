@@ -1,0 +1,448 @@
+"""Run several short tasks in one job of the prefork pool.
+
+Celery sends a pool process one task at a time and waits for two replies, which is most of the cost of a short
+task. Here, tasks that queue up while all processes are busy are sent together, as many as are expected to
+take ``SPAN``. A task that finds an idle process is sent at once.
+
+Batching must not be observable, so the main process can find out at any time how far a batch has come. Each
+batch has a `Progress` in shared memory. Before the pool process starts the next task, it records the previous
+task's outcome there and takes a token. The main process stops a batch by taking the remaining tokens. It then
+settles the finished tasks, marks the running task as active and queues the rest again: from then on the job
+is an ordinary Celery job with one task. This happens when a task runs long, before every control command, and
+when the job finishes, its process dies, the connection is lost or the worker shuts down.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import pickle
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from multiprocessing import get_context
+from typing import TYPE_CHECKING, Any, Final
+
+from billiard.einfo import ExceptionInfo
+from celery import bootsteps
+from celery.app.trace import fast_trace_task
+from celery.exceptions import Ignore, Reject, Retry
+from celery.utils.log import get_logger
+from kombu.utils.encoding import safe_repr
+
+from clusterkit.runtime._config import profiles
+from clusterkit.runtime._worker import recycling, requeue, resize
+from clusterkit.runtime._worker.request import exception_of
+
+if TYPE_CHECKING:
+    import logging
+    from collections.abc import Callable, Iterator
+
+    from clusterkit.runtime._worker.adaptive_prefetch import Ahead
+
+logger: logging.Logger = get_logger(__name__)
+
+#: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
+#: idles for about a millisecond between batches, which was too much at 90 % load with 0.02 (decision 66).
+SPAN: Final = 0.05
+#: Weight of the newest measurement in a task's expected duration.
+_WEIGHT: Final = 0.3
+#: Batches that can run at once. Further processes get one task at a time.
+_MAX_BATCHES: Final = 256
+#: Bytes for the outcomes of one batch. A success takes 0.1 to 1.1 KB; a batch ends early when they run out.
+_JOURNAL_SIZE: Final = 64 * 1024
+
+#: Whether the tracer returned, and its return value or the `ExceptionInfo` of what it raised.
+Outcome = tuple[bool, Any]
+#: A finished task: process id, start and end on the monotonic clock, outcome.
+Record = tuple[int, float, float, Outcome]
+
+
+class Progress:
+    """The progress of one batch, shared between the main process and the pool processes that it forks.
+
+    There is one token for each task after the first. A record is written before the next token is taken, so
+    the number of missing tokens is the number of complete records, whenever the pool process dies.
+    """
+
+    def __init__(self) -> None:
+        self._tokens = get_context("fork").Semaphore(0)
+        self._journal = mmap.mmap(-1, _JOURNAL_SIZE)
+        self._issued = 0
+
+    def open(self, tasks: int) -> None:
+        """Allow a pool process to run ``tasks`` tasks. Called in the main process."""
+        self._take_tokens()
+        self._issued = tasks - 1
+        for _ in range(self._issued):
+            self._tokens.release()
+
+    def advance(self, record: Record, *, first: bool) -> bool:
+        """Record a finished task and return whether the next one may start. Called in the pool process."""
+        if first:
+            self._journal.seek(0)
+        try:
+            self._journal.write(pickle.dumps(record))
+        except ValueError:  # the journal is full, so this outcome becomes the job's result
+            return False
+        return self._tokens.acquire(block=False)
+
+    def stop(self) -> list[Record]:
+        """Prevent further tasks from starting; return the records of all started tasks but the last."""
+        finished = self._issued - self._take_tokens()
+        self._journal.seek(0)
+        return [pickle.load(self._journal) for _ in range(finished)]  # noqa: S301 - from our own pool process
+
+    def _take_tokens(self) -> int:
+        taken = 0
+        while self._tokens.acquire(block=False):
+            taken += 1
+        return taken
+
+
+#: Created before the pool forks.
+_progress: Final[list[Progress]] = []
+
+
+def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
+    """Run ``jobs`` in a pool process; return the elapsed seconds and the outcome of the last one that ran.
+
+    ``slot`` is the index of the batch's `Progress`; a single job needs none.
+    """
+    pid = os.getpid()
+    begin = started = time.monotonic()
+    outcome: Any
+    for job in jobs:
+        try:
+            outcome = (True, fast_trace_task(*job))
+        except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
+            outcome = (False, ExceptionInfo())
+        if not outcome[0] or outcome[1][0]:
+            outcome = _Failure(outcome)
+        now = time.monotonic()
+        if slot is None or job is jobs[-1] or now - begin > SPAN or recycling.limits.reached():
+            break
+        if not _progress[slot].advance((pid, started, now, outcome), first=job is jobs[0]):
+            break
+        recycling.limits.tasks -= 1
+        started = now
+    return now - begin, outcome
+
+
+class _Failure:
+    """An unsuccessful outcome, which can always be pickled and unpickles as an `Outcome`.
+
+    If the exception cannot be transferred, a stand-in with the same effect on the message replaces it. Only
+    the main process can tell: the exception's class may exist in the pool process alone.
+    """
+
+    def __init__(self, outcome: Outcome) -> None:
+        self._outcome = outcome
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        returned, value = self._outcome
+        info = value[1] if returned else value
+        error = exception_of(info)
+        stand_in: Exception = RuntimeError(safe_repr(error))
+        if isinstance(error, Reject):
+            stand_in = Reject(safe_repr(error.reason), error.requeue)
+        elif isinstance(error, Retry | Ignore):
+            stand_in = (Retry if isinstance(error, Retry) else Ignore)(safe_repr(error))
+        try:
+            pickled = pickle.dumps(self._outcome)
+        except Exception:  # noqa: BLE001 - an exception's `__reduce__` may raise anything
+            pickled = b""
+        return _load_failure, (pickled, returned, stand_in, info.traceback)
+
+
+def _load_failure(pickled: bytes, returned: bool, stand_in: Exception, traceback: str) -> Any:  # noqa: FBT001
+    try:
+        return pickle.loads(pickled)  # noqa: S301 - from our own pool process
+    except Exception as error:  # noqa: BLE001 - an exception's constructor may raise anything
+        info = ExceptionInfo((type(stand_in), stand_in, error.__traceback__))
+        info.traceback = traceback
+        return returned, (1, info, None) if returned else info
+
+
+@dataclass(eq=False)
+class Batch:
+    """The tasks of one job of the pool."""
+
+    slot: int | None
+    """Index of its `Progress`, which the process may write to until the job ends; None for a single task."""
+    requests: list[Any]
+    """The tasks that are not known to have finished, in order."""
+    finished: list[tuple[Any, Record]] = field(default_factory=list)
+    """The tasks that have finished and are not settled yet."""
+    settled: list[str] = field(default_factory=list)
+    """The names of the settled tasks."""
+    since: float = math.inf
+    """When a process accepted the job, on the monotonic clock."""
+
+
+class Batches:
+    """Passes the requests of a prefork worker's ``consumer`` to its pool.
+
+    ``most`` is the maximum batch size. ``ahead`` adapts the prefetch count, unless the inventory fixes it.
+    Must be created before the pool forks, and used from the main thread.
+    """
+
+    def __init__(self, consumer: Any, most: int, ahead: Ahead | None = None) -> None:
+        if not _progress:
+            _progress.extend(Progress() for _ in range(_MAX_BATCHES))
+        self._consumer = consumer
+        self._most = most
+        self._most_wait = profiles.most_wait()
+        self._ahead = ahead
+        #: The requests that wait for a process, in order.
+        self.waiting: deque[Any] = ahead.waiting if ahead else deque()
+        #: Slots of the pool that were requested and not granted yet.
+        self._asked = 0
+        #: Unused indexes into `_progress`. The oldest is reused first: a process that exceeded its time
+        #: limit is killed only after its job has ended.
+        self._free = deque(range(_MAX_BATCHES))
+        #: Task name -> expected duration in seconds.
+        self._seconds: dict[str, float] = {}
+        #: Job id -> batch.
+        self._running: dict[Any, Batch] = {}
+        #: When the last job was sent, and whether a call of `_watch` is scheduled.
+        self._sent = time.monotonic()
+        self._watches = False
+
+    def take(self, request: Any) -> None:
+        """Run ``request`` as soon as a process is idle."""
+        self.waiting.append(request)
+        self._ask()
+        if self.waiting:
+            self._watch_soon()
+
+    def synchronize(self) -> None:
+        """Stop all batches, so that Celery's worker state shows exactly the tasks that are running."""
+        # Returning unstarted tasks can start a new batch in an idle process.
+        while unsettled := [each for each in self._running.values() if each.finished or each.requests[1:]]:
+            for batch in unsettled:
+                self._again(self._stop(batch))
+
+    def withdraw(self) -> None:
+        """Stop all batches and drop the tasks that have not started: the broker redelivers them."""
+        for batch in tuple(self._running.values()):
+            self._stop(batch)
+        self.waiting.clear()
+        self._asked = 0
+
+    def requests(self) -> Iterator[Any]:
+        """Yield the requests that wait for a process or were sent to one."""
+        yield from self.waiting
+        for batch in self._running.values():
+            yield from batch.requests
+
+    def of(self, job: Any) -> list[Any]:
+        """Return the unsettled requests of the pool's ``job``; empty if it is not a batch."""
+        return self._running[job].requests if job in self._running else []
+
+    def _ask(self) -> None:
+        slots = self._consumer.controller.semaphore
+        while self._asked < min(len(self.waiting), slots.initial_value):
+            self._asked += 1
+            slots.acquire(self._begin)
+
+    def _begin(self) -> None:
+        """Send the next batch; the pool has a free slot."""
+        self._asked = max(self._asked - 1, 0)
+        if not self._free:  # the pool forgets unaccepted jobs when the connection is lost
+            for job in self._running.keys() - self._consumer.pool._pool._cache.keys():  # noqa: SLF001
+                self._release(self._running.pop(job))
+        batch = self._next_batch()
+        if not batch:
+            self._consumer.controller.semaphore.release()
+        else:
+            self._sent = time.monotonic()
+            if self._needs_own_job(batch[0]):
+                self._consumer.controller._process_task(batch[0])  # noqa: SLF001 - what Celery would have called
+            else:
+                self._send(batch)
+        self._ask()
+
+    def _next_batch(self) -> list[Any]:
+        """Remove the next batch from the waiting requests and return it."""
+        batch: list[Any] = []
+        # No more than a fair share: the busy processes may become idle long before this one does.
+        share = math.ceil(len(self.waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
+        most = min(self._most, share) if self._free else 1
+        seconds, limit = 0.0, None
+        while self.waiting and len(batch) < max(most, 1):
+            request = self.waiting[0]
+            seconds += self._seconds.get(request.type, math.inf)
+            # A redelivered task may have crashed a whole node, and would take its batch along again.
+            alone = request.delivery_info["redelivered"] or self._needs_own_job(request)
+            if batch and (alone or seconds > SPAN or self._limit_of(request) != limit):
+                break
+            self.waiting.popleft()
+            if request.revoked():
+                continue
+            batch.append(request)
+            limit = self._limit_of(request)
+            if alone:
+                break
+        return batch
+
+    def _needs_own_job(self, request: Any) -> bool:
+        """Return whether Celery must act when ``request`` starts, or `rates` republishes it instead."""
+        return bool(
+            getattr(request, "goes_alone", False)
+            or any(request.time_limits)
+            or request.task.soft_time_limit
+            or self._consumer.pool._pool.soft_timeout  # noqa: SLF001 - billiard's pool, below Celery's
+            or not request.task.acks_late
+            or request._terminate_on_ack  # noqa: SLF001 - terminated while it waited
+        )
+
+    def _limit_of(self, request: Any) -> float | None:
+        limit: float | None = request.task.time_limit or self._consumer.pool._pool.timeout  # noqa: SLF001
+        return limit
+
+    def _send(self, requests: list[Any]) -> None:
+        job: Any = None
+        batch = Batch(self._free.popleft() if len(requests) > 1 else None, requests)
+        limit = self._limit_of(requests[0])
+        if batch.slot is not None:
+            _progress[batch.slot].open(len(requests))
+
+        def accepted(pid: int, time_accepted: float) -> None:
+            batch.since = time.monotonic()
+            self._start(batch.requests[0], pid, time_accepted)
+            if len(batch.requests) > 1:
+                self._watch_soon()
+
+        def conclude() -> int:
+            # Settle later, in `finish`, when the next batch is queued: this order measured faster.
+            self._again(self._cut(batch))
+            return len(batch.settled) + len(batch.finished) + 1
+
+        def finish(outcome: Outcome) -> None:
+            self._again(self._stop(batch))
+            self._running.pop(job, None)
+            self._release(batch)
+            self._settle(batch.requests[0], outcome)
+            if not self.waiting:  # the prefetch may have to grow, and a process would wait for the timer
+                resize.fit_prefetch(self._consumer)
+
+        def returned(result: tuple[float, Outcome]) -> None:
+            finish(result[1])
+            self._measured([*batch.settled, batch.requests[0].type], result[0])
+
+        def timed_out(soft: bool, timeout: float) -> None:  # noqa: FBT001, ARG001 - billiard's signature
+            self._notify(batch.requests[0], batch.requests[0].on_timeout, soft, limit)
+
+        # The payload is decoded already, so the process need not decode it again.
+        jobs = [(each.type, each.id, each.request_dict, each._payload, None, None) for each in requests]  # noqa: SLF001
+        result = self._consumer.pool.apply_async(
+            run,
+            args=(batch.slot, jobs),
+            accept_callback=accepted,
+            callback=returned,
+            error_callback=lambda why: finish((False, why)),
+            timeout_callback=timed_out,
+            # No task starts after SPAN, so the last one gets its full time limit.
+            timeout=limit + SPAN if limit and len(requests) > 1 else limit,
+            correlation_id=requests[0].id,
+        )
+        if result is None:  # the pool is closed; the broker requeues the messages when the connection closes
+            self._release(batch)
+        else:
+            job = result._job  # noqa: SLF001
+            result.conclude = conclude  # for `replacement.Pool.on_job_ready`
+            self._running[job] = batch
+
+    def _release(self, batch: Batch) -> None:
+        if batch.slot is not None:
+            self._free.append(batch.slot)
+            batch.slot = None
+
+    def _cut(self, batch: Batch) -> list[Any]:
+        """Reduce ``batch`` to its last started task, and return the later tasks."""
+        if batch.slot is None or len(batch.requests) == 1:
+            return []
+        # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
+        requests, batch.requests = batch.requests, batch.requests[:1]
+        records = _progress[batch.slot].stop()
+        count = len(records)
+        batch.finished = list(zip(requests, records, strict=False))
+        batch.requests = [requests[count]]
+        return requests[count + 1 :]
+
+    def _stop(self, batch: Batch) -> list[Any]:
+        """Do what `_cut` does, and settle the tasks that have finished."""
+        unstarted = self._cut(batch)
+        finished, batch.finished = batch.finished, []
+        for request, (pid, started, _, outcome) in finished:
+            batch.settled.append(request.type)
+            self._start(request, pid, started)
+            self._settle(request, outcome)
+        if finished:
+            pid, _, ended, _ = finished[-1][1]
+            self._start(batch.requests[0], pid, ended)
+        return unstarted
+
+    def _start(self, request: Any, pid: int, started: float) -> None:
+        if request.time_start is None:
+            try:
+                request.on_accepted(pid, started)
+            except Exception:
+                logger.exception("cannot report the start of task %s[%s]", request.name, request.id)
+
+    def _settle(self, request: Any, outcome: Outcome) -> None:
+        # Otherwise it was terminated, or cancelled because the broker redelivers its message.
+        if not (request.acknowledged or request._already_cancelled or request._already_revoked):  # noqa: SLF001
+            returned, value = outcome
+            self._notify(request, request.on_success if returned else request.on_failure, value)
+
+    def _notify(self, request: Any, callback: Callable[..., Any], *args: Any) -> None:
+        """Call one of Celery's callbacks for ``request``; an error does not affect the rest of its batch."""
+        try:
+            self._consumer.guard.kept(request, callback)(*args)
+        except self._consumer.guard.connection_trouble as error:  # the read loop sees it too
+            logger.warning("cannot settle task %s[%s]: %r", request.name, request.id, error)
+
+    def _again(self, requests: list[Any]) -> None:
+        """Put ``requests``, which were sent to a process but not started, back at the head of the line."""
+        if self._consumer.blueprint.state != bootsteps.RUN:
+            requeue.requeue(self._consumer, requests)
+        elif requests:
+            self.waiting.extendleft(reversed(requests))
+            self._ask()
+            self._watch_soon()
+
+    def _measured(self, names: list[str], seconds: float) -> None:
+        """Update the expected durations with a batch of tasks that took ``seconds`` in total."""
+        if self._ahead:
+            self._ahead.ran(len(names), seconds)
+        mean = seconds / len(names)
+        for name in names:
+            before = self._seconds.get(name, mean)
+            self._seconds[name] = before + _WEIGHT * (mean - before)
+
+    def _watch_soon(self) -> None:
+        if not self._watches:
+            self._watches = True
+            self._consumer.timer.call_after(self._most_wait, self._watch)
+
+    def _watch(self) -> None:
+        """Move tasks that wait behind an unexpectedly long task to another process or node."""
+        self._watches = False
+        if self._consumer.blueprint.state != bootsteps.RUN:  # during shutdown another thread fires timers
+            return
+        latest = time.monotonic() - self._most_wait
+        for batch in [each for each in self._running.values() if each.since < latest]:
+            self._again(self._stop(batch))
+        if self.waiting and self._sent < latest and self._ahead:
+            # In the loop, not in this timer: the hub swallows a timer's errors, so a channel that the broker
+            # closes meanwhile would stay without consumers. The loop also reads pending results first.
+            self._consumer.call_soon(self._give_back)
+        if self.waiting or any(len(batch.requests) > 1 for batch in self._running.values()):
+            self._watch_soon()
+
+    def _give_back(self) -> None:
+        if self.waiting and self._sent < time.monotonic() - self._most_wait and self._ahead:
+            self._ahead.give_back()

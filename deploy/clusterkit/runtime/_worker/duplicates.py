@@ -1,0 +1,64 @@
+"""Skip a redelivered message if the same publish has already succeeded.
+
+This replaces ``worker_deduplicate_successful_tasks``, which compares only task ids (Celery 5.7). When in
+doubt, the task runs: delivery is at least once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import states
+from celery.app.task import Context, get_actual_ignore_result
+from celery.utils.log import get_logger
+
+from clusterkit.runtime._config import publish_ids
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._store import backend as results
+
+if TYPE_CHECKING:
+    import logging
+    from collections.abc import Mapping
+
+logger: logging.Logger = get_logger(__name__)
+
+#: Task id and publish time of this process's latest successes, for tasks that store no result. The length is
+#: that of Celery's own list (``SUCCESSFUL_MAX``).
+_recent: Final[deque[tuple[str, float | None]]] = deque(maxlen=1_000)
+
+
+def record_success(task_id: str, request: Mapping[str, Any]) -> None:
+    """Remember that the task of ``request`` has succeeded in this process."""
+    _recent.append((task_id, request.get(SENT)))
+
+
+def skip(task: Any, task_id: str, request: Mapping[str, Any]) -> bool:
+    """Return whether ``request`` is a duplicate that must not run. Only a redelivery queries the store.
+
+    Raises:
+        redis.exceptions.RedisError: the result store answered with a permanent error.
+    """
+    if not (request.get("delivery_info") or {}).get("redelivered") or request.get(SENT) is None:
+        return False
+    context = Context(request, id=task_id)
+    remembered = get_actual_ignore_result(task, context) and (task_id, request[SENT]) in _recent
+    if not (remembered or _finish_from_store(task.backend, context)):
+        return False
+    logger.info("Task %s[%s] is skipped: this message has already succeeded", task.name, task_id)
+    return True
+
+
+def _finish_from_store(backend: Any, request: Context) -> bool:
+    """Return whether the success of ``request`` is stored, and if so count it in its chord."""
+    if not isinstance(backend, results.Backend):
+        return False
+    stored = backend.get_task_meta(request.id, cache=False)
+    if not publish_ids.succeeded(request, stored):
+        return False
+    if (request.callbacks or request.chain) and not stored.get("children"):
+        return False  # no proof that the callbacks were sent: the task may have stored its state itself
+    if request.chord:
+        # The first run may have ended between storing the result and counting it. No part counts twice.
+        backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
+    return True

@@ -1,0 +1,85 @@
+"""Keep a task's ``redelivered`` flag false when its message was only requeued before the task started.
+
+RabbitMQ sets the flag on every message that it delivers again. A node requeues prefetched messages whenever
+they wait behind a long task, so task code could not tell a rerun from a first run. The node therefore records
+each such delivery in the result store, and the node that starts the task clears the flag if all earlier
+deliveries are recorded. Without a record, for example while the store is down, the flag stays set.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.utils.log import get_logger
+from redis.exceptions import RedisError
+
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._store import backend
+from clusterkit.runtime._util.backoff import Pause
+
+if TYPE_CHECKING:
+    import logging
+    from collections.abc import Mapping, Sequence
+
+    from celery import Celery
+
+logger: logging.Logger = get_logger(__name__)
+
+#: Key prefix of the lists of delivery numbers; within the workers' permissions at the store.
+PREFIX: Final = "clusterkit:executions:requeued:"
+#: Seconds until a record expires. A requeued message returns to the head of its queue.
+_EXPIRES: Final = 86_400
+#: Seconds that the main process waits for the store.
+_TIMEOUT: Final = 1.0
+
+
+class Requeues:
+    """Records the deliveries that a worker of ``app`` requeues without starting their tasks."""
+
+    def __init__(self, app: Celery) -> None:
+        cluster = app.conf.get("clusterkit_cluster_file")
+        self._store = cluster and backend.client(cluster, patience=0, timeout=_TIMEOUT)
+        self._pause = Pause()
+
+    def record(self, requests: Sequence[Any]) -> None:
+        """Record that ``requests`` have not started; call before requeueing them. Store errors are logged."""
+        if not (requests and self._store and self._pause.is_over()):
+            return
+        try:
+            with self._store.pipeline(transaction=False) as commands:
+                for request in (each.request_dict for each in requests):
+                    commands.rpush(_key(request), _earlier_deliveries(request))
+                    commands.expire(_key(request), _EXPIRES)
+                commands.execute()
+        except (RedisError, OSError) as error:
+            self._pause.begin()
+            logger.warning("%d requeued tasks will have `redelivered` set: %s", len(requests), error)
+        else:
+            self._pause.forget()
+
+
+def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
+    """Clear ``redelivered`` in a ``request`` that is about to start, if no earlier delivery of it started."""
+    earlier = _earlier_deliveries(request)
+    if not earlier or not isinstance(app.backend, backend.Backend):
+        return
+    try:
+        with app.backend.hasty_client.pipeline(transaction=False) as commands:
+            commands.lrange(_key(request), 0, -1)
+            commands.delete(_key(request))
+            recorded, _ = commands.execute()
+    except (RedisError, OSError):
+        return
+    if len(set(recorded)) == earlier:
+        request["delivery_info"]["redelivered"] = False
+
+
+def _key(request: Mapping[str, Any]) -> str:
+    return f"{PREFIX}{request['id']}:{request.get('retries')}:{request.get(SENT)}"
+
+
+def _earlier_deliveries(request: Mapping[str, Any]) -> int:
+    if not (request.get("delivery_info") or {}).get("redelivered"):
+        return 0  # the headers may have been copied from another message
+    # From RabbitMQ 4.3, only the second header counts every delivery.
+    return max(int(request.get(name) or 0) for name in ("x-delivery-count", "x-acquired-count"))

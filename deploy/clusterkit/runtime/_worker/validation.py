@@ -1,0 +1,413 @@
+"""What a task message must be: one table of all that a worker, its pools and the result store read of it.
+
+Celery 5.7 looks at little of this when a message arrives. A wrong type then comes to light anywhere: in the
+main process, which ends, and after it the next worker's; or in a greenlet, which ends without a word and
+leaves its message unacknowledged for ever. So all of it is checked before Celery sees the message.
+
+What Celery itself would run passes: anything may be missing or null, and unknown headers are the app's own.
+So does what Celery tolerates from clients in other languages, such as ``[]`` for an empty object. Where a
+harmless value has the wrong type, it is converted (`_CONVERSIONS`).
+Sources: Celery's message protocol (docs.celeryq.dev, internals/protocol, versions 1 and 2), and what celery
+5.7 reads in ``worker/request.py``, ``worker/strategy.py``, ``app/task.py:Context`` and ``app/trace.py``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+from collections.abc import Callable, Mapping
+from datetime import MAXYEAR, datetime
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.app.task import Context
+from celery.canvas import Signature
+from celery.utils.time import maybe_iso8601
+
+from clusterkit.runtime._compat.properties import UNREADABLE
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config.publish_ids import FIRST_SENT
+from clusterkit.runtime._worker import rates
+
+if TYPE_CHECKING:
+    from kombu import Message
+
+#: args, kwargs and embed (callbacks, errbacks, chain, chord) of message protocol 2.
+BODY_PARTS: Final = 3
+#: Characters of an id: it becomes the correlation id of what the task publishes, a short string of AMQP.
+LONGEST_ID: Final = 255
+#: Seconds: no thread of Python waits longer (292 years), and no timer of a pool needs to.
+LONGEST_LIMIT: Final = threading.TIMEOUT_MAX
+#: Years between which a time can be moved into any time zone; Python's calendar ends a year further.
+FIRST_YEAR, LAST_YEAR = 2, 9998
+#: What a signature may nest; Celery goes through it by recursion.
+DEEPEST: Final = 100
+
+_Rule = Callable[[Any], str]
+
+
+class MalformedTaskError(ValueError):
+    """A message names a task and does not carry one, or names none."""
+
+
+def _kind(value: Any) -> str:
+    """Return what ``value`` is, as JSON calls it."""
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return "true or false"
+    if isinstance(value, (int, float)):
+        return "a number"
+    kinds = {str: "text", list: "a list", tuple: "a list", dict: "an object", bytes: "bytes"}
+    return next((word for kind, word in kinds.items() if isinstance(value, kind)), type(value).__name__)
+
+
+def _none_or(rule: _Rule) -> _Rule:
+    return lambda value: "" if value is None else rule(value)
+
+
+def _empty_or(rule: _Rule) -> _Rule:
+    """For a field that Celery only reads if it is true: null, [], {}, "", 0 and false all mean none."""
+    return lambda value: rule(value) if value else ""
+
+
+def _text(value: Any) -> str:
+    if type(value) is str and value.isascii():
+        return ""
+    if not isinstance(value, str):
+        return f"must be text, not {_kind(value)}"
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        return "must be text that can be written as UTF-8"
+    return ""
+
+
+def _id(value: Any) -> str:
+    problem = _text(value)
+    if problem or 0 < len(value) <= LONGEST_ID / 4 or 0 < len(value.encode()) <= LONGEST_ID:
+        return problem
+    return f"must have 1 to {LONGEST_ID} bytes, not {len(value.encode())}"
+
+
+def _number(value: Any) -> str:
+    # JSON of other languages may have 1.0 for 1.
+    is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+    if isinstance(value, bool) or not is_whole:
+        return f"must be a whole number, not {_kind(value)}"
+    return "" if 0 <= value < 2**63 else "must be from 0 to 2^63 - 1"
+
+
+def _seconds(value: Any) -> str:
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        return f"must be a number of seconds, not {_kind(value)}"
+    if not (math.isfinite(value) and 0 <= value <= LONGEST_LIMIT):
+        return f"must be from 0 to {LONGEST_LIMIT:.0f} seconds"
+    return ""
+
+
+def _limits(value: Any) -> str:
+    if not isinstance(value, (list, tuple)) or len(value) != len(("hard", "soft")):
+        return "must be [hard, soft]"
+    problems = [_none_or(_seconds)(limit) for limit in value]
+    return next((f"[hard, soft] {problem}" for problem in problems if problem), "")
+
+
+def _time(value: Any, last_year: int = LAST_YEAR) -> str:
+    try:
+        time = maybe_iso8601(value) if isinstance(value, (str, datetime)) else None
+    except (ValueError, OverflowError):
+        time = None
+    if not isinstance(time, datetime):
+        return f"must be a time in ISO 8601, not {_kind(value)}"
+    if not FIRST_YEAR <= time.year <= last_year:
+        return f"must be in a year from {FIRST_YEAR} to {last_year}"
+    return ""
+
+
+def _end(value: Any) -> str:
+    # Python's datetime.max and .NET's MaxValue mean never.
+    return _time(value, MAXYEAR)
+
+
+def _bool(value: Any) -> str:
+    return "" if isinstance(value, bool) else f"must be true or false, not {_kind(value)}"
+
+
+def _object(value: Any) -> str:
+    if not isinstance(value, dict):
+        return f"must be an object, not {_kind(value)}"
+    return "" if all(not _text(key) for key in value) else "must be an object whose names are text"
+
+
+def _list(value: Any) -> str:
+    return "" if isinstance(value, (list, tuple)) else f"must be a list, not {_kind(value)}"
+
+
+def _args(value: Any) -> str:
+    # Celery unpacks any iterable, but the names of an object or the letters of a text are nobody's arguments.
+    return "" if value in ({}, "") else _list(value)
+
+
+def _list_of(rule: _Rule) -> _Rule:
+    def check(value: Any) -> str:
+        problem = _list(value)
+        if problem:
+            return problem
+        problems = ((number, rule(item)) for number, item in enumerate(value))
+        return next((f"[{number}] {problem}" for number, problem in problems if problem), "")
+
+    return check
+
+
+def _signature(value: Any, depth: int = 0) -> str:
+    """Check a task that is called later; those that it consists of (a chain, a group, a chord) as well."""
+    problem = _object(value)
+    if problem:
+        return problem
+    if depth > DEEPEST:
+        return f"must not be nested more than {DEEPEST} times"
+    problem = _first(_SIGNATURE, value) or ("" if value.get("task") else "must name a task")
+    return problem or _nested(value.get("kwargs") or {}, depth + 1)
+
+
+def _nested(kwargs: Mapping[str, Any], depth: int) -> str:
+    for name in ("tasks", "header", "body"):
+        parts = kwargs.get(name)
+        for part in parts if isinstance(parts, (list, tuple)) else [parts]:
+            # A task of the app may have an argument of this name: only what looks like a signature is one.
+            if isinstance(part, dict) and "task" in part and "subtask_type" in part:
+                problem = _signature(part, depth)
+                if problem:
+                    return f"{name}: {problem}"
+    return ""
+
+
+def _signature_type(value: Any) -> str:
+    return "" if value in _signature_types() else "must be a kind of signature that Celery has"
+
+
+@cache
+def _signature_types() -> frozenset[str]:
+    return frozenset(Signature.TYPES)
+
+
+def _reserved(_: Any) -> str:
+    return "must not be there: the worker sets it"
+
+
+_SIGNATURE: Final[dict[str, _Rule]] = {
+    "task": _text,
+    "args": _none_or(_args),
+    "kwargs": _empty_or(_object),
+    "options": _none_or(_object),
+    "subtask_type": _empty_or(lambda value: _text(value) or _signature_type(value)),
+}
+#: Numbers that Celery counts on.
+_WHOLE: Final = ("retries", "group_index", "replaced_task_nesting")
+_SIGNATURES: Final = _empty_or(_list_of(_signature))
+
+#: Name -> what it must be, of all that is read: of the headers, of the third part of the body (Celery puts
+#: both into one namespace), and of the body of protocol 1.
+FIELDS: Final[dict[str, _Rule]] = {
+    "task": lambda value: _text(value) or ("" if value else "must not be empty"),
+    "id": _id,
+    "root_id": _none_or(_text),
+    "parent_id": _none_or(_text),
+    "group": _none_or(_text),
+    "taskset": _none_or(_text),
+    "group_index": _none_or(_number),
+    "lang": _none_or(_text),
+    "meth": _none_or(_text),
+    "shadow": _none_or(_text),
+    "origin": _none_or(_text),
+    "argsrepr": _none_or(_text),
+    "kwargsrepr": _none_or(_text),
+    "compression": _none_or(_text),
+    "eta": _none_or(_time),
+    "expires": _none_or(_end),
+    "utc": _none_or(_bool),
+    "retries": _none_or(_number),
+    "timelimit": _none_or(_limits),
+    "replaced_task_nesting": _none_or(_number),
+    "ignore_result": _none_or(_bool),
+    "stamped_headers": _none_or(_list_of(_text)),
+    "stamps": _none_or(_object),
+    "headers": _none_or(_object),
+    "callbacks": _SIGNATURES,
+    "errbacks": _SIGNATURES,
+    "chain": _SIGNATURES,
+    "chord": _empty_or(_signature),
+    "x-delivery-count": _none_or(_number),
+    "x-acquired-count": _none_or(_number),
+    rates.TURN: _none_or(_seconds),
+    rates.DELIVERIES: _none_or(_number),
+    SENT: _none_or(_seconds),
+    FIRST_SENT: _none_or(_seconds),
+}
+#: What the worker sets itself, and what the third part of the body would put something else in the place of.
+SET_BY_WORKER: Final = frozenset(
+    {
+        *("id", "task", "args", "kwargs", "properties", "reply_to", "correlation_id", "hostname"),
+        *(
+            "delivery_info",
+            "is_eager",
+            "called_directly",
+            "loglevel",
+            "logfile",
+            "time_limit",
+            "soft_time_limit",
+        ),
+    }
+)
+#: Methods of Celery's request that it is asked by, which a header of the same name would hide.
+METHODS: Final = frozenset(name for name, value in vars(Context).items() if callable(value)) - {
+    "update",
+    "clear",
+}
+_HEADERS: Final = {**FIELDS, **dict.fromkeys(METHODS, _reserved)}
+_EMBED: Final = {**_HEADERS, **dict.fromkeys(SET_BY_WORKER, _reserved)}
+_PARTS: Final = {"args": _args, "kwargs": _object, "embed": _empty_or(_object)}
+_PROTOCOL_1: Final = {**_HEADERS, **{name: _PARTS[name] for name in ("args", "kwargs")}}
+#: What may be missing, but not null.
+_NEVER_NULL: Final = frozenset(
+    name for rules in (_EMBED, _PARTS, _PROTOCOL_1) for name, rule in rules.items() if rule(None)
+)
+
+
+def _decoded(value: Any) -> Any:
+    return value.decode() if isinstance(value, bytes) else value
+
+
+def _as_text(value: Any) -> str | None:
+    return str(_decoded(value)) if value else None
+
+
+def _as_number(value: Any) -> int | None:
+    return int(value) if isinstance(value, (str, bytes)) and value else value or None
+
+
+def _as_eta(value: Any) -> Any:
+    # Go's zero time and .NET's MinValue mean that there is none.
+    text = _decoded(value)
+    return None if str(text).startswith("0001-01-01") else text
+
+
+#: Name -> what converts a value that fails its rule in `FIELDS`; None removes the field. Not for the third
+#: part of the body: a pool process decodes that again.
+_CONVERSIONS: Final[dict[str, Callable[[Any], Any]]] = {
+    **dict.fromkeys(("root_id", "parent_id", "group", "taskset"), _as_text),
+    **dict.fromkeys(("lang", "meth", "shadow", "origin", "argsrepr", "kwargsrepr"), _as_text),
+    **dict.fromkeys(_WHOLE, _as_number),
+    **dict.fromkeys(("utc", "ignore_result"), bool),
+    **dict.fromkeys(
+        ("timelimit", "stamped_headers", "stamps", "headers", "compression"), lambda value: value or None
+    ),
+    "id": _decoded,
+    "eta": _as_eta,
+}
+
+
+def check(message: Message) -> None:
+    """Raise unless ``message`` is one that Celery can take; one that names no task is Celery's to reject.
+
+    This looks into the body, and the message keeps what it found: a good one costs this process no second
+    decoding.
+
+    Raises:
+        MalformedTaskError: it is none; says which field is not as it must be.
+        Exception: the body cannot be decoded; a decoder may raise anything.
+    """
+    headers = message.headers or {}
+    if UNREADABLE in headers:
+        raise MalformedTaskError(f"the headers cannot be read: {headers[UNREADABLE]}")
+    _check_fields("header", _HEADERS, headers)
+    payload = message.payload
+    if "task" in headers:
+        if "id" not in headers:
+            raise MalformedTaskError("header id is missing")
+        if isinstance(payload, dict):  # a hybrid of protocols 1 and 2
+            if "args" not in payload:
+                raise MalformedTaskError("the body is an object without args")
+            _check_protocol_1(payload)
+        else:
+            _check_protocol_2(payload)
+    elif isinstance(payload, dict) and "task" in payload:
+        if "id" not in payload:
+            raise MalformedTaskError("id is missing in the body")
+        _check_protocol_1(payload)
+
+
+def explain(message: Message, error: Exception) -> Exception:
+    """Return why ``message`` could not be decoded: ``error``, or the header that it comes from."""
+    headers = message.headers or {}
+    problem = _first(_HEADERS, headers)
+    if problem:
+        return MalformedTaskError(f"header {problem}")
+    if isinstance(error, KeyError) and headers.get("compression"):
+        return MalformedTaskError(
+            f"header compression names none that the worker has: {headers['compression']}"
+        )
+    return error
+
+
+def _check_protocol_1(body: dict[str, Any]) -> None:
+    _check_fields("in the body,", _PROTOCOL_1, body)
+
+
+def _check_fields(where: str, rules: Mapping[str, _Rule], fields: dict[str, Any]) -> None:
+    if _first(rules, fields):
+        _convert(fields)
+        _raise_for(where, _first(rules, fields))
+    _simplify(fields)
+
+
+def _convert(fields: dict[str, Any]) -> None:
+    for name in _CONVERSIONS.keys() & fields.keys():
+        if fields[name] is not None and FIELDS[name](fields[name]):
+            with contextlib.suppress(ValueError):  # it stays as it is, and is refused
+                fields[name] = _CONVERSIONS[name](fields[name])
+            if fields[name] is None:
+                del fields[name]
+
+
+def _simplify(fields: dict[str, Any]) -> None:
+    """Write what passed the check as Celery can use it: 1.0 as 1, and no end for one that is never."""
+    for name in _WHOLE:
+        if isinstance(fields.get(name), float):
+            fields[name] = int(fields[name])
+    expires = fields.get("expires")
+    # East of UTC the last day of Python's calendar cannot be moved into the app's time zone.
+    if expires and str(expires).startswith(str(MAXYEAR)):
+        fields["expires"] = None
+
+
+def _check_protocol_2(body: Any) -> None:
+    if not isinstance(body, (list, tuple)) or len(body) != BODY_PARTS:
+        raise MalformedTaskError(f"the body must be [args, kwargs, embed], not {_kind(body)}")
+    args, kwargs, embed = body
+    _raise_for("", _first(_PARTS, {"args": args, "kwargs": kwargs, "embed": embed}))
+    _raise_for("in the third part of the body,", _first(_EMBED, embed or {}))
+
+
+def _first(rules: Mapping[str, _Rule], values: Mapping[Any, Any]) -> str:
+    """Return the first problem, with the field's name; empty if there is none.
+
+    This runs for each message: most fields are null, which most may be, and no function is called for these.
+    """
+    for name, value in values.items():
+        rule = rules.get(name)
+        if rule is None:
+            if _text(name):
+                return "names must be text"
+        elif value is not None or name in _NEVER_NULL:
+            problem = rule(value)
+            if problem:
+                return f"{name} {problem}"
+    return ""
+
+
+def _raise_for(where: str, problem: str) -> None:
+    if problem:
+        raise MalformedTaskError(f"{where} {problem}".strip())

@@ -1,0 +1,1 @@
+"""Entry points of the scheduler, exporter and dead-letter notifier."""

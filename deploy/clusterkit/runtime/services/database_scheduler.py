@@ -1,0 +1,78 @@
+"""The schedule that django-celery-beat keeps in the app's database, with the lock that redbeat has.
+
+Without one each scheduler would send every task.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from celery.utils.log import get_logger
+from django.conf import settings
+from django.db import DatabaseError, InterfaceError
+from django.utils import timezone
+from django_celery_beat.schedulers import DatabaseScheduler as Unlocked
+from redbeat.schedulers import ensure_conf
+
+from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, ClockCheck
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+_log = get_logger("celery.beat")
+
+
+class DatabaseScheduler(Unlocked):
+    """Of several schedulers the one with the lock sends tasks. Redbeat asks for the lock when beat starts."""
+
+    lock: Any = None
+    _heap: Any
+
+    def __init__(self, app: Celery, **options: Any) -> None:
+        ensure_conf(app)
+        self._clock_check = ClockCheck()
+        self.lock_key = app.redbeat_conf.lock_key
+        self.lock_timeout = app.redbeat_conf.lock_timeout
+        super().__init__(app, **options)
+        # What ran is written down before the next look, not after three minutes: whoever takes over would run
+        # it again.
+        self.sync_every_tasks = 1
+
+    def tick(self, *arguments: Any, **options: Any) -> float:
+        """Send what is due; return the seconds until the next look."""
+        now = datetime.now(UTC)
+        set_back = now < self._clock_check.last
+        if self._clock_check.is_due(now) and (self._reset_future_times(now) or set_back):
+            self._heap = None
+        if self._heap is None:  # the first time: another one may have been active for days meanwhile
+            self._initial_read = True
+        self.lock.extend(int(self.lock_timeout))
+        seconds: float = super().tick(*arguments, **options)
+        return seconds
+
+    def _reset_future_times(self, now: datetime) -> int:
+        """Make entries whose last run is in the future count as just run; return how many there were.
+
+        An entry that never ran counts from its last change. If it has a last run anyway, a program has set
+        that to postpone it.
+        """
+        if not getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True):
+            now = now.replace(tzinfo=None)
+        rows, changed_now = self.Model.objects, timezone.now()
+        try:
+            ran = rows.filter(total_run_count__gt=0, last_run_at__gt=now + CLOCK_TOLERANCE)
+            new = rows.filter(last_run_at=None, date_changed__gt=changed_now + CLOCK_TOLERANCE)
+            count: int = ran.update(last_run_at=now) + new.update(date_changed=changed_now)
+        except (DatabaseError, InterfaceError) as error:
+            _log.warning("beat: cannot check for last runs in the future; next try in a minute: %s", error)
+            return 0
+        if count:
+            _log.warning("beat: the last run of %d entries is in the future; they count as just run", count)
+        return count
+
+    def close(self) -> None:
+        """Write down what ran, and let another scheduler take over."""
+        super().close()
+        if self.lock and self.lock.owned():
+            self.lock.release()

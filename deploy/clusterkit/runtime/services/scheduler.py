@@ -1,0 +1,180 @@
+"""The scheduler: redbeat, which keeps the schedule and a lock in the result store, with times counted in UTC.
+
+Redbeat 2.4 adds the time until the next run to a local time, and stores local times without saying which of
+the two hours of an autumn night is meant: schedules go silent, or run all the time. And it stores every
+schedule as a plain interval or crontab, whatever its class decides.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from celery.schedules import BaseSchedule, crontab, schedstate, schedule
+from celery.utils.log import get_logger
+from celery.utils.time import maybe_make_aware
+from kombu.utils.encoding import bytes_to_str
+from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
+from redbeat.schedulers import get_redis
+from redbeat.schedules import rrule
+
+from clusterkit.runtime._compat.crontabs import BEGIN
+from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
+
+if TYPE_CHECKING:
+    from celery import Celery
+    from celery.beat import Scheduler as BeatScheduler
+
+_log = get_logger("celery.beat")
+
+#: An entry's option: seconds after which a run that was missed is left out.
+STARTING_DEADLINE: Final = "starting_deadline"
+#: The scheduler looks every 5 s. With less than twice that, a run that is a little late would be left out.
+_SHORTEST_DEADLINE: Final = 10
+#: Stored for a schedule that only the app has: whoever knows no more than the store never runs it.
+_NEVER: Final = timedelta(days=36_500)
+
+
+def last_run_in_future(store: Any, now: datetime) -> list[str]:
+    """Return the entries whose last run a scheduler has recorded as over `CLOCK_TOLERANCE` after ``now``.
+
+    A program may postpone an entry of its own with such a time; that one has no run count, and is left out.
+
+    Raises:
+        redis.exceptions.RedisError: ``store`` does not answer.
+    """
+    keys = [bytes_to_str(key) for key in store.zrangebyscore(DUE, 0, "+inf")]
+    if not keys:
+        return []
+    with store.pipeline(transaction=False) as commands:
+        commands.smembers(STATICS)
+        for key in keys:
+            commands.hget(key, "meta")
+        statics, *stored = commands.execute()
+    of_the_app = {bytes_to_str(name) for name in statics}
+    found = []
+    for key, text in zip(keys, stored, strict=True):
+        name, meta = key.removeprefix(PREFIX), RedBeatSchedulerEntry.decode_meta(text)
+        by_scheduler = name in of_the_app or "total_run_count" in meta
+        if by_scheduler and (meta["last_run_at"] or BEGIN) > now + CLOCK_TOLERANCE:
+            found.append(name)
+    return found
+
+
+class Entry(RedBeatSchedulerEntry):
+    """An entry of the schedule. Its times are in UTC."""
+
+    @classmethod
+    def from_key(cls, key: str, app: Celery) -> Self:
+        """Return the entry that is stored as ``key``; a schedule that cannot be stored is the app's."""
+        entry: Self = super().from_key(key, app=app)
+        given = dict(app.conf.beat_schedule.get(entry.name, {})).get("schedule")
+        if isinstance(given, BaseSchedule):
+            given.app = app
+            if _is_only_in_the_app(given):
+                entry.schedule = given
+        return entry
+
+    def save(self) -> Self:
+        """Store the entry."""
+        if not _is_only_in_the_app(self.schedule):
+            super().save()
+            return self
+        type(self)(**dict(self, schedule=schedule(_NEVER))).save()
+        get_redis(self.app).zadd(self.app.redbeat_conf.schedule_key, {self.key: self.score})
+        return self
+
+    def default_now(self) -> datetime:
+        """Return the present time."""
+        now: datetime = maybe_make_aware(super().default_now())
+        return now.astimezone(UTC)
+
+    _default_now = default_now
+
+    @property
+    def due_at(self) -> datetime | None:
+        """When the scheduler has to look at the entry next; None for never."""
+        if self.last_run_at is None:
+            return self.default_now()
+        if _is_only_in_the_app(self.schedule):
+            return BEGIN  # each time: nobody but its `is_due` knows
+        remaining = self.schedule.remaining_estimate(self.last_run_at)
+        # Not "now" for an overdue entry: a standby scheduler with a wrong clock stores this time, too.
+        return None if remaining is None else max(self.default_now() + remaining, BEGIN)
+
+    def is_due(self) -> schedstate:
+        """Return whether to run it now, and the seconds until the next look."""
+        if not self.enabled:
+            return super().is_due()
+        try:
+            # Celery's own scheduler gives the time of the last run in the app's time zone.
+            state = self.schedule.is_due((self.last_run_at or BEGIN).astimezone(self.schedule.tz))
+            return self._unless_too_late(state) if state[0] and self.last_run_at else state
+        except Exception:  # noqa: BLE001 - it is the app's code; the others' turn comes all the same
+            _log.exception("beat: cannot tell when %r is due", self.name)
+            return schedstate(is_due=False, next=None)
+
+    def _unless_too_late(self, state: schedstate) -> schedstate:
+        deadline = self.options.get(STARTING_DEADLINE)
+        if deadline is None or _is_only_in_the_app(self.schedule):
+            return state
+        deadline = timedelta(seconds=max(deadline, _SHORTEST_DEADLINE))
+        now = self.default_now()
+        wait: timedelta | None
+        if isinstance(self.schedule, schedule):
+            late = (now - self.last_run_at) % self.schedule.run_every
+            too_late, wait = late > deadline, self.schedule.run_every - late
+        else:
+            wait = self.schedule.remaining_estimate(now - deadline)  # for the next, not for one that is past
+            too_late = wait is None or wait > timedelta(0)
+        return schedstate(is_due=False, next=wait and wait.total_seconds()) if too_late else state
+
+
+class Scheduler(RedBeatScheduler):
+    """Redbeat with the kit's entries."""
+
+    Entry = Entry
+
+    def __init__(self, app: Celery, **options: Any) -> None:
+        self._clock_check = ClockCheck()
+        super().__init__(app, **options)
+
+    def tick(self, *args: Any, **options: Any) -> float:
+        """Send what is due; return the seconds until the next look."""
+        now = maybe_make_aware(self.app.now()).astimezone(UTC)
+        if self._clock_check.is_due(now):
+            for name in last_run_in_future(get_redis(self.app), now):
+                _log.warning("beat: the last run of %r is in the future; it now counts as just run", name)
+                with contextlib.suppress(KeyError):  # it was deleted meanwhile
+                    entry = self.Entry.from_key(PREFIX + name, app=self.app)
+                    entry.next(last_run_at=now, only_update_last_run_at=True)
+        seconds: float = super().tick(*args, **options)
+        return seconds
+
+    def reserve(self, entry: RedBeatSchedulerEntry) -> RedBeatSchedulerEntry:
+        """Note that ``entry`` runs now; return it with the options of its task alone."""
+        reserved = super().reserve(entry)
+        reserved.options = {name: value for name, value in entry.options.items() if name != STARTING_DEADLINE}
+        return reserved
+
+
+def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
+    """Return the scheduler of ``app``: that of django-celery-beat where a Django project has it installed."""
+    django = sys.modules.get("django.apps")
+    if django and django.apps.ready and django.apps.is_installed("django_celery_beat"):
+        from clusterkit.runtime.services.database_scheduler import DatabaseScheduler  # noqa: PLC0415 - few have Django
+
+        return DatabaseScheduler(app, **options)
+    return Scheduler(app, **options)
+
+
+def _is_only_in_the_app(given: Any) -> bool:
+    """True when redbeat would store something else: a class, a clock or a time zone of its own is lost."""
+    kind = type(given)
+    return (
+        kind not in {schedule, crontab, rrule}
+        or given.nowfun is not None
+        or (kind is crontab and given.tz != given.app.timezone)
+    )

@@ -1,0 +1,147 @@
+"""An app is built whatever shape its project has, and what cannot be built is refused with what would do."""
+
+from __future__ import annotations
+
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from clusterkit.ops.build import app_wheel, repository
+from clusterkit.ops.build.app_wheel import App
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.model import app_source
+
+PACKAGE = """
+[build-system]
+requires = ["uv_build"]
+build-backend = "uv_build"
+[project]
+name = "shop"
+version = "1"
+"""
+
+
+def make(folder: Path, source: str, name: str = "shop.worker") -> App:
+    return app_wheel.make(app_source(source, folder), name, folder / "made")
+
+
+def write(folder: Path, **files: str) -> None:
+    """Write files; in their names a dot before the last is a slash, as in Python."""
+    for name, text in files.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+
+
+def git(folder: Path, *arguments: str) -> None:
+    identity = ["-c", "user.name=t", "-c", "user.email=t@example.org"]
+    subprocess.run(["git", *identity, *arguments], cwd=folder, check=True, capture_output=True)
+
+
+@pytest.fixture
+def repo(tmp_path: Path) -> Path:
+    """A repository with two projects, of which one was changed after the tag v1."""
+    folder = tmp_path / "company"
+    write(
+        folder,
+        **{
+            "web/requirements.txt": "celery",
+            "jobs/pyproject.toml": PACKAGE,
+            "jobs/src/shop/__init__.py": "red",
+        },
+    )
+    git(folder, "init", "-b", "main")
+    git(folder, "add", ".")
+    git(folder, "commit", "-m", "red")
+    git(folder, "tag", "v1")
+    write(folder, **{"jobs/src/shop/__init__.py": "blue"})
+    git(folder, "commit", "-am", "blue")
+    return folder
+
+
+def test_a_git_url_is_built_at_the_ref_and_in_the_folder_that_it_names(repo: Path, tmp_path: Path) -> None:
+    url = f"git+file://{repo}"
+    wheel = make(tmp_path, f"{url}@v1#subdirectory=jobs").wheel
+    assert zipfile.ZipFile(wheel).read("shop/__init__.py") == b"red"
+    assert repository.commit(f"{url}@v1#subdirectory=jobs") != repository.commit(url)
+
+
+def test_a_misspelt_folder_of_a_repository_is_told_what_was_meant(repo: Path, tmp_path: Path) -> None:
+    with pytest.raises(ReleaseError, match="has no folder job") as refused:
+        make(tmp_path, f"git+file://{repo}#subdirectory=job")
+    assert refused.value.next_step == "Did you mean 'jobs'?"
+
+
+def test_a_failing_build_says_what_the_build_back_end_said(tmp_path: Path) -> None:
+    write(
+        tmp_path / "shop",
+        **{
+            "pyproject.toml": '[build-system]\nrequires = []\nbuild-backend = "own"\nbackend-path = ["."]\n',
+            "own.py": "def build_wheel(*_):\n    raise SystemExit('no folder found for shop')\n",
+        },
+    )
+    with pytest.raises(ReleaseError, match=r"(?s)building .*shop failed:.*no folder found for shop"):
+        make(tmp_path, "shop")
+
+
+def test_a_package_is_built_whatever_python_its_developers_have(tmp_path: Path) -> None:
+    write(tmp_path, **{"pyproject.toml": PACKAGE, ".python-version": "3.99", "src/shop/__init__.py": ""})
+    assert make(tmp_path, ".").wheel.exists()
+
+
+def test_an_app_that_is_beside_its_package_is_refused_with_where_it_should_be(tmp_path: Path) -> None:
+    """Flask's example for Celery has it there."""
+    write(tmp_path, **{"pyproject.toml": PACKAGE, "src/shop/__init__.py": "", "make_celery.py": ""})
+    with pytest.raises(ReleaseError, match=r"make_celery\.py is beside the package") as refused:
+        make(tmp_path, ".", "make_celery:app")
+    assert "celery_app: mycompany.make_celery" in refused.value.next_step
+
+
+def test_a_project_that_has_its_version_from_git_finds_it(repo: Path, tmp_path: Path) -> None:
+    write(
+        repo,
+        **{
+            "pyproject.toml": '[build-system]\nrequires = []\nbuild-backend = "own"\nbackend-path = ["."]\n',
+            "own.py": "import subprocess\ndef build_wheel(*_):\n"
+            "    raise SystemExit(subprocess.getoutput('git describe --tags'))\n",
+        },
+    )
+    with pytest.raises(ReleaseError, match=r"v1-1-g"):
+        make(tmp_path, "company")
+
+
+@pytest.mark.parametrize(
+    ("address", "refused"),
+    [("https://me:secret@pypi.example/simple", True), ("https://me:${TOKEN}@pypi.example/simple", False)],
+)
+def test_a_password_that_every_user_of_a_host_could_read_is_refused(
+    tmp_path: Path, address: str, refused: bool
+) -> None:
+    write(
+        tmp_path / "shop", **{"worker.py": "", "requirements.txt": f"--extra-index-url {address}\ncelery\n"}
+    )
+    if not refused:
+        assert make(tmp_path, "shop").requirements == tmp_path / "shop" / "requirements.txt"
+        return
+    with pytest.raises(ReleaseError, match=r"requirements\.txt has a password") as error:
+        make(tmp_path, "shop")
+    assert "secret" not in str(error.value)
+
+
+def test_a_packages_needs_may_have_no_password_but_its_readme_may_show_one(tmp_path: Path) -> None:
+    readme = 'readme = "README.md"\n'
+    write(
+        tmp_path,
+        **{
+            "pyproject.toml": PACKAGE + readme,
+            "README.md": "DATABASE_URL=postgres://me:secret@localhost/shop",
+            "src/shop/__init__.py": "",
+        },
+    )
+    make(tmp_path, ".")
+    needs = 'dependencies = ["orders @ https://me:secret@example.org/orders-1-py3-none-any.whl"]\n'
+    write(tmp_path, **{"pyproject.toml": PACKAGE + readme + needs})
+    with pytest.raises(ReleaseError, match=r"METADATA has a password"):
+        make(tmp_path, ".")

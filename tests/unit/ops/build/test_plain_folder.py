@@ -1,0 +1,98 @@
+"""A folder that is no package is deployed as it is, and found by Python where it was."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from clusterkit.ops.build import plain_folder
+from clusterkit.ops.common.errors import ReleaseError
+
+#: A Django project as it mostly is, with what its makers leave in it.
+FILES = {
+    "requirements.txt": "Django",
+    ".gitignore": "db.sqlite3\nmedia/\n.env\n",
+    "backend/manage.py": "",
+    "backend/mysite/__init__.py": "",
+    "backend/mysite/settings.py": (
+        "from pathlib import Path\nHELLO = Path(__file__).parent.parent / 'templates/mail/hello.html'\n"
+    ),
+    "backend/templates/mail/hello.html": "Hello",
+    "backend/static/my-lib/a.js": "",
+    "backend/db.sqlite3": "",
+    "backend/media/photo.jpg": "",
+    "backend/.env": "PASSWORD=1",
+    "env/pyvenv.cfg": "",
+    "env/lib/other.py": "",
+}
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    for name, text in FILES.items():
+        path = tmp_path / "store" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    return tmp_path / "store"
+
+
+def test_its_modules_are_importable_and_find_their_files(project: Path, tmp_path: Path) -> None:
+    subprocess.run(["git", "init", "-q", project], check=True)
+    wheel = plain_folder.wheel(project, "mysite", tmp_path / "wheel")
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path)
+    site = next(tmp_path.glob("*.data")) / "purelib"
+    source = site / plain_folder.NAME
+    packed = {str(path.relative_to(source)) for path in source.rglob("*") if path.is_file()}
+    assert packed == {name for name in FILES if not name.startswith("env/")} - {
+        *("backend/db.sqlite3", "backend/media/photo.jpg", "backend/.env")
+    }
+    code = f"import site; site.addsitedir('{site}'); from mysite.settings import *; print(HELLO.read_text())"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "Hello\n"
+    assert plain_folder.left_out(project) == ["backend/.env", "backend/db.sqlite3", "backend/media/"]
+
+
+def test_a_folder_that_git_ignores_as_a_whole_is_deployed(project: Path) -> None:
+    subprocess.run(["git", "init", "-q", project.parent], check=True)
+    (project.parent / ".gitignore").write_text("store/\n")
+    assert plain_folder.ignored(project) == frozenset()
+
+
+@pytest.mark.parametrize(
+    ("settings", "package"),
+    [
+        ("[tool.ruff]\n", False),
+        ('[project]\nname = "store"\nversion = "1"\ndependencies = ["Django"]\n', False),
+        ('[build-system]\nrequires = ["poetry-core"]\n[tool.poetry]\npackage-mode = false\n', False),
+        ('[build-system]\nrequires = ["hatchling"]\n', True),
+        ('[project]\nname = "store"\n[tool.setuptools]\npackages = ["store"]\n', True),
+    ],
+    ids=["tools alone", "uv init", "poetry without package", "hatch", "setuptools"],
+)
+def test_a_pyproject_counts_as_a_package_if_it_says_how_it_is_built(
+    project: Path, settings: str, package: bool
+) -> None:
+    (project / "pyproject.toml").write_text(settings)
+    assert plain_folder.is_package(project) == package
+
+
+@pytest.mark.parametrize(
+    ("file", "advice"),
+    [
+        ("backend/requirements.txt", "store/backend"),
+        ("requirements/production.txt", "one line: -r requirements/production.txt"),
+        ("Pipfile", "pipenv requirements > requirements.txt"),
+        ("shop.py", "such as celery"),
+    ],
+)
+def test_a_folder_without_requirements_is_told_what_would_do(tmp_path: Path, file: str, advice: str) -> None:
+    path = tmp_path / "store" / file
+    path.parent.mkdir(parents=True)
+    path.touch()
+    with pytest.raises(ReleaseError, match=r"neither a requirements\.txt nor a pyproject\.toml") as refused:
+        plain_folder.requirements(tmp_path / "store")
+    assert advice in refused.value.next_step

@@ -1,0 +1,73 @@
+"""What a wheel lacks of its project is named."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from clusterkit.ops.build.project import left_out
+
+UV = Path(sys.executable).parent / "uv"
+PROJECT = """
+[build-system]
+requires = ["setuptools>=80"]
+build-backend = "setuptools.build_meta"
+[project]
+name = "company"
+version = "1"
+[tool.setuptools]
+"""
+#: As docs/howto/bring-your-own-app.md has it.
+EVERYTHING = """
+py-modules = ["settings"]
+packages.find.include = ["company*"]
+package-data."*" = ["**"]
+"""
+
+
+def make(project: Path, tables: str) -> Path:
+    """Make a project with all that an app may have, build it, and return the wheel."""
+    for name in (
+        "company/__init__.py",
+        "company/tests/test_app.py",
+        "company/build/__init__.py",
+        "company/reports/__init__.py",
+        "company/templates/mail/invoice.html",
+        "company/rates.json",
+        "build/lib/company/old.py",
+        "settings.py",
+        "scripts/unrelated.py",
+        "setup.cfg",
+    ):
+        (project / name).parent.mkdir(parents=True, exist_ok=True)
+        (project / name).touch()
+    (project / "company" / "app.py").write_text("import os\n\nimport settings\n")
+    (project / "pyproject.toml").write_text(PROJECT + tables)
+    subprocess.run([UV, "build", "-q", "--wheel", "--out-dir", project / "dist", project], check=True)
+    return next((project / "dist").glob("*.whl"))
+
+
+@pytest.mark.parametrize(
+    ("tables", "lacks"),
+    [
+        (
+            'packages = ["company"]',
+            ["company/build/", "company/rates.json", "company/reports/", "company/templates/", "settings.py"],
+        ),
+        (EVERYTHING, []),
+    ],
+    ids=["one package", "as documented"],
+)
+def test_what_the_app_may_need_and_its_wheel_lacks_is_named(
+    tmp_path: Path, tables: str, lacks: list[str]
+) -> None:
+    assert left_out(tmp_path, make(tmp_path, tables)) == lacks
+
+
+def test_a_project_with_src_is_looked_at_there(tmp_path: Path) -> None:
+    make(tmp_path / "src", 'packages = ["company"]')
+    wheel = next((tmp_path / "src" / "dist").glob("*.whl"))
+    assert "src/company/reports/" in left_out(tmp_path, wheel)

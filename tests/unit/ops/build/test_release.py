@@ -1,0 +1,167 @@
+"""A release's id follows its contents, whatever the hosts' Python; what cannot be built is told."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tarfile
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from clusterkit.ops.build import release, wheelhouse
+from clusterkit.ops.build.release import Release, Target, own_target
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.model import app_source
+
+ROOT = Path(__file__).resolve().parents[4]
+OWN = own_target()
+#: A Python that does not run here.
+OTHER = Target("3.13" if OWN.python != "3.13" else "3.12", "x86_64")
+
+
+def cluster(tmp_path: Path, source: str) -> Any:
+    """What ``build`` reads of a cluster; the wheels fetched for one test serve the next."""
+    return SimpleNamespace(
+        app=app_source(source, tmp_path),
+        celery_app="plain:app",
+        root=ROOT,
+        state_dir=tmp_path / "state",
+        traces="",
+    )
+
+
+def build(tmp_path: Path, source: str, *targets: Target) -> Release:
+    return release.build(cluster(tmp_path, source), targets or [OWN])
+
+
+def names(archive: Path) -> list[str]:
+    with tarfile.open(archive) as tar:
+        return tar.getnames()
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    return make_project(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Release]:
+    """A release for the Python that runs here, and the folder in which it was built."""
+    folder = tmp_path_factory.mktemp("built")
+    make_project(folder)
+    return folder, build(folder, "plain", OWN)
+
+
+def make_project(parent: Path) -> Path:
+    folder = parent / "plain"
+    folder.mkdir()
+    (folder / "plain.py").write_text("colour = 'red'\n")
+    (folder / "pyproject.toml").write_text(
+        '[build-system]\nrequires = ["setuptools>=80"]\nbuild-backend = "setuptools.build_meta"\n'
+        '[project]\nname = "plain"\nversion = "1"\n[tool.setuptools]\npy-modules = ["plain"]\n'
+    )
+    return folder
+
+
+def test_the_same_contents_are_the_same_release(project: Path, tmp_path: Path) -> None:
+    first = build(tmp_path, "plain")
+    os.utime(project / "plain.py", (0, 1_000_000_000))
+    (project / "notes.txt").write_text("no part of the wheel")
+    assert build(tmp_path, "plain") == first
+    (project / "plain.py").write_text("colour = 'blue'\n")
+    assert build(tmp_path, "plain").id != first.id
+
+
+def test_dependencies_are_resolved_again_only_when_the_requirements_change(
+    project: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = names(build(tmp_path, "plain").archives[OWN])
+    file = project / "pyproject.toml"
+    (project / "plain.py").write_text("colour = 'blue'\n")
+    file.write_text(file.read_text().replace('version = "1"', 'version = "2"'))
+    with monkeypatch.context() as patch:
+        patch.delattr(wheelhouse, "pack")
+        second = names(build(tmp_path, "plain").archives[OWN])
+    assert set(first) ^ set(second) == {"plain-1-py3-none-any.whl", "plain-2-py3-none-any.whl"}
+    file.write_text(file.read_text().replace('version = "2"', 'version = "2"\ndependencies = ["iniconfig"]'))
+    assert any(name.startswith("iniconfig-") for name in names(build(tmp_path, "plain").archives[OWN]))
+
+
+def test_a_second_checkout_is_released_with_its_own_sibling_projects(project: Path, tmp_path: Path) -> None:
+    for checkout, version in (("first", "1"), ("second", "2")):
+        app, shared = (shutil.copytree(project, tmp_path / checkout / name) for name in ("plain", "shared"))
+        text = (project / "pyproject.toml").read_text()
+        (shared / "pyproject.toml").write_text(
+            text.replace('name = "plain"', 'name = "shared"').replace(
+                'version = "1"', f'version = "{version}"'
+            )
+        )
+        (app / "pyproject.toml").write_text(
+            text.replace('version = "1"', 'version = "1"\ndependencies = ["shared"]')
+            + '\n[tool.uv.sources]\nshared = {path = "../shared"}\n'
+        )
+        (app / "plain.py").write_text(f"checkout = '{checkout}'\n")
+        assert f"shared-{version}-py3-none-any.whl" in names(
+            build(tmp_path, f"{checkout}/plain").archives[OWN]
+        )
+
+
+def test_the_kits_own_wheel_is_built_once_for_all_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
+    wheel = release.runtime_wheel(ROOT)
+    monkeypatch.setattr(release, "appwheel", None)
+    assert release.runtime_wheel(ROOT) == wheel
+
+
+def test_an_archive_has_all_a_host_needs(built: tuple[Path, Release]) -> None:
+    found = names(built[1].archives[OWN])
+    for wanted in ("plain-1-", "clusterkit_runtime-", "celery-5.7", "pip-", "flower-", "requirements.txt"):
+        assert any(name.startswith(wanted) for name in found), wanted
+
+
+def test_hosts_with_different_pythons_get_the_same_release_each_in_its_own_archive(
+    built: tuple[Path, Release], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder, alone = built
+    both = build(folder, "plain", OWN, OTHER)
+    assert both.id == alone.id
+    assert both.archives[OWN] == alone.archives[OWN]
+    compiled = [name for name in names(both.archives[OTHER]) if name.startswith("gevent-")]
+    assert len(compiled) == 1
+    assert f"-cp{OTHER.python.replace('.', '')}-" in compiled[0]
+    # What is built is found again, and nothing is run for it.
+    monkeypatch.setattr(release, "wheelhouse", None)
+    monkeypatch.setattr(release, "wheels", None)
+    assert build(folder, "plain", OTHER, OWN) == both
+
+
+def test_an_app_that_is_compiled_for_another_python_is_refused(tmp_path: Path) -> None:
+    wheel = f"fast-1-{str(OWN).partition('-')[0]}-{str(OWN).partition('-')[0]}-linux_x86_64.whl"
+    with zipfile.ZipFile(tmp_path / wheel, "w") as archive:
+        archive.writestr("fast.so", "machine code")
+    with pytest.raises(ReleaseError, match=f"{wheel} is not pure Python.*Python {OTHER.python} on x86_64"):
+        build(tmp_path, wheel, OTHER)
+
+
+def test_a_wheel_without_a_wheels_name_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "latest.whl").touch()
+    with pytest.raises(ReleaseError, match=r"app_source: Invalid wheel filename .*latest"):
+        build(tmp_path, "latest.whl")
+
+
+def test_a_source_that_is_not_there_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ReleaseError, match="nowhere does not exist"):
+        build(tmp_path, "nowhere")
+
+
+def test_an_app_with_another_celery_is_told_which_versions_meet(project: Path, tmp_path: Path) -> None:
+    text = (project / "pyproject.toml").read_text()
+    (project / "pyproject.toml").write_text(
+        text.replace('version = "1"', 'version = "1"\ndependencies = ["celery==5.4.0"]')
+    )
+    with pytest.raises(ReleaseError, match=r"(?s)plain.* depends on\s+celery==5\.4\.0") as refused:
+        build(tmp_path, "plain")
+    assert "the kit needs celery==5.7" in refused.value.next_step

@@ -1,0 +1,387 @@
+"""Each alert fires in time and clears, and none fires for what is usual: promtool tries the rules.
+
+The metrics are as a real cluster has them. A line has one, and its values every 30 s in promtool's words:
+`4x9` is 4 ten times, `0+5x9` grows by 5, `_` is no value, and at `stale` the metric ends.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import prometheus
+import pytest
+import yaml
+
+from clusterkit.ops.cli import make
+from clusterkit.ops.cli.reference import ROOT
+from clusterkit.ops.config import alerts
+from clusterkit.runtime.services.metrics import METRICS
+
+if TYPE_CHECKING:
+    from tests.unit.ops.conftest import Inventory
+
+JOB = "clusterkit-test"
+FIRING = 'ALERTS{alertstate="firing"}'
+
+#: A cluster that is well, but for its worker nodes.
+PARTS = """
+up{job="clusterkit-test"} 1x900
+clusterkit_source_up{source="results"} 1x900
+clusterkit_source_up{source="broker"} 1x900
+clusterkit_scheduler_up{} 1x900
+clusterkit_certificate_expiry_timestamp_seconds{host="h1",server="amqp"} 34000000x900
+clusterkit_broker_up{broker="rabbit@h1"} 1x900
+clusterkit_broker_alarm{broker="rabbit@h1",resource="disk"} 0x900
+clusterkit_broker_disk_free_bytes{broker="rabbit@h1"} 50000x900
+clusterkit_host_disk_free_bytes{host="h2"} 50000x900
+clusterkit_host_disk_size_bytes{host="h2"} 100000x900
+clusterkit_store_memory_bytes{} 100x900
+clusterkit_store_memory_limit_bytes{} 1000x900
+clusterkit_store_replicas_missing{} 0x900
+clusterkit_queue_messages_ready{queue="celery.dead"} 0x900
+clusterkit_queue_consumers{queue="celery.dead"} 0x900
+clusterkit_queue_messages_ready{queue="cpu"} 0x900
+clusterkit_queue_consumers{queue="cpu"} 2x900
+clusterkit_queue_messages_ready{queue="io"} 0x900
+clusterkit_queue_consumers{queue="io"} 2x900
+clusterkit_dead_letters_total{queue="io",reason="rejected"} 0x900
+"""
+#: One of its worker nodes.
+NODE = """
+clusterkit_node_up{node="NODE"} 1x900
+clusterkit_node_consuming{node="NODE"} 1x900
+clusterkit_worker_slots{node="NODE",worker="NODE"} 4x900
+clusterkit_worker_busy_slots{node="NODE",worker="NODE"} 1x900
+clusterkit_tasks_started_total{node="NODE",worker="NODE",task="pay"} 0+10x900
+clusterkit_tasks_succeeded_total{node="NODE",worker="NODE",task="pay"} 0+10x900
+clusterkit_tasks_failed_total{node="NODE",worker="NODE",task="pay"} 0x900
+clusterkit_tasks_retried_total{node="NODE",worker="NODE",task="pay"} 0x900
+clusterkit_tasks_redelivered_total{node="NODE",worker="NODE",task="pay"} 0x900
+clusterkit_task_wait_seconds_bucket{node="NODE",worker="NODE",task="pay",le="0.25"} 0+10x900
+clusterkit_task_wait_seconds_bucket{node="NODE",worker="NODE",task="pay",le="600.0"} 0+10x900
+clusterkit_task_wait_seconds_bucket{node="NODE",worker="NODE",task="pay",le="3600.0"} 0+10x900
+clusterkit_task_wait_seconds_bucket{node="NODE",worker="NODE",task="pay",le="+Inf"} 0+10x900
+"""
+WELL = PARTS + "".join(NODE.replace("NODE", node) for node in ("cpu@h1", "cpu@h2", "io@h1"))
+
+
+@dataclass(frozen=True)
+class Case:
+    """Something that goes wrong, and is mended."""
+
+    alert: str
+    times: tuple[str, str, str]
+    """When it has lasted too short, when the alert has fired, and when it has cleared."""
+    labels: dict[str, str]
+    """Those that the alert's texts name."""
+    series: str
+    """What is other than in a cluster that is well."""
+    rules: int = 1
+    """How many rules of this name fire."""
+
+
+CASES = (
+    Case(
+        "ClusterkitQueueWithoutConsumer",
+        ("4m", "6m", "21m"),
+        {"queue": "cpu"},
+        """
+        clusterkit_queue_messages_ready{queue="cpu"} 7x40 0x900
+        clusterkit_queue_consumers{queue="cpu"} 0x39 2x900
+        """,
+    ),
+    Case(
+        "ClusterkitQueueNearlyFull",
+        ("4m", "6m", "21m"),
+        {"queue": "io"},
+        'clusterkit_queue_messages_ready{queue="io"} 900000x39 10x900',
+    ),
+    Case(
+        "ClusterkitBacklogGrows",
+        ("2h50m", "3h10m", "6h"),
+        {"queue": "io"},
+        'clusterkit_queue_messages_ready{queue="io"} 0+10x480 4800-40x119 0x900',
+    ),
+    Case(
+        "ClusterkitDeadLetters",
+        ("9m", "12m", "31m"),
+        {"queue": "io", "reason": "rejected"},
+        """
+        clusterkit_dead_letters_total{queue="io",reason="rejected"} 0x19 3x900
+        clusterkit_queue_messages_ready{queue="celery.dead"} 0x19 3x39 0x900
+        """,
+    ),
+    Case(
+        "ClusterkitWorkerNodeMissing",
+        ("4m", "6m", "21m"),
+        {"node": "cpu@h1"},
+        'clusterkit_node_consuming{node="cpu@h1"} 0x39 1x900',
+    ),
+    Case(
+        "ClusterkitWorkerNodeStuck",
+        ("64m", "67m", "161m"),
+        {"node": "cpu@h1"},
+        """
+        clusterkit_worker_busy_slots{node="cpu@h1",worker="cpu@h1"} 4x319 1x900
+        clusterkit_tasks_started_total{node="cpu@h1",worker="cpu@h1",task="pay"} 50x319 50+10x900
+        """,
+    ),
+    Case(
+        "ClusterkitWorkerNodeIdle",
+        ("9m", "11m", "21m"),
+        {"node": "cpu@h1"},
+        """
+        clusterkit_queue_messages_ready{queue="cpu"} 7x900
+        clusterkit_tasks_started_total{node="cpu@h1",worker="cpu@h1",task="pay"} 50x39 50+10x900
+        """,
+    ),
+    Case(
+        "ClusterkitTasksWaitLong",
+        ("19m", "22m", "80m"),
+        {"task": "pay"},
+        """
+        clusterkit_task_wait_seconds_bucket{node="io@h1",worker="io@h1",task="pay",le="0.25"} 0x119 0+10x900
+        clusterkit_task_wait_seconds_bucket{node="io@h1",worker="io@h1",task="pay",le="600.0"} 0x119 0+10x900
+        """,
+    ),
+    Case(
+        "ClusterkitTasksFail",
+        ("4m", "8m", "65m"),
+        {"task": "pay"},
+        'clusterkit_tasks_failed_total{node="io@h1",worker="io@h1",task="pay"} 0+10x60 600x900',
+    ),
+    Case(
+        "ClusterkitTasksRunAgain",
+        ("29m", "33m", "80m"),
+        {"task": "pay"},
+        """
+        clusterkit_tasks_retried_total{node="io@h1",worker="io@h1",task="pay"} 0+10x120 1200x900
+        clusterkit_tasks_redelivered_total{node="cpu@h1",worker="cpu@h1",task="pay"} 0+10x120 1200x900
+        """,
+    ),
+    Case(
+        "ClusterkitBrokerAlarm",
+        ("1m", "3m", "21m"),
+        {"broker": "rabbit@h1", "resource": "disk"},
+        'clusterkit_broker_alarm{broker="rabbit@h1",resource="disk"} 1x39 0x900',
+    ),
+    Case(
+        "ClusterkitBrokerMissing",
+        ("9m", "11m", "21m"),
+        {"broker": "rabbit@h1"},
+        'clusterkit_broker_up{broker="rabbit@h1"} 0x39 1x900',
+    ),
+    # A stuck member looks healthy now and then.
+    Case(
+        "ClusterkitQueueReplicasDown",
+        ("9m", "11m", "25m"),
+        {"broker": "rabbit@h1"},
+        'clusterkit_broker_replicas_down{broker="rabbit@h1"} 3x9 0x1 3x27 0x900',
+    ),
+    Case(
+        "ClusterkitDiskFull",
+        ("4m", "6m", "21m"),
+        {"host": "h2"},
+        'clusterkit_host_disk_free_bytes{host="h2"} 0x39 50000x900',
+    ),
+    # Full after 250 minutes; somebody makes room after 100.
+    Case(
+        "ClusterkitDiskFills",
+        ("70m", "95m", "240m"),
+        {"host": "h2"},
+        'clusterkit_host_disk_free_bytes{host="h2"} 50000-100x200 50000x900',
+    ),
+    Case(
+        "ClusterkitDiskFills",
+        ("70m", "95m", "240m"),
+        {"host": "h1"},
+        'clusterkit_broker_disk_free_bytes{broker="rabbit@h1"} 50000-100x200 50000x900',
+    ),
+    Case(
+        "ClusterkitStoreNearlyFull", ("4m", "6m", "21m"), {}, "clusterkit_store_memory_bytes{} 900x39 100x900"
+    ),
+    Case(
+        "ClusterkitStoreReplicaMissing",
+        ("9m", "11m", "21m"),
+        {},
+        "clusterkit_store_replicas_missing{} 1x39 0x900",
+    ),
+    Case("ClusterkitSchedulerMissing", ("4m", "6m", "21m"), {}, "clusterkit_scheduler_up{} 0x39 1x900"),
+    Case(
+        "ClusterkitCertificateEnds",
+        ("14m", "16m", "21m"),
+        {"host": "h1", "server": "amqp"},
+        """
+        clusterkit_certificate_expiry_timestamp_seconds{host="h1",server="amqp"} 2000000x39 34000000x900
+        """,
+    ),
+    Case(
+        "ClusterkitCertificateEnds",
+        ("14m", "16m", "21m"),
+        {"host": "h1", "server": "amqp"},
+        'clusterkit_certificate_expiry_timestamp_seconds{host="h1",server="amqp"} 0x39 34000000x900',
+        rules=2,
+    ),
+    Case(
+        "ClusterkitSourceMissing",
+        ("4m", "6m", "21m"),
+        {"source": "broker"},
+        'clusterkit_source_up{source="broker"} 0x39 1x900',
+    ),
+    Case("ClusterkitMetricsMissing", ("4m", "6m", "21m"), {}, f'up{{job="{JOB}"}} 0x39 1x900'),
+    Case("ClusterkitMetricsMissing", ("4m", "6m", "21m"), {}, f'up{{job="{JOB}"}} _x39 1x900'),
+)
+
+#: What happens -> what is other than in a cluster that is well.
+QUIET = {
+    # The old worker finishes a long task and gives back the others. The new one is full of long tasks.
+    "a release": """
+        clusterkit_queue_messages_ready{queue="cpu"} 3x900
+        clusterkit_queue_consumers{queue="cpu"} 2x20 4x1 2x900
+        clusterkit_worker_slots{node="cpu@h1",worker="cpu@h1"} 4x130 stale
+        clusterkit_worker_busy_slots{node="cpu@h1",worker="cpu@h1"} 4x20 1x109 stale
+        clusterkit_tasks_started_total{node="cpu@h1",worker="cpu@h1",task="pay"} 0+10x20 200x111 stale
+        clusterkit_tasks_succeeded_total{node="cpu@h1",worker="cpu@h1",task="pay"} 0+10x20 199x111 stale
+        clusterkit_tasks_redelivered_total{node="cpu@h1",worker="cpu@h1",task="pay"} 0x132 stale
+        clusterkit_worker_slots{node="cpu@h1",worker="cpu.b@h1"} _x20 4x900
+        clusterkit_worker_busy_slots{node="cpu@h1",worker="cpu.b@h1"} _x20 4x900
+        clusterkit_tasks_started_total{node="cpu@h1",worker="cpu.b@h1",task="pay"} _x20 4x110 8x110 12+1x900
+        clusterkit_tasks_retried_total{node="cpu@h1",worker="cpu.b@h1",task="pay"} _x20 0x900
+        clusterkit_tasks_redelivered_total{node="cpu@h1",worker="cpu.b@h1",task="pay"} _x20 3x900
+        clusterkit_scheduler_up{} 1x20 0x3 1x900
+        up{job="clusterkit-test"} 1x30 0x1 1x900
+        """,
+    "long tasks on all slots": """
+        clusterkit_queue_messages_ready{queue="cpu"} 0x20 3x100 0x900
+        clusterkit_queue_consumers{queue="cpu"} 2x20 0x100 2x900
+        clusterkit_worker_busy_slots{node="cpu@h1",worker="cpu@h1"} 4x121 1x900
+        clusterkit_worker_busy_slots{node="cpu@h2",worker="cpu@h2"} 4x121 1x900
+        clusterkit_tasks_started_total{node="cpu@h1",worker="cpu@h1",task="pay"} 0+10x20 200x100 210+10x900
+        clusterkit_tasks_started_total{node="cpu@h2",worker="cpu@h2",task="pay"} 0+10x20 200x100 210+10x900
+        """,
+    "a scale": """
+        clusterkit_worker_slots{node="cpu@h1",worker="cpu@h1"} 4x20 8x100 2x900
+        clusterkit_worker_busy_slots{node="cpu@h1",worker="cpu@h1"} 4x20 8x101 2x900
+        """,
+    # A long task goes on; the node is not expected any more.
+    "a drain": """
+        clusterkit_queue_messages_ready{queue="cpu"} 3x900
+        clusterkit_queue_consumers{queue="cpu"} 2x20 1x900
+        clusterkit_node_up{node="cpu@h2"} 1x20 stale
+        clusterkit_node_consuming{node="cpu@h2"} 1x20 stale
+        clusterkit_worker_slots{node="cpu@h2",worker="cpu@h2"} 4x130 stale
+        clusterkit_worker_busy_slots{node="cpu@h2",worker="cpu@h2"} 4x20 1x109 stale
+        clusterkit_tasks_started_total{node="cpu@h2",worker="cpu@h2",task="pay"} 0+10x20 200x111 stale
+        clusterkit_tasks_redelivered_total{node="cpu@h1",worker="cpu@h1",task="pay"} 0x20 3x900
+        """,
+    "an idle night, or no schedule": "\n".join(
+        line.replace("0+10x900", "500x900") for line in WELL.splitlines() if "0+10x900" in line
+    ),
+    # Its counters begin anew, under the same name.
+    "a node that is killed and comes back": """
+        clusterkit_node_up{node="cpu@h1"} 1x20 0x3 1x900
+        clusterkit_node_consuming{node="cpu@h1"} 1x20 0x3 1x900
+        clusterkit_worker_slots{node="cpu@h1",worker="cpu@h1"} 4x20 stale _x3 4x900
+        clusterkit_worker_busy_slots{node="cpu@h1",worker="cpu@h1"} 4x20 stale _x3 4x900
+        clusterkit_tasks_started_total{node="cpu@h1",worker="cpu@h1",task="pay"} 900+10x20 stale _x3 4+10x900
+        clusterkit_tasks_redelivered_total{node="cpu@h1",worker="cpu@h1",task="pay"} 7x20 stale _x3 4x900
+        """,
+    # A fifth of what is left, for half an hour.
+    "a large file that goes again": """
+        clusterkit_host_disk_free_bytes{host="h2"} 50000x200 50000-500x20 40000x60 50000x900
+        clusterkit_broker_disk_free_bytes{broker="rabbit@h1"} 50000x200 50000-500x20 40000x60 50000x900
+        """,
+    # A third of what is left, in eight minutes. On another host the smaller disk is the fuller one now.
+    "a large file that stays, and another disk": """
+        clusterkit_host_disk_free_bytes{host="h2"} 50000x150 50000-1000x16 34000x900
+        clusterkit_broker_disk_free_bytes{broker="rabbit@h1"} 50000x150 50000-1000x16 34000x900
+        clusterkit_host_disk_free_bytes{host="h3"} 50000x150 20000x900
+        clusterkit_host_disk_size_bytes{host="h3"} 100000x150 40000x900
+        """,
+    "a result store without a limit": """
+        clusterkit_store_memory_bytes{} 900x900
+        clusterkit_store_memory_limit_bytes{} 0x900
+        """,
+    "a lot of tasks at once": 'clusterkit_queue_messages_ready{queue="io"} 0x20 100000-300x330 0x900',
+    "a broker that is restarted": """
+        clusterkit_broker_up{broker="rabbit@h1"} 1x20 0x6 1x900
+        clusterkit_broker_replicas_down{broker="rabbit@h1"} 0x18 39x1 stale _x5 39x2 0x900
+        clusterkit_source_up{source="broker"} 1x20 0x6 1x900
+        clusterkit_queue_consumers{queue="cpu"} 2x20 stale _x6 0x1 2x900
+        clusterkit_queue_messages_ready{queue="cpu"} 0x20 stale _x6 50x1 0x900
+        """,
+}
+
+
+def promtool(folder: Path, inventory: Inventory, tests: list[dict[str, Any]]) -> str:
+    """Return what is wrong when the rules are put to ``tests``, as promtool says it."""
+    rules = folder / "rules.yml"
+    rules.write_text(yaml.safe_dump(alerts.rules(inventory.load(), JOB)))
+    return prometheus.problems(rules, tests)
+
+
+def put_to_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str, Any]:
+    """Return a test of promtool with ``series`` in a cluster that is otherwise well."""
+    values = dict(line.strip().split(" ", 1) for line in (WELL + series).splitlines() if line.strip())
+    return {
+        "name": name,
+        "interval": "30s",
+        "input_series": [
+            {"series": one.replace("{", '{cluster="test",'), "values": those} for one, those in values.items()
+        ],
+        "promql_expr_test": expected,
+    }
+
+
+@pytest.mark.integration
+def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Path) -> None:
+    tests = []
+    for case in CASES:
+        labels = {"alertname": case.alert, **case.labels}
+        of_alert = ",".join(f'{name}="{value}"' for name, value in labels.items())
+        firing = [{"labels": f"{{{of_alert}}}", "value": case.rules}]
+        expected = [
+            {"expr": f"count by ({','.join(labels)}) ({FIRING})", "eval_time": time, "exp_samples": samples}
+            for time, samples in zip(case.times, ([], firing, []), strict=True)
+        ]
+        tests.append(put_to_test(case.alert, case.series, *expected))
+    assert promtool(tmp_path, inventory, tests) == ""
+
+
+@pytest.mark.integration
+def test_nothing_fires_for_what_is_usual(inventory: Inventory, tmp_path: Path) -> None:
+    ever = {"expr": f"count_over_time({FIRING}[4h])", "eval_time": "200m"}
+    assert promtool(tmp_path, inventory, [put_to_test(*quiet, ever) for quiet in QUIET.items()]) == ""
+
+
+def test_each_alert_has_a_test_and_a_section(inventory: Inventory) -> None:
+    (group,) = alerts.rules(inventory.load(), JOB)["groups"]
+    names = {rule["alert"] for rule in group["rules"]}
+    page = (ROOT / alerts.PAGE).read_text(encoding="utf-8")
+    assert names == {case.alert for case in CASES}
+    assert names == set(re.findall(r"^## (\w+)$", page, re.MULTILINE))
+    assert {*re.findall(r"`make ([a-z-]+)", page)} <= make.targets().keys()
+
+
+def test_rules_name_metrics_that_exist_and_labels_that_alerts_have(inventory: Inventory) -> None:
+    (group,) = alerts.rules(inventory.load(), JOB)["groups"]
+    labels = {case.alert: set(case.labels) for case in CASES}
+    for rule in group["rules"]:
+        metrics = re.findall(r"clusterkit_\w+", rule["expr"])
+        assert {re.sub("_bucket$", "", metric) for metric in metrics} <= METRICS.keys()
+        assert {*re.findall(r"\$labels\.(\w+)", str(rule["annotations"]))} == labels[rule["alert"]]
+
+
+@pytest.mark.parametrize(
+    ("profile", "longest"), [("latency", "65m"), ("throughput", "6m"), ("long-tasks", "1445m")]
+)
+def test_a_node_is_stuck_when_its_tasks_should_have_ended(
+    inventory: Inventory, profile: str, longest: str
+) -> None:
+    inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{profile: {profile}}}, io: {{}}}}")
+    (group,) = alerts.rules(inventory.load(), JOB)["groups"]
+    (stuck,) = (rule["expr"] for rule in group["rules"] if rule["alert"] == "ClusterkitWorkerNodeStuck")
+    assert re.search(rf'node=~"\((cpu|cpu\|io)\)@\.\+"}}\[{longest}\]', stuck)

@@ -1,0 +1,28 @@
+"""Each host has the packages that its services need, and those of the app where the app runs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.config import host_requirements
+
+if TYPE_CHECKING:
+    from tests.unit.ops.conftest import Inventory
+
+
+def test_packages_of_the_app_are_for_hosts_that_get_a_release_and_for_the_bundle(
+    inventory: Inventory,
+) -> None:
+    inventory.hosts(
+        "brokers: {hosts: {h1: }}\nresults: {hosts: {h1: }}\n"
+        "workers: {hosts: {h2: }}\nschedulers: {hosts: {h3: }}\nmonitors: {hosts: {h4: }}\n"
+    )
+    inventory.settings(x="system_packages: [libpq5]")
+    cluster = inventory.load()
+    wanted = {"names": ["libpq5"], "provides": []}
+    assert [host for host, packages in host_requirements.packages(cluster).items() if wanted in packages] == [
+        "h2",
+        "h3",
+        "h4",
+    ]
+    assert ["libpq5"] in host_requirements.alternatives(cluster)

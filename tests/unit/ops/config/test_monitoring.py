@@ -1,0 +1,159 @@
+"""The Prometheus and the Alertmanager that run on monitors: what they go by, and where they listen."""
+
+from __future__ import annotations
+
+import base64
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import prometheus
+import pytest
+import yaml
+from ansible.parsing.dataloader import DataLoader
+from ansible.template import Templar, trust_as_template
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.config import monitoring, network, urls
+from clusterkit.ops.inventory.loader import load
+from clusterkit.ops.state import app_environment, secrets
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+    from tests.unit.ops.conftest import Inventory
+
+ROOT = Path(__file__).parents[4]
+ALERTS = """prometheus: true
+alerts:
+  webhook: {variable: TEST_WEBHOOK}
+  mail_to: ops@example.org
+  mail_from: cluster@example.org
+  mail_server: smtp.example.org:587
+  mail_user: cluster
+  mail_password: {command: echo hunter2}
+"""
+
+
+def files(cluster: Cluster) -> dict[str, str]:
+    """Return the text of each file that monitors get."""
+    told = monitoring.to_ansible(cluster, secrets.of(cluster), app_environment.load(cluster).alerts)
+    return {name: base64.b64decode(content).decode() for name, content in told.items()}
+
+
+def test_without_prometheus_in_the_inventory_there_is_none(inventory: Inventory) -> None:
+    cluster = inventory.load()
+    assert files(cluster) == {}
+    assert urls.pages(cluster).keys() == {"flower", "rabbitmq"}
+
+
+@pytest.mark.integration
+def test_prometheus_takes_its_files_and_asks_the_metrics_beside_it(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    inventory.settings(x="prometheus: true")
+    found = files(inventory.load())
+    for name, text in found.items():
+        (tmp_path / name).write_text(text)
+    command = [prometheus.program("promtool"), "check", "config", str(tmp_path / "prometheus.yml")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    (job,) = yaml.safe_load(found["prometheus.yml"])["scrape_configs"]
+    assert job["static_configs"] == [{"targets": ["127.0.0.1:5557"], "labels": {"cluster": "test"}}]
+    assert f'up{{job="{job["job_name"]}"}} == 0' in found["rules.yml"]
+
+
+def test_alerts_go_where_the_inventory_says_with_secrets_that_are_not_in_it(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TEST_WEBHOOK", "https://chat.example.org/hooks/hunter3")
+    inventory.settings(x=ALERTS)
+    (receiver,) = yaml.safe_load(files(inventory.load())["alertmanager.yml"])["receivers"]
+    assert receiver["webhook_configs"] == [{"url": "https://chat.example.org/hooks/hunter3"}]
+    (mail,) = receiver["email_configs"]
+    assert (mail["to"], mail["smarthost"]) == ("ops@example.org", "smtp.example.org:587")
+    assert (mail["auth_username"], mail["auth_password"]) == ("cluster", "hunter2")
+
+
+def test_a_secret_of_alerts_that_is_not_to_be_had_is_told_with_its_place(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("TEST_WEBHOOK", raising=False)
+    inventory.settings(x=ALERTS)
+    with pytest.raises(PreflightError) as caught:
+        app_environment.load(inventory.load())
+    assert "all.yml:9: alerts.webhook: the variable TEST_WEBHOOK has no value here" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("written", "complaint"),
+    [
+        ("alerts: {webhook: {variable: A}}", "alerts: nothing sends them without `prometheus: true`"),
+        (
+            "prometheus: true\nalerts: {webhook: https://chat.example.org/hunter2}",
+            "alerts.webhook: has no source.",
+        ),
+        ("prometheus: true\nalerts: {webhok: {variable: A}}", "unknown key. Did you mean 'webhook'?"),
+        ("prometheus: true\nalerts: {mail_to: a@b.org}", "alerts: mail needs mail_from and mail_server, too"),
+        (
+            "prometheus: true\nalerts: {mail_server: smtp.example.org}",
+            "'smtp.example.org' is no mail server with its port: write smtp.example.org:587",
+        ),
+    ],
+)
+def test_what_would_send_nothing_is_refused(inventory: Inventory, written: str, complaint: str) -> None:
+    inventory.settings(x=written)
+    assert complaint in "\n".join(inventory.problems)
+    assert "hunter2" not in "\n".join(inventory.problems)
+
+
+def commands(cluster: Cluster, host: str) -> dict[str, list[str]]:
+    """Return the command line of each service that the role has on ``host``."""
+    loader = DataLoader()
+    variables: dict[str, Any] = {
+        "cluster": cluster.to_ansible(),
+        "cluster_prometheus": {},
+        "inventory_hostname": host,
+    }
+    places = (
+        "roles/prometheus/defaults/main",
+        "roles/prometheus/vars/main",
+        "playbooks/group_vars/all/prometheus",
+    )
+    for place in places:
+        variables |= loader.load_from_file(str(ROOT / "ansible" / f"{place}.yml"), trusted_as_template=True)
+    templar = Templar(loader=loader, variables=variables)
+    services = templar.template(trust_as_template("{{ __prometheus_services }}"))
+    return {one["name"]: one["command"].split() for one in services}
+
+
+def test_one_alone_listens_on_loopback_only(inventory: Inventory) -> None:
+    file = inventory.directory / "hosts.yml"
+    file.write_text(file.read_text().replace("{h1: }", "{h1: {ansible_host: 192.0.2.1}}", 1))
+    inventory.settings(x="prometheus: true")
+    cluster = inventory.load()
+    found = commands(cluster, "h1")
+    assert "--web.listen-address=127.0.0.1:9090" in found["prometheus"]
+    assert "--web.listen-address=127.0.0.1:9093" in found["alertmanager"]
+    assert found["alertmanager"][-1] == "--cluster.listen-address="
+    # With that any user of the host could end it.
+    assert "--web.enable-lifecycle" not in found["prometheus"]
+    assert urls.pages(cluster)["metrics"] == "https://192.0.2.1/prometheus/"
+    open_ports = {one.name for one in network.openings(cluster, cluster.hosts["h1"])}
+    assert not open_ports & {"prometheus", "alertmanager", "alertmanager_peers"}
+
+
+def test_alertmanagers_of_two_monitors_talk_to_each_other_and_to_nobody_else() -> None:
+    example = load("example", ROOT)
+    first, second = list(example.hosts)[:2]
+    members = {**example.members, "monitors": (first, second)}
+    hosts = {
+        name: host.model_copy(update={"address": f"192.0.2.{number}", "groups": ("monitors",)})
+        for number, (name, host) in enumerate(example.hosts.items(), 1)
+    }
+    cluster = example.model_copy(update={"prometheus": True, "members": members, "hosts": hosts})
+    command = commands(cluster, first)["alertmanager"]
+    assert "--cluster.listen-address=192.0.2.1:9094" in command
+    assert [one for one in command if "peer=" in one] == ["--cluster.peer=192.0.2.2:9094"]
+    assert any(one.startswith("--cluster.tls-config=") for one in command)
+    (opened,) = [one for one in network.firewall(cluster)[first] if one["name"] == "alertmanager_peers"]
+    assert (opened["sources"], opened["control"]) == (["192.0.2.2"], False)

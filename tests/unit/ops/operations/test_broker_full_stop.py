@@ -1,0 +1,166 @@
+"""An upgrade for which all brokers stop: what has to be there before and after, and where it goes on."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+from tests.unit.ops.operations.test_brokerversions import offer
+
+from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError, PreflightError
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.operations import broker_full_stop, broker_versions, brokers
+from clusterkit.ops.remote import playbook
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.audit import AuditEntry
+from clusterkit.ops.state.broker_upgrade import BrokerUpgrade, Holdings
+from tests.unit.ops.operations.test_playbook_variables import QUIET, Handed, cluster, handed
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.remote.playbook import Outcome
+    from clusterkit.ops.state.audit import Result
+
+__all__ = ["cluster", "handed"]
+HELD = Holdings(("queue cpu", "user worker"), {"cpu": 3, "io": 0, "celery_delayed_3": 1})
+WANTED = BrokerUpgrade("4.0.5", "4.3.6-1", release="forky")
+
+
+@pytest.mark.parametrize(
+    ("after", "said"),
+    [
+        (HELD, []),
+        (Holdings(("user worker", "queue cpu", "queue new"), {"cpu": 2, "io": 2}), []),
+        (Holdings(("queue cpu",), HELD.messages), ["user worker"]),
+        (
+            Holdings(HELD.declared, {"cpu": 1, "io": 1}),
+            ["2 of 4 messages: cpu 3 -> 1, celery_delayed_3 1 -> 0"],
+        ),
+        (
+            Holdings((), {}),
+            ["4 of 4 messages: cpu 3 -> 0, celery_delayed_3 1 -> 0", "queue cpu", "user worker"],
+        ),
+    ],
+)
+def test_what_is_missing_is_named_but_messages_may_have_gone_to_another_queue(
+    after: Holdings, said: list[str]
+) -> None:
+    assert broker_full_stop.missing(HELD, after) == said
+
+
+@pytest.mark.parametrize(
+    ("command", "outcome", "hours"),
+    [
+        ("cluster backup --cluster lab", "failed", 2),
+        ("cluster backup --cluster lab", "ok", 25),
+        ("cluster up --cluster lab", "ok", 2),
+    ],
+)
+def test_without_a_backup_of_the_last_day_it_is_refused(
+    cluster: Cluster, command: str, outcome: Result, hours: int
+) -> None:
+    def did(command: str, outcome: Result, hours: int) -> None:
+        since = datetime.now().astimezone() - timedelta(hours=hours)
+        audit.write(cluster, AuditEntry(since.isoformat(), "me@here", 1, command, outcome))
+
+    offers = [offer("4.0.5", "4.3.6-1", "29.1")]
+    cluster.state_dir.mkdir(parents=True, exist_ok=True)
+    did(command, outcome, hours)
+    with pytest.raises(PreflightError, match="no backup of the last day"):
+        broker_full_stop.planned(cluster, offers, "forky")
+    did("cluster backup --cluster lab", "ok", 2)
+    assert broker_full_stop.planned(cluster, offers, "forky") == WANTED
+
+
+def test_the_broker_of_a_cluster_on_this_machine_is_upgraded_with_the_machine() -> None:
+    local = loader.load("local", Path(__file__).resolve().parents[4])
+    with pytest.raises(PreflightError, match="runs the RabbitMQ of this machine"):
+        broker_full_stop.planned(local, [offer("4.0.5", "4.3.6-1", "29.1")], "forky")
+
+
+def test_debian_13s_brokers_stop_all_at_once_for_debian_14s_and_may_not_be_mixed_with_them() -> None:
+    offers = [offer("4.0.5", "4.3.6-1", "29.1", host=host) for host in ("h1", "h2")]
+    assert broker_versions.refusals(offers) == []
+    assert broker_versions.at_once(offers)
+    assert not broker_versions.at_once([offer("4.0.5", "4.2.1-1", "27.3")])
+    mixed = [offers[0], offer("4.3.6", "4.3.6-1", "29.1", host="h2", order="same")]
+    assert "RabbitMQ 4.0 and 4.3 run in one cluster" in str(broker_versions.refusals(mixed))
+
+
+@pytest.fixture
+def holdings(monkeypatch: pytest.MonkeyPatch) -> list[Holdings]:
+    """What the brokers hold, one after the other."""
+    found = [HELD, HELD]
+
+    def next_one(_: object, outcome: Outcome) -> Holdings:
+        assert outcome
+        return found.pop(0)
+
+    monkeypatch.setattr(broker_full_stop._Run, "_holdings", next_one)
+    return found
+
+
+def test_an_upgrade_goes_stage_by_stage_and_is_forgotten_at_its_end(
+    cluster: Cluster, handed: Handed, holdings: list[Holdings]
+) -> None:
+    done = broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
+    assert handed.names == ["broker_close", "broker_khepri", "broker_exchange", "broker_open"]
+    assert handed.runs[2][1]["broker_messages"] == 4
+    assert (done.before, done.after, done.messages, done.declared) == ("4.0.5", "4.3.6-1", 4, 2)
+    assert BrokerUpgrade.load(cluster) is None
+    assert not holdings
+
+
+def test_clients_are_let_in_again_when_it_fails_before_a_broker_was_stopped(
+    cluster: Cluster, handed: Handed, holdings: list[Holdings], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = handed.run
+
+    def failing(cluster: Cluster, name: str, *rest: object, **more: object) -> Outcome:
+        outcome = run(cluster, name, *rest, **more)  # type: ignore[arg-type]
+        if name == "broker_khepri":
+            raise DeployError("a node is away")
+        return outcome
+
+    monkeypatch.setattr(playbook, "run", failing)
+    with pytest.raises(DeployError):
+        broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
+    assert handed.names == ["broker_close", "broker_khepri", "broker_open"]
+    assert handed.runs[-1][1]["broker_upgraded"] is False
+    assert BrokerUpgrade.load(cluster) is None
+
+
+def test_clients_stay_shut_out_while_something_is_missing_and_nothing_else_may_start_a_broker(
+    cluster: Cluster, handed: Handed, holdings: list[Holdings]
+) -> None:
+    holdings[1] = Holdings(("queue cpu",), HELD.messages)
+    with pytest.raises(ClusterUnhealthyError, match=r"(?s)still shut out.*user worker"):
+        broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
+    assert "broker_open" not in handed.names
+    with pytest.raises(PreflightError, match="being upgraded"):
+        brokers.restart(cluster, "", QUIET)
+    left = BrokerUpgrade.load(cluster)
+    assert left
+    assert (left.stage, left.held) == ("exchange", HELD)
+    holdings[:] = [HELD]
+    broker_full_stop.switch(cluster, left, QUIET, gate_timeout=9)
+    assert handed.names[-2:] == ["broker_exchange", "broker_open"]
+
+
+def test_who_was_told_what_is_missing_can_go_on_without_that_and_no_more(
+    cluster: Cluster, handed: Handed, holdings: list[Holdings]
+) -> None:
+    def forced() -> broker_full_stop.SwitchResult:
+        wanted = BrokerUpgrade.load(cluster) or WANTED
+        return broker_full_stop.switch(cluster, wanted, QUIET, gate_timeout=9, force=True)
+
+    holdings[1:] = [Holdings(HELD.declared, {"cpu": left}) for left in (2, 1, 1)]
+    for lost in (HELD.total - 2, HELD.total - 1):
+        with pytest.raises(ClusterUnhealthyError, match=f"{lost} of {HELD.total} messages"):
+            forced()
+    assert "broker_open" not in handed.names
+    done = forced()
+    assert (done.messages, handed.names[-1]) == (1, "broker_open")
+    assert BrokerUpgrade.load(cluster) is None

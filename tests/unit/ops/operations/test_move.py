@@ -1,0 +1,122 @@
+"""What moves from one result store to another, between two databases of a real server."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from redbeat.decoder import RedBeatJSONEncoder
+from resultstore import Store, running
+
+from clusterkit.ops.config import cluster_files
+from clusterkit.ops.operations import move, schedule, store_migration
+from clusterkit.ops.operations.schedule import ScheduleEntry
+from clusterkit.ops.state import secrets
+from clusterkit.runtime._config import counters
+from clusterkit.runtime._config.schedule_keys import LOCK, STATICS
+from clusterkit.runtime._store import revokes
+from clusterkit.runtime._store.backend import NotConfirmedError
+from tests.unit.ops.conftest import Inventory
+
+RESULT, CHORD = "celery-task-meta-1", "celery-taskset-meta-1"
+DAY = 86_400
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as store:
+        yield store
+
+
+def two_stores(server: Store, *, decode: bool = False) -> tuple[Any, Any]:
+    old, new = (server.admin(server.addresses[0], db=db, decode_responses=decode) for db in (0, 1))
+    old.flushall()
+    return old, new
+
+
+def test_keys_of_tasks_move_with_their_time_and_those_of_the_cluster_stay(server: Store) -> None:
+    old, new = two_stores(server)
+    for number in range(450):
+        old.set(f"celery-task-meta-{number}", b"\xff", ex=DAY)
+    old.rpush(f"{CHORD}.j", "b", "a")
+    old.expire(f"{CHORD}.j", DAY)
+    old.sadd(f"{CHORD}.d", "a", "b")
+    old.mset({LOCK: 1, counters.EXPECTED: 1})
+    assert store_migration.move(old, new, print, replicated=False) == 450
+    assert set(old.keys()) == {LOCK.encode(), counters.EXPECTED.encode()}
+    assert (new.dbsize(), new.get(RESULT)) == (452, b"\xff")
+    assert (new.lrange(f"{CHORD}.j", 0, -1), new.smembers(f"{CHORD}.d")) == ([b"b", b"a"], {b"a", b"b"})
+    assert all(0 < new.ttl(key) <= DAY for key in (RESULT, f"{CHORD}.j"))
+    assert new.ttl(f"{CHORD}.d") == -1
+
+
+def test_what_the_new_store_knows_already_stays(server: Store) -> None:
+    old, new = two_stores(server)
+    old.set(RESULT, "old")
+    new.set(RESULT, "new")
+    old.zadd(revokes.KEY, {"old": 1, "both": 2})
+    new.zadd(revokes.KEY, {"new": 3, "both": 4})
+    store_migration.move(old, new, print, replicated=False)
+    assert new.get(RESULT) == b"new"
+    assert dict(new.zrange(revokes.KEY, 0, -1, withscores=True)) == {b"old": 1, b"new": 3, b"both": 4}
+
+
+def test_nothing_is_deleted_that_no_replica_has_and_a_second_try_counts_nothing_twice(
+    server: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_migration, "_REPLICATED", 1)
+    old, new = two_stores(server)
+    old.rpush(f"{CHORD}.j", "part")
+    with pytest.raises(NotConfirmedError):
+        store_migration.move(old, new, print, replicated=True)
+    assert old.llen(f"{CHORD}.j") == 1
+    store_migration.move(old, new, print, replicated=False)
+    assert (old.dbsize(), new.llen(f"{CHORD}.j")) == (0, 1)
+
+
+def weekly(definition: str, day: int, runs: int) -> ScheduleEntry:
+    """An entry that last ran on a ``day`` of January, or was made then."""
+    last = datetime(2027, 1, day, tzinfo=UTC)
+    meta = json.dumps({"last_run_at": last, "total_run_count": runs}, cls=RedBeatJSONEncoder)
+    return ScheduleEntry("weekly", {"definition": definition, "meta": meta}, last.timestamp() + 7 * DAY)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param([weekly("new", 5, 0)], [weekly("new", 1, 9)], id="has not run there"),
+        pytest.param([weekly("new", 5, 1)], [weekly("new", 5, 1)], id="has run there since"),
+        pytest.param([], [], id="the new app has it no more"),
+    ],
+)
+def test_an_entry_of_the_app_goes_on_from_its_last_run(
+    server: Store, before: list[ScheduleEntry], after: list[ScheduleEntry]
+) -> None:
+    old, new = two_stores(server, decode=True)
+    schedule.write(old, [weekly("old", 1, 9)])
+    old.sadd(STATICS, "weekly")
+    schedule.write(new, before)
+    assert schedule.hand_over(old, new, replicated=False) == ([], [])
+    assert (schedule.read(old), schedule.read(new)) == ([], after)
+
+
+def test_an_entry_that_a_program_added_moves_once(server: Store) -> None:
+    old, new = two_stores(server, decode=True)
+    schedule.write(old, [weekly("old", 1, 9)])
+    assert schedule.hand_over(old, new, replicated=False) == (["weekly"], [])
+    assert (old.dbsize(), schedule.read(new)) == (0, [weekly("old", 1, 9)])
+    schedule.write(old, [weekly("changed", 2, 0)])
+    assert schedule.hand_over(old, new, replicated=False) == ([], ["weekly"])
+
+
+def test_the_new_cluster_needs_the_apps_tasks_but_not_those_of_an_older_kit(inventory: Inventory) -> None:
+    old = inventory.load()
+    new = old.model_copy(update={"name": "green"})
+    for cluster, names in ((old, ["app.kept", "app.gone", "clusterkit.drill"]), (new, ["app.kept"])):
+        file = cluster_files.cluster_file(cluster, secrets.of(cluster), "producer", dict.fromkeys(names))
+        cluster_files.write(file, cluster.state_dir / "client.json")
+    (problem,) = move._missing_tasks(old, new)
+    assert "lacks tasks: app.gone;" in problem

@@ -1,0 +1,272 @@
+"""What each change hands to its playbooks is what their roles ask for, on every host.
+
+No host is touched: Ansible itself fills in the templates of the plays and checks the roles' options, as it
+does when it begins a role.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import yaml
+from ansible.errors import AnsibleError
+from ansible.module_utils.common.arg_spec import ArgumentSpecValidator
+from ansible.template import Templar, trust_as_template
+from rich.console import Console
+
+from clusterkit.ops.build.release import Release, Target
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config.host_requirements import HostFacts
+from clusterkit.ops.config.role_values import _loader
+from clusterkit.ops.operations import down, extra_vars, prepare, restart, rotate
+from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.status import ServiceStatus
+from clusterkit.ops.state import app_environment, audit, pki, variable_changes
+from clusterkit.ops.state.releases import Record
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.ops.inventory.model import Cluster
+    from tests.unit.ops.conftest import Inventory
+
+ANSIBLE = Path(__file__).parents[4] / "ansible"
+QUIET = Console(quiet=True)
+#: What the plays find out on the hosts, for those after them.
+FOUND: dict[str, Any] = {
+    "packages_result": {"programs": {"valkey-server": "/usr/bin/valkey-server"}},
+    "rabbitmq_pending": ["rabbitmq"],
+    "__valkey_pending": ["valkey"],
+    "service_status": [],
+    "log_shipping_before": {"stdout": "yes"},
+}
+FACTS: dict[str, Any] = {
+    "python": "3.11",
+    "machine": "x86_64",
+    "control_address": "192.0.2.9",
+    "programs": {},
+}
+
+
+def plays(name: str) -> Iterator[dict[str, Any]]:
+    """Yield the plays of a playbook, those of imported ones too."""
+    for play in _loader(ANSIBLE / "ansible.cfg").load_from_file(
+        str(ANSIBLE / "playbooks" / f"{name}.yml"), trusted_as_template=True
+    ):
+        imported = play.get("ansible.builtin.import_playbook")
+        yield from plays(imported.removesuffix(".yml")) if imported else [play]
+
+
+def roles(play: dict[str, Any]) -> Iterator[tuple[str, str, dict[str, Any], Any]]:
+    """Yield name, entry point, variables and condition of each role of a play."""
+    for one in play.get("roles", ()):
+        yield one["role"], "main", one, one.get("when", True)
+    for task in play.get("tasks", ()):
+        if included := task.get("ansible.builtin.include_role"):
+            entry = included.get("tasks_from", "main")
+            yield included["name"], entry, task.get("vars", {}), task.get("when", True)
+
+
+@functools.cache
+def specs(role: str) -> dict[str, Any]:
+    """Return what a role says of its options, by entry point."""
+    text = (ANSIBLE / "roles" / role / "meta/argument_specs.yml").read_text(encoding="utf-8")
+    found: dict[str, Any] = yaml.safe_load(text)["argument_specs"]
+    return found
+
+
+def complaints(cluster: Cluster, name: str, given: dict[str, Any]) -> list[str]:
+    """Return what the roles of the playbook ``name`` have against the variables ``given``."""
+    loader = _loader(ANSIBLE / "ansible.cfg")
+    told: dict[str, Any] = {"groups": {**cluster.members, "all": list(cluster.hosts)}}
+    for file in sorted((ANSIBLE / "playbooks/group_vars/all").iterdir()):
+        told |= loader.load_from_file(str(file), trusted_as_template=True)
+    found = []
+    for play in plays(name):
+        for host in cluster.hosts.values():
+            groups = re.split(r"\W", play["hosts"])
+            if not {"all", *host.groups} & {*groups}:
+                continue
+            for role, entry, own, when in roles(play):
+                variables = {**told, **play.get("vars", {}), **FOUND, **given, **own}
+                templar = Templar(loader=loader, variables={**variables, "inventory_hostname": host.name})
+                options = specs(role)[entry].get("options", {})
+                where = f"{name}: {play['name']}: {role} on {host.name}"
+                try:
+                    conditions = when if isinstance(when, list) else [when]
+                    if not all(templar.evaluate_conditional(one) for one in conditions):
+                        continue
+                    asked = {
+                        option: templar.template(trust_as_template(f"{{{{ {option} }}}}"))
+                        for option in options
+                        if option in variables
+                    }
+                except AnsibleError as error:
+                    found.append(f"{where}: {error}")
+                    continue
+                checked = ArgumentSpecValidator(options).validate(asked, validate_role_argument_spec=True)
+                found += [f"{where}: {message}" for message in checked.error_messages]
+    return found
+
+
+@pytest.fixture
+def cluster(inventory: Inventory) -> Cluster:
+    """Two hosts with certificates."""
+    file = inventory.directory / "hosts.yml"
+    file.write_text(file.read_text().replace("{h1: }", "{h1: {ansible_host: 192.0.2.1}}", 1))
+    return inventory.load()
+
+
+@pytest.fixture
+def private(inventory: Inventory) -> Cluster:
+    """One host, without certificates."""
+    inventory.hosts(ONE_HOST)
+    inventory.settings(**PRIVATE)
+    return inventory.load()
+
+
+def for_release(cluster: Cluster) -> dict[str, Any]:
+    facts = HostFacts(**FACTS)
+    built = Release("r1", {Target("3.11", "x86_64"): Path("r1.tar")})
+    environment = app_environment.load(cluster)
+    hosts = dict.fromkeys(cluster.hosts, facts)
+    return extra_vars.for_release(cluster, Keys.load(cluster), environment, built, hosts)
+
+
+@pytest.fixture
+def watched(inventory: Inventory, cluster: Cluster) -> Cluster:
+    """Has a Prometheus of its own, too."""
+    inventory.settings(x="prometheus: true\nalerts: {webhook: {command: echo https://example.org}}")
+    return inventory.load()
+
+
+@pytest.mark.parametrize("kind", ["cluster", "watched", "private"])
+def test_a_release_brings_all_that_the_roles_ask_for(kind: str, request: pytest.FixtureRequest) -> None:
+    cluster: Cluster = request.getfixturevalue(kind)
+    variables = for_release(cluster)
+    assert complaints(cluster, "up", variables) == []
+    del variables["cluster_flower"]
+    assert "'cluster_flower' is undefined" in str(complaints(cluster, "frontends", variables))
+
+
+def test_a_release_needs_no_archive_for_the_python_of_a_server_only_host(cluster: Cluster) -> None:
+    hosts = dict.fromkeys(cluster.hosts, HostFacts(**FACTS))
+    hosts["broker-only"] = HostFacts(**{**FACTS, "python": "3.14"})
+    assert set(extra_vars.targets(cluster, hosts).values()) == {Target("3.11", "x86_64")}
+
+
+class Handed:
+    """Takes the playbooks' place: keeps what they are handed, and has it checked."""
+
+    def __init__(self) -> None:
+        self.runs: list[tuple[str, dict[str, Any]]] = []
+
+    def run(self, cluster: Cluster, name: str, variables: dict[str, Any], *_: Any, **__: Any) -> Outcome:
+        assert name in self.names or complaints(cluster, name, variables) == []
+        self.runs.append((name, variables))
+        fit = {host: {**FACTS, "running": False} for host in cluster.hosts}
+        ran = {host: {"stdout": f"ran on {host}"} for host in cluster.hosts}
+        restarted = {"h1": {"affected": ["flower"]}}
+        return Outcome({Task.FIND_PROBLEMS: fit, Task.RUN_HOOK: ran, "Restart": restarted})
+
+    @property
+    def names(self) -> list[str]:
+        return [name for name, _ in self.runs]
+
+
+@pytest.fixture
+def handed(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Handed:
+    (inventory.root / "ansible").symlink_to(ANSIBLE)
+    found = Handed()
+    monkeypatch.setattr(playbook, "run", found.run)
+    return found
+
+
+def test_another_authority_is_trusted_by_all_before_and_after_it_issues(
+    cluster: Cluster, handed: Handed
+) -> None:
+    first = Keys.load(cluster).pki
+    assert first
+    rotate.rotate(cluster, QUIET, authority=True)
+    look, *steps, last = handed.runs
+    trusting, issuing, settled = (variables["cluster_pki"] for _, variables in steps)
+    assert [one["ca"].count("BEGIN CERTIFICATE") for one in (trusting, issuing, settled)] == [2, 2, 1]
+    assert trusting["hosts"]["h1"]["certificate"] == first.hosts["h1"].certificate
+    assert issuing["hosts"]["h1"]["certificate"] != first.hosts["h1"].certificate
+    assert first.ca not in settled["ca"]
+    assert (cluster.state_dir / "ca.pem").read_text() == settled["ca"]
+    assert pki.stored(cluster.state_dir / "pki").step == "settled"
+    assert (look[0], last[0]) == ("preflight", "restart")
+    # They read whom to trust when they start.
+    assert last[1]["cluster_services"] == ["metrics", "flower", "flower-admin"]
+
+
+@pytest.mark.parametrize("runs", [True, False])
+def test_another_authority_has_alertmanager_restarted_if_it_is_there_already(
+    watched: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch, *, runs: bool
+) -> None:
+    there = [ServiceStatus("h1", "alertmanager", "running", 7, 60)] if runs else []
+    monkeypatch.setattr(session, "services", lambda _: there)
+    rotate.rotate(watched, QUIET, authority=True)
+    assert ("alertmanager" in handed.runs[-1][1]["cluster_services"]) is runs
+
+
+def test_only_the_certificates_of_the_hosts_that_are_named_are_replaced(
+    cluster: Cluster, handed: Handed
+) -> None:
+    first = Keys.load(cluster).pki
+    rotate.rotate(cluster, QUIET, only=["h2"])
+    assert first
+    assert handed.names == ["preflight", "rotate"]
+    shown = handed.runs[1][1]["cluster_pki"]["hosts"]
+    assert [host for host in shown if shown[host]["certificate"] == first.hosts[host].certificate] == ["h1"]
+
+
+def test_a_restart_is_of_the_services_that_are_named(cluster: Cluster, handed: Handed) -> None:
+    assert restart.restart(cluster, ["flower"], QUIET, gate_timeout=7) == ["flower"]
+    ((name, variables),) = handed.runs
+    assert (name, variables["cluster_services"]) == ("restart", ["flower"])
+    assert variables["broker_gate_timeout"] == 7
+
+
+def test_a_hook_runs_once_on_a_host_that_has_worker_nodes(
+    inventory: Inventory, cluster: Cluster, handed: Handed
+) -> None:
+    inventory.nodes("name: cpu, queues: [default, cpu, io], hosts: [h2]")
+    cluster = inventory.load()
+    keys, environment = Keys.load(cluster), app_environment.load(cluster)
+    changes = variable_changes.compare(cluster, environment, keys.secrets)
+    ready = prepare.Prepared({}, keys, Release("r1", {}), for_release(cluster), environment, changes)
+    hooks = prepare.hooks(cluster, ready, Record.load(cluster), "release", Progress("", [], QUIET))
+    assert hooks.run("the order") == "ran on h2"
+    ((name, variables),) = handed.runs
+    assert (name, variables["cluster_hook"], variables["cluster_hook_host"]) == ("hook", "the order", "h2")
+
+
+def test_a_cluster_that_is_destroyed_leaves_nothing_but_the_record_of_it(
+    private: Cluster, handed: Handed
+) -> None:
+    Keys.load(private)
+    down.destroy(private, QUIET)
+    assert handed.names == ["destroy"]
+    assert not private.state_dir.exists()
+    assert not private.home.exists()
+    assert [entry.outcome for entry in audit.entries(private, 9)] == ["ok"]
+
+
+def test_what_the_operator_knows_of_tasks_stays_while_a_release_is_on_its_way(cluster: Cluster) -> None:
+    path = cluster.state_dir / "operator.json"
+    keys = Keys.load(cluster)
+    keys.write_operator_file(cluster)
+    assert ClusterFile.load(path).tasks == {}
+    keys.write_cluster_files(cluster, {"tasks.a": "cpu"})
+    keys.write_operator_file(cluster)
+    assert ClusterFile.load(path).tasks == {"tasks.a": "cpu"}

@@ -1,0 +1,60 @@
+"""What Prometheus gets to read the metrics with."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import prometheus
+import pytest
+import yaml
+from ports import free_ports
+
+from clusterkit.ops.config import cluster_files
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote import metrics
+from clusterkit.runtime._store.backend import NotNowError
+from clusterkit.runtime.errors import ClusterUnreachableError
+
+if TYPE_CHECKING:
+    from tests.unit.ops.conftest import Inventory
+
+ROOT = Path(__file__).resolve().parents[4]
+
+
+@pytest.mark.integration
+def test_prometheus_takes_the_configuration_with_all_that_it_names(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    cluster = inventory.load()
+    cluster.state_dir.mkdir(parents=True)
+    (cluster.state_dir / cluster_files.CA_FILE).write_text("a certificate")
+    written = metrics.export(cluster, tmp_path / "prometheus")
+    assert {path.stat().st_mode & 0o777 for path in written.parent.iterdir()} == {0o600}
+    command = [prometheus.program("promtool"), "check", "config", "--lint-fatal", str(written)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    alone = yaml.safe_load(written.with_suffix(".scrape.yml").read_text())
+    assert alone.keys() == {"scrape_configs"}, (
+        "Prometheus takes nothing else in a file of `scrape_config_files`"
+    )
+
+
+def test_a_result_store_that_takes_nothing_ends_no_deployment() -> None:
+    class Full:
+        def set(self, *_: object) -> None:
+            raise NotNowError("command not allowed when used memory > 'maxmemory'.")
+
+    store: Any = Full()
+    metrics.expect(loader.load("local", ROOT), store)
+
+
+def test_without_an_answer_it_is_said_whose_log_says_why(tmp_path: Path) -> None:
+    compose = loader.load("compose", ROOT)
+    ports = compose.ports.model_copy(update={"metrics": free_ports(1)[0]})
+    with pytest.raises(ClusterUnreachableError) as caught:
+        metrics.read(
+            compose.model_copy(update={"root": tmp_path, "ports": ports}), ("prometheus", "a password")
+        )
+    assert caught.value.next_step.endswith("/compose.env logs flower says why"), "Compose has no cluster-logs"

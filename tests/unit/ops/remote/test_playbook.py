@@ -1,0 +1,268 @@
+"""What a playbook tells while it runs, and what is left of one that was interrupted."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psutil
+import pytest
+from harness import PATIENCE, eventually
+from rich.console import Console
+
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote import orphans, playbook, stopping
+from clusterkit.ops.state import lock
+from clusterkit.runtime._deploy.environment import packed
+from clusterkit.runtime.errors import InterruptedByUserError
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+    from tests.unit.ops.conftest import Inventory
+
+
+@pytest.mark.parametrize(
+    ("program", "run", "killed"),
+    [("ansible-playbook", "one", True), ("ansible-playbook", "two", False), ("ssh", "one", False)],
+    ids=["a task of the run", "a task of another run", "a persistent connection"],
+)
+def test_stop_kills_only_the_runs_tasks_after_the_grace_period(
+    tmp_path: Path, program: str, run: str, killed: bool
+) -> None:
+    (tmp_path / program).write_text("import sys; print(file=sys.stderr, flush=True); sys.stdin.read()")
+    command, name = [sys.executable, str(tmp_path / program)], tmp_path.name
+    with subprocess.Popen(
+        command,
+        env={**os.environ, orphans.RUN: name + run},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+    ) as task:
+        assert task.stderr
+        task.stderr.readline()
+        orphans.stop(tmp_path / f"{name}one", grace=0.3)
+    assert task.returncode == (-signal.SIGKILL if killed else 0)
+
+
+class Watcher:
+    """Notes what it is told."""
+
+    def __init__(self) -> None:
+        self.told: list[tuple[Any, ...]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *words, **more: self.told.append((name, *words, *more.values()))
+
+
+def event(kind: str, task: str, action: str = "command", **more: Any) -> dict[str, Any]:
+    at = "2026-05-01T12:00:00"
+    data = {"task": task, "task_action": action, "host": "h4", "play": "Stop", "task_uuid": task}
+    return {"event": kind, "event_data": {**data, "start": at, "end": at, "res": {}, **more}}
+
+
+def test_of_a_step_that_stops_services_it_is_told_which_have_to_end() -> None:
+    watcher: Any = Watcher()
+    cluster = loader.load("example", Path(__file__).resolve().parents[4])
+    listener = playbook._Listener(cluster, playbook.Outcome(), watcher)
+    facts = {"ansible_facts": {stopping.FACT: ["flower"]}}
+    for one in (
+        event("runner_on_ok", "Note which have to end", "ansible.builtin.set_fact", res=facts),
+        event("runner_on_start", "Look at something"),
+        event("runner_on_skipped", "Look at something"),
+        event("runner_on_skipped", "Stop the other set", "service_control"),
+        event("runner_on_start", "Stop the services", "service_control"),
+        event("runner_on_failed", "Stop the services", "service_control"),
+        event("runner_on_start", "Remove the services", "service_control"),
+    ):
+        listener.handle(one)
+    assert watcher.told == [
+        ("end", "h4"),
+        ("begin", "h4", "Look at something", ""),
+        ("end", "h4"),
+        ("end", "h4"),
+        ("begin", "h4", "Stop the services", stopping.hint(cluster, ["flower"])),
+        ("end", "h4"),
+        ("begin", "h4", "Remove the services", ""),
+    ]
+
+
+def test_the_tasks_whose_results_are_read_are_in_the_playbooks() -> None:
+    folder = Path(__file__).resolve().parents[4] / "ansible"
+    named = {
+        match[1]
+        for path in (*folder.glob("playbooks/**/*.yml"), *folder.glob("roles/*/tasks/*.yml"))
+        for match in re.finditer(r"^ *- name: (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE)
+    }
+    assert {str(task) for task in playbook.Task} - named == set()
+
+
+def with_playbook(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
+    """Return a cluster whose playbook `look` runs ``tasks`` on this machine."""
+    cluster = inventory.load()
+    folder = cluster.root / "ansible" / "playbooks"
+    folder.mkdir(parents=True)
+    play = {"name": "Look", "hosts": "localhost", "connection": "local", "gather_facts": False}
+    (folder / "look.yml").write_text(json.dumps([{**play, "tasks": tasks}]))
+    (folder / "identity.yml").write_text(json.dumps([play]))  # runs first under the lock
+    (folder.parent / "ansible.cfg").touch()
+    return cluster
+
+
+def test_events_are_kept_of_the_last_runs_and_of_one_that_is_under_way(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory)
+    runs = cluster.state_dir / "ansible" / "artifacts"
+    for number, name in enumerate(["under way", *map(str, range(1, 13))]):
+        (runs / name / "job_events").mkdir(parents=True)
+        if number:
+            (runs / name / "rc").touch()
+            os.utime(runs / name / "rc", (number, number))
+        os.utime(runs / name, (number, number))
+    playbook.run(cluster, "look", {})
+    there = {path.name for path in runs.iterdir()}
+    assert there >= {"under way", *map(str, range(4, 13))}
+    assert len(there) == 11, "nine of before, and the one that has just ended"
+
+
+def test_modules_on_this_machine_keep_their_compiled_code_whatever_the_shell_says(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    ask = {"name": "Ask", "command": f"{sys.executable} -c 'import sys; print(sys.dont_write_bytecode)'"}
+    cluster = with_playbook(inventory, ask)
+    assert [result["stdout"] for result in playbook.run(cluster, "look", {}).all()] == ["False"]
+
+
+SECRET = "hunter2-of-this-test"
+#: Runs the playbook `look` as a command does: under the lock, with a secret among its variables.
+COMMAND = """
+import os, pathlib, sys
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote import playbook
+from clusterkit.ops.state import lock
+cluster = loader.load(sys.argv[1], pathlib.Path(sys.argv[2]))
+with lock.alone(cluster):
+    playbook.run(cluster, "look", {"password": os.environ["PASSWORD"]})
+"""
+
+
+def files_with_secret(folder: Path) -> list[Path]:
+    return [path for path in folder.rglob("*") if path.is_file() and SECRET.encode() in path.read_bytes()]
+
+
+def playbook_processes(cluster: Cluster) -> list[psutil.Process]:
+    path = str(cluster.root / "ansible" / "playbooks" / "look.yml")
+    return [one for one in psutil.process_iter(["cmdline"]) if path in (one.info["cmdline"] or ())]
+
+
+def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    started, proceed, after = (tmp_path / name for name in ("started", "proceed", "after"))
+    cluster = with_playbook(
+        inventory,
+        {"name": "Use the secret", "command": "true {{ password }}"},
+        {"name": "Wait", "shell": f"touch {started}; until test -e {proceed}; do sleep 0.1; done"},
+        {"name": "Continue", "command": f"touch {after}"},
+    )
+    command = [sys.executable, "-c", COMMAND, str(cluster.directory), str(cluster.root)]
+    with subprocess.Popen(command, env={**os.environ, "PASSWORD": SECRET}, start_new_session=True) as running:
+        try:
+            eventually(lambda: started.exists() or running.poll() is not None, what="the second task runs")
+            os.killpg(running.pid, signal.SIGKILL)
+            running.wait(PATIENCE)
+            locked = bool(lock.holder(cluster))
+            eventually(
+                lambda: len(playbook_processes(cluster)) <= 1 or not lock.holder(cluster),
+                what="only the running task is left",
+            )
+        finally:
+            proceed.touch()
+    with lock.alone(cluster):  # the next command waits instead of being refused
+        assert (locked, playbook_processes(cluster), files_with_secret(cluster.root)) == (True, [], [])
+    assert not after.exists()
+
+
+def test_finished_run_leaves_no_secret_on_disk(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PASSWORD", SECRET)
+    cluster = with_playbook(
+        inventory,
+        {"name": "Gather the environment", "setup": {"gather_subset": ["!all", "!min", "env"]}},
+        {"name": "Keep the secret", "set_fact": {"kept": "{{ password }}"}},
+    )
+    outcome = playbook.run(cluster, "look", {"password": SECRET})
+    assert outcome.results["Keep the secret"]["localhost"]["ansible_facts"] == {"kept": SECRET}
+    assert files_with_secret(cluster.root) == []
+
+
+def test_run_removes_the_secrets_that_a_killed_command_of_an_earlier_version_left(
+    inventory: Inventory,
+) -> None:
+    cluster = with_playbook(inventory)
+    work = cluster.state_dir / "ansible"
+    (work / "artifacts" / "killed").mkdir(parents=True)
+    for name in ("variables-killed.json", "artifacts/killed/command"):
+        (work / name).write_text(SECRET)
+    playbook.run(cluster, "look", {})
+    assert files_with_secret(cluster.root) == []
+
+
+def test_preloaded_playbook_runs_only_when_it_gets_its_variables(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    task = {"name": "Touch", "raw": f"touch {tmp_path}/ran-{{{{ which | default('unused') }}}}"}
+    cluster, progress = with_playbook(inventory, task), Progress("", [], Console(quiet=True))
+    with playbook.preloaded(cluster, "look", progress), playbook.preloaded(cluster, "look", progress) as run:
+        run({"which": "used"})
+    assert [path.name for path in tmp_path.glob("ran-*")] == ["ran-used"]
+    assert playbook_processes(cluster) == []
+
+
+def test_preloaded_playbook_is_interrupted_by_a_signal(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory, {"name": "Interrupt", "raw": f"kill -TERM {os.getpid()}"})
+    with (
+        playbook.preloaded(cluster, "look", Progress("", [], Console(quiet=True))) as run,
+        pytest.raises(InterruptedByUserError),
+    ):
+        run({})
+
+
+def test_large_result_is_not_dropped(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory, {"name": "Print", "raw": "printf %0800000d 0"})
+    assert [len(result.get("stdout", "")) for result in playbook.run(cluster, "look", {}).all()] == [800_000]
+
+
+def failure(host: str, task: str, message: str) -> playbook.Failure:
+    return playbook.Failure(task, host, {"msg": message})
+
+
+def test_what_failed_is_told_once() -> None:
+    failures = [
+        failure("h1", "Start", "it ended, says h1 at 10:20"),
+        failure("h2", "Start", "it ended, says h2 at 10:21"),
+        failure("h1", "Say why", "it ended, says h1 at 10:20\nlog"),
+        failure("h2", "Say why", "it ended, says h2 at 10:21\nlog"),
+        failure("h3", "Say why", "another reason"),
+    ]
+    assert list(map(str, playbook.told_once(failures))) == [
+        "h1, h2: Say why: it ended, says h1 at 10:20\nlog",
+        "h3: Say why: another reason",
+    ]
+
+
+def test_what_failed_tells_no_secret_of_the_app(inventory: Inventory) -> None:
+    inventory.settings(x="secrets: {DATABASE_URL: {variable: X}}\nenvironment: {LOG: json}")
+    cluster = inventory.load()
+    given = packed({"DATABASE_URL": "postgres://me:hunter22@db", "LOG": "json"})
+    secrets = playbook._secrets(cluster, {"cluster_app_environments": {"scheduler": given, "worker-cpu": ""}})
+    result = {"msg": "json: hunter22 is wrong", "import_failed": True}
+    outcome = playbook.Outcome(failures=[playbook.Failure("Import the app", "h1", result)])
+    assert "h1: Import the app: json: *** is wrong" in str(
+        playbook._error(cluster, outcome, None, "send", secrets)
+    )

@@ -1,0 +1,30 @@
+"""Which worker nodes a deployment need not wait for. tests/cluster/test_autoscale.py has a backlog."""
+
+from __future__ import annotations
+
+import pytest
+
+from clusterkit.ops.remote.probes import is_busy
+from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._config.counters import Counts, Report
+
+
+def report(task: str, started: int, busy: int) -> Report:
+    counts = Counts(started=started, succeeded=started - busy)
+    return Report("prefork", "", 2, busy, ("cpu",), ended=False, tasks={task: counts})
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "backlog", "busy"),
+    [
+        pytest.param(report("work", 5, 1), report("work", 900, 1), True, True, id="works off a backlog"),
+        pytest.param(report("work", 5, 2), report("work", 5, 2), False, True, id="long tasks in all slots"),
+        pytest.param(report("work", 5, 1), report("work", 5, 1), True, False, id="a free slot takes nothing"),
+        pytest.param(report("work", 5, 0), report("work", 9, 0), False, False, id="its probes fail"),
+        pytest.param(report(PROBE, 0, 0), report(PROBE, 2, 2), True, False, id="its probes hang"),
+    ],
+)
+def test_only_other_tasks_stand_in_for_a_probe(
+    before: Report, now: Report, backlog: bool, busy: bool
+) -> None:
+    assert is_busy(before, now, backlog=backlog) == busy

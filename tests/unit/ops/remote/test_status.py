@@ -1,0 +1,558 @@
+"""What the status makes of the answers it gets."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import re
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from kombu import Connection
+from redis.exceptions import OutOfMemoryError, RedisError
+from rich.console import Console
+
+from clusterkit.ops.cli import views
+from clusterkit.ops.config import topology
+from clusterkit.ops.config.topology import DELAY_EXCHANGE
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote import queue_problems, status
+from clusterkit.ops.remote.certificates import Certificates, Shown
+from clusterkit.ops.remote.management import Holdings, Node, Queue
+from clusterkit.ops.remote.services import Hosts
+from clusterkit.ops.state import audit, drain_marks, lock, releases
+from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime._util import quorum_members
+from clusterkit.runtime._worker.leaks import STATS
+from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.outbox import backlog
+
+if TYPE_CHECKING:
+    from tests.unit.ops.conftest import Inventory
+
+ROOT = Path(__file__).resolve().parents[4]
+CLUSTER = loader.load("local", ROOT)
+NODE = Node("rabbit@localhost", running=True, memory_alarm=False, disk_alarm=False, partitioned_from=())
+VERSION = "4.0.5"
+DECLARED = fitted(topology.declared(CLUSTER), VERSION)
+QUEUES = {queue["name"]: Queue(queue["name"], "quorum", 0, 0, 1) for queue in DECLARED["queues"]}
+
+
+Declared = dict[str, list[dict[str, Any]]]
+
+
+class Control:
+    """Answers of a healthy cluster to Celery's control commands."""
+
+    pools: dict[str, str] = {}  # noqa: RUF012 - replaced by each test that needs to
+
+    def inspect(self, *_: Any, **__: Any) -> Control:
+        return self
+
+    def stats(self) -> dict[str, Any]:
+        return {
+            name: {
+                "pool": {
+                    "implementation": self.pools.get(name, "celery.concurrency.prefork:TaskPool"),
+                    "max-concurrency": 2,
+                    "processes": [1, 2],
+                },
+                "total": {"tasks.probes.echo": 5},
+                "uptime": 61,
+            }
+            for name, _ in CLUSTER.expected_nodes()
+        }
+
+    def active_queues(self) -> dict[str, Any]:
+        return {name: [{"name": queue} for queue in node.queues] for name, node in CLUSTER.expected_nodes()}
+
+    def active(self) -> dict[str, Any]:
+        return {name: [] for name, _ in CLUSTER.expected_nodes()}
+
+
+class App:
+    """An app with control; ``broker`` is where its broker should be."""
+
+    conf = SimpleNamespace(clusterkit_cluster_file=SimpleNamespace(cluster="local"))
+
+    def __init__(self, control: Control, broker: str = "memory://") -> None:
+        self.control = control
+        self.broker = broker
+
+    def connection_for_write(self, **options: Any) -> Connection:
+        return Connection(self.broker, **options)
+
+
+class Store(dict[str, str | None]):
+    """A result store that has nothing but what waits in an outbox."""
+
+    def __init__(self, outbox: str | None = None) -> None:
+        super().__init__({backlog.KEY: outbox})
+
+    def ping(self) -> None:
+        pass
+
+    def set(self, *_: Any, **__: Any) -> None:
+        pass
+
+    def zrangebyscore(self, *_: Any, **__: Any) -> list[Any]:
+        return []
+
+
+class FullStore(Store):
+    """One that answers and has no room."""
+
+    def set(self, *_: Any, **__: Any) -> None:
+        raise OutOfMemoryError("command not allowed when used memory > 'maxmemory'.")
+
+
+class AwayStore(Store):
+    """One that does not answer."""
+
+    def ping(self) -> None:
+        raise RedisError("Connection refused")
+
+
+class FakeBroker:
+    """A broker's figures; the real one is asked in the integration tests."""
+
+    def __init__(self, queues: dict[str, Queue], nodes: tuple[Node, ...], declared: Declared) -> None:
+        self._queues, self._nodes, self._declared = queues, nodes, declared
+
+    def queues(self) -> dict[str, Queue]:
+        return self._queues
+
+    def nodes(self) -> tuple[Node, ...]:
+        return self._nodes
+
+    def members_down(self) -> dict[str, list[str]]:
+        return {}
+
+    def holdings(self) -> Holdings:
+        return Holdings(VERSION, self._queues, self._declared)
+
+    def within(self, _: float) -> contextlib.nullcontext[None]:
+        return contextlib.nullcontext()
+
+
+class AwayBroker(FakeBroker):
+    """One whose HTTP API does not answer."""
+
+    def __init__(self) -> None:
+        super().__init__({}, (), {})
+
+    def nodes(self) -> tuple[Node, ...]:
+        raise ClusterUnreachableError("RabbitMQ's HTTP API does not answer")
+
+
+def collect(
+    control: Control | None = None,
+    queues: dict[str, Queue] = QUEUES,
+    nodes: tuple[Node, ...] = (NODE,),
+    services: Any = (),
+    declared: Declared = DECLARED,
+) -> status.Status:
+    app: Any = App(control or Control())
+    broker: Any = FakeBroker(queues, nodes, declared)
+    store: Any = Store()
+    return status.collect(CLUSTER, app, broker, store, lambda: Hosts(tuple(services)))
+
+
+def everybody_away() -> status.Status:
+    app: Any = App(Control(), "amqp://127.0.0.1:1")
+    broker: Any = AwayBroker()
+    store: Any = AwayStore()
+    return status.collect(CLUSTER, app, broker, store, lambda: Hosts(()))
+
+
+def test_a_healthy_cluster_has_no_problem() -> None:
+    found = collect()
+    assert found.problems == ()
+    cpu = found.nodes[0]
+    assert (cpu.name, cpu.pool, cpu.done) == ("cpu@localhost", "prefork", 5)
+
+
+def test_a_broker_node_that_is_down_or_missing_is_a_problem() -> None:
+    (problem,) = collect(nodes=(replace(NODE, running=False),)).problems
+    assert (
+        problem
+        == "broker node rabbit@localhost is down, or cut off from the others: make cluster-up starts it"
+    )
+    (problem,) = collect(nodes=()).problems
+    assert problem == "the broker has 0 nodes (), the inventory 1: make cluster-up has the others join"
+
+
+def test_a_replica_that_is_down_on_the_only_broker_has_a_warning_about_the_restart() -> None:
+    step = queue_problems.of_members(CLUSTER, NODE.name, ["cpu"]).next_step
+    assert step.endswith("but save the messages first: docs/howto/brokers.md#a-single-broker")
+
+
+def test_a_critical_queue_is_a_problem_without_the_raft_status_api() -> None:
+    members = ["rabbit@h1", "rabbit@h2", "rabbit@h3"]
+    queues = [{"name": name, "members": members, "online": members} for name in ("cpu", "io")]
+    answers = {"health/checks/node-is-quorum-critical": {"queues": [{"name": "io"}]}}
+    ((node, down),) = quorum_members.members_down(queues, members, answers.get).items()
+    problem = str(queue_problems.of_members(CLUSTER, node, down))
+    assert problem.startswith("all broker nodes run, but a replica of queue io is down")
+    assert "make broker-restart repairs" in problem
+
+
+def test_a_node_that_does_not_answer_is_a_problem() -> None:
+    control = Control()
+    control.stats = dict  # type: ignore[method-assign]
+    assert collect(control).problems[0] == (
+        "worker node cpu@localhost: does not answer: if it stays so for more than a minute:"
+        " make cluster-logs SERVICE=worker-cpu says why, make cluster-restart SERVICE=worker-cpu helps"
+    )
+
+
+def test_a_node_in_another_pool_than_the_inventory_s_is_a_problem() -> None:
+    control = Control()
+    control.pools = {"io@localhost": "celery.concurrency.gevent:TaskPool"}
+    (problem,) = collect(control).problems
+    assert "io@localhost: runs the pool gevent, the inventory says prefork" in problem
+
+
+@pytest.mark.parametrize(
+    ("queue", "said"),
+    [
+        (replace(QUEUES["cpu"], type="classic"), "queue cpu is a classic queue"),
+        (None, "queue cpu is not declared"),
+    ],
+)
+def test_a_queue_that_is_not_as_it_should_be_is_a_problem(queue: Queue | None, said: str) -> None:
+    queues = {name: found for name, found in {**QUEUES, "cpu": queue}.items() if found}
+    assert said in str(collect(queues=queues).problems)
+
+
+def test_a_queue_that_neither_broker_nor_workers_see_consumed_is_a_problem() -> None:
+    queues = {**QUEUES, "cpu": replace(QUEUES["cpu"], consumers=0)}
+    assert collect(queues=queues).problems == (), "a worker says it consumes; the broker's figure is old"
+    control = Control()
+    control.active_queues = dict  # type: ignore[method-assign]
+    assert "queue cpu has no consumer" in str(collect(control, queues=queues).problems)
+
+
+class HandedOver(Control):
+    """The node cpu runs in its second slot, and the first still finishes what it has."""
+
+    def _moved(self, answers: dict[str, Any], old: Any) -> dict[str, Any]:
+        return {**answers, "cpu.b@localhost": answers["cpu@localhost"], "cpu@localhost": old}
+
+    def stats(self) -> dict[str, Any]:
+        answers = super().stats()
+        return self._moved(answers, answers["cpu@localhost"])
+
+    def active_queues(self) -> dict[str, Any]:
+        return self._moved(super().active_queues(), [])
+
+    def active(self) -> dict[str, Any]:
+        return self._moved(super().active(), [{"id": "1"}, {"id": "2"}])
+
+
+def test_the_node_is_the_slot_that_consumes_and_one_that_retires_is_no_problem() -> None:
+    services = (status.ServiceStatus("localhost", "worker-cpu", "retiring", 1, 9),)
+    found = collect(HandedOver(), services=services)
+    assert found.problems == ()
+    assert (found.nodes[0].name, found.nodes[0].celery_name) == ("cpu@localhost", "cpu.b@localhost")
+    last = found.nodes[-1]
+    assert (last.name, last.celery_name, last.retiring, last.running) == (
+        "cpu@localhost",
+        "cpu@localhost",
+        True,
+        2,
+    )
+    output = io.StringIO()
+    views.show(found, Console(file=output, width=140))
+    assert "retiring as cpu@localhost, 2 tasks running" in output.getvalue()
+
+
+def test_an_old_queue_is_a_problem_when_it_holds_messages_and_a_remark_when_it_is_empty() -> None:
+    old = Queue("invoices", "quorum", 3, 0, 0)
+    (problem,) = collect(queues={**QUEUES, "invoices": old}).problems
+    assert "queue invoices is not in the inventory any more and holds 3 messages" in problem
+    assert "make queue-remove QUEUE=invoices TO=default" in problem
+    found = collect(queues={**QUEUES, "invoices": replace(old, ready=0)})
+    assert (found.problems, found.to_json()["healthy"]) == ((), True)
+    assert "make queue-remove QUEUE=invoices" in str(found.remarks)
+
+
+def test_a_queue_that_was_deleted_with_tasks_on_their_way_to_it_is_named() -> None:
+    way = {"source": DELAY_EXCHANGE, "destination": "celery", "destination_type": "exchange"}
+    declared = {**DECLARED, "bindings": [*DECLARED["bindings"], {**way, "routing_key": "#.gone"}]}
+    assert "queue gone was deleted" in str(collect(declared=declared).remarks)
+    queues = {**QUEUES, "celery_delayed_0": replace(QUEUES["celery_delayed_0"], held=32)}
+    assert "make queue-remove QUEUE=gone" in str(collect(queues=queues, declared=declared).problems)
+
+
+def without(section: str, name: str) -> Declared:
+    """What a broker holds that lacks one thing."""
+    return {**DECLARED, section: [item for item in DECLARED[section] if item.get("name") != name]}
+
+
+def test_whatever_the_broker_lacks_of_the_topology_is_named() -> None:
+    queues = {name: queue for name, queue in QUEUES.items() if name != "celery.dead"}
+    assert collect(queues=queues).problems == ("queue celery.dead is not declared: make cluster-up",)
+    for declared, said in (
+        (without("exchanges", "celery.dead"), "exchange celery.dead is not declared"),
+        ({**DECLARED, "bindings": DECLARED["bindings"][1:]}, "binding celery.dead -> celery.dead is not"),
+        (without("policies", "cpu"), "policy cpu is not as the inventory says"),
+        ({**DECLARED, "exchanges": []}, "exchange celery_delayed_0 and 28 more are not declared"),
+    ):
+        (problem,) = collect(declared=declared).problems
+        assert said in problem
+
+
+@pytest.mark.parametrize(
+    ("entry", "helps"),
+    [
+        (releases.new_entry("old", "rollback", ".", {}, pinned=True), "make cluster-rollback RELEASE=old"),
+        (
+            releases.new_entry("fix", "release", "fix", {}, pinned=True),
+            "make cluster-release APP_SOURCE=fix",
+        ),
+        (releases.new_entry("one", "release", ".", {}), "make cluster-release"),
+    ],
+    ids=["a rollback", "another source", "the same release again"],
+)
+def test_what_got_stuck_goes_on_as_it_began(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entry: releases.ReleaseEntry, helps: str
+) -> None:
+    record = releases.Record(tmp_path / "releases.json", [])
+    monkeypatch.setattr(releases.Record, "load", lambda _: record)
+    record.deployed("one", "up", ".", {})
+    record.begin(entry)
+    (problem,) = collect().problems
+    assert f": {helps} goes on with the others" in problem
+    assert ("takes it back" in problem) == (entry.id != "one")
+
+
+def test_of_drained_hosts_the_one_is_named_that_takes_tasks_from_the_queue(inventory: Inventory) -> None:
+    inventory.nodes("name: cpu, queues: [cpu, default], hosts: [h1]", "name: io, queues: [io], hosts: [h2]")
+    cluster = inventory.load()
+    cluster.state_dir.mkdir(parents=True)
+    for host in ("h1", "h2"):
+        drain_marks.mark(cluster, host, "")
+    broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
+    holdings = Holdings(VERSION, {"io": replace(QUEUES["io"], consumers=0)}, DECLARED)
+    found = queue_problems.look(drain_marks.without(cluster), broker, holdings, ())
+    (helps,) = (one.next_step for one in found.problems if one.what == "queue io has no consumer")
+    assert helps == "make cluster-undrain CLUSTER=test HOST=h2"
+
+
+def test_a_full_queue_is_a_problem_that_says_what_follows() -> None:
+    full = replace(QUEUES["celery.dead"], ready=topology.DEAD_LETTERS_MAX_LENGTH)
+    (problem,) = collect(queues={**QUEUES, "celery.dead": full}).problems
+    assert "celery.dead is full" in problem
+    assert "make dlq-list" in problem
+
+
+def test_a_dead_letter_that_cannot_leave_its_queue_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_problems, "COUNTED", 0)
+    (problem,) = collect(queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2)}).problems
+    assert "2 dead letters cannot leave queue cpu: make cluster-up" in problem
+
+
+def test_a_release_that_got_stuck_is_a_problem_and_one_that_is_under_way_is_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = releases.Record(tmp_path / "releases.json", [])
+    monkeypatch.setattr(releases.Record, "load", lambda _: record)
+    record.deployed("one", "up", ".", {})
+    record.begin(releases.new_entry("two", "release", ".", {}))
+    (problem,) = collect().problems
+    assert problem == (
+        "release two did not get to all worker hosts: make cluster-release goes on with the others,"
+        " make cluster-rollback RELEASE=one takes it back"
+    )
+    monkeypatch.setattr(
+        lock, "holder", lambda _: audit.AuditEntry("now", "alice@control", 1, "cluster release")
+    )
+    assert collect().problems == ()
+
+
+def test_in_an_alarm_nobody_is_blamed_who_could_not_answer() -> None:
+    found = collect(nodes=(replace(NODE, memory_alarm=True),))
+    (problem,) = found.problems
+    assert problem.startswith("the broker holds publishers back: rabbit@localhost: memory alarm: ")
+    assert (found.nodes, found.unknown) == ((), ("worker nodes",))
+
+
+def test_who_does_not_answer_is_named_and_what_only_they_know_is_unknown() -> None:
+    found = everybody_away()
+    assert [problem.partition(":")[0].partition(" at ")[0] for problem in found.problems] == [
+        "the broker of cluster 'local'",
+        "the result store did not answer",
+    ]
+    assert found.unknown == ("brokers", "worker nodes", "queues")
+    output = io.StringIO()
+    views.show(found, Console(file=output, width=140))
+    assert "unknown   brokers, worker nodes, queues\n" in output.getvalue()
+
+
+def test_a_result_store_that_answers_and_is_full_is_a_problem() -> None:
+    app: Any = App(Control())
+    broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
+    full: Any = FullStore()
+    (problem,) = status.collect(CLUSTER, app, broker, full, lambda: Hosts(())).problems
+    assert problem.startswith("the result store takes no results, so tasks cannot end: command not")
+
+
+def test_a_collector_that_takes_no_logs_is_worth_a_look_and_no_problem() -> None:
+    app: Any = App(Control())
+    broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
+    store: Any = Store()
+    hosts = Hosts((), unsent={"localhost": "takes no logs"})
+    found = status.collect(CLUSTER, app, broker, store, lambda: hosts)
+    assert found.problems == ()
+    assert [remark for remark in found.remarks if "takes no logs" in remark]
+
+
+def test_figures_that_nobody_has_are_unknown_and_not_0() -> None:
+    """Right after a broker node stopped RabbitMQ sees no consumer, and the worker nodes go on."""
+    control = Control()
+    answers = control.stats()
+    del answers["io@localhost"]
+    control.stats = lambda: answers  # type: ignore[method-assign]
+    queues = {**QUEUES, "cpu": replace(QUEUES["cpu"], consumers=0)}
+    found = collect(control, queues)
+    told = found.to_json()
+    assert [queue["name"] for queue in told["queues"] if queue["consumers"] is None] == ["cpu"]
+    assert [node["name"] for node in told["nodes"] if node["running"] is None] == ["io@localhost"]
+    output = io.StringIO()
+    views.show(found, Console(file=output, width=140))
+    assert re.search(r"cpu +quorum +unknown +unknown +unknown", output.getvalue())
+
+
+def test_a_service_that_does_not_run_is_a_problem() -> None:
+    services = (status.ServiceStatus("localhost", "flower", "fatal", 0, 0),)
+    (problem,) = collect(services=services).problems
+    assert problem == (
+        "service flower on localhost: fatal: make cluster-logs SERVICE=flower says why,"
+        " make cluster-up starts it"
+    )
+
+
+@pytest.mark.parametrize(("seconds", "said"), [(5, "5s"), (61, "1m"), (3700, "1h 1m"), (200_000, "2d 7h")])
+def test_durations_read_as_a_person_says_them(seconds: int, said: str) -> None:
+    assert views.duration(seconds) == said
+
+
+def test_each_problem_says_what_to_type_next() -> None:
+    control = Control()
+    control.stats = dict  # type: ignore[method-assign]
+    states = ("stopped", "fatal", "unreachable")
+    found = collect(
+        control,
+        queues={
+            "cpu": replace(QUEUES["cpu"], type="classic"),
+            "io": replace(QUEUES["io"], consumers=0, ready=10**9),
+            "celery.dead.notices": Queue("celery.dead.notices", "quorum", 1, 0, 0),
+            "invoices": Queue("invoices", "quorum", 3, 0, 0),
+        },
+        nodes=(replace(NODE, running=False), replace(NODE, name="rabbit@h2")),
+        services=[status.ServiceStatus("localhost", f"s{state}", state, 0, 0) for state in states],
+        declared={**DECLARED, "policies": DECLARED["policies"][1:]},
+    )
+    problems = (*found.problems, *everybody_away().problems)
+    assert len(problems) > 10
+    assert [problem for problem in problems if "make " not in problem] == []
+
+
+@pytest.mark.parametrize(
+    ("told", "shown", "problem"),
+    [
+        ('{"tasks": 0, "oldest": 0.0}', "outbox    0 tasks wait\n", ""),
+        ('{"tasks": 7, "oldest": 4.2}', "outbox    7 tasks wait, the oldest for 4s", ""),
+        (
+            '{"tasks": 7, "oldest": 130.0}',
+            "outbox    7 tasks wait, the oldest for 2m",
+            "7 tasks wait in the outbox, the oldest for 130 s: make cluster-logs SERVICE=outbox says why",
+        ),
+        (None, "", "no relay tells what waits in the outbox"),
+    ],
+)
+def test_what_waits_in_the_outbox_is_shown_and_a_problem_when_it_is_old(
+    told: str | None, shown: str, problem: str
+) -> None:
+    app: Any = App(Control())
+    broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
+    store: Any = Store(told)
+    cluster = CLUSTER.model_copy(update={"outbox": "django"})
+    found = status.collect(cluster, app, broker, store, lambda: Hosts(()))
+    assert problem in "".join(found.problems)
+    assert bool(found.problems) == bool(problem)
+    assert found.to_json()["outbox"] == (json.loads(told) if told else None)
+    output = io.StringIO()
+    views.show(found, Console(file=output, width=140))
+    assert shown in output.getvalue()
+
+
+def test_a_certificate_that_has_ended_is_the_first_problem_and_one_line_says_until_when() -> None:
+    now = datetime(2026, 5, 1, tzinfo=UTC)
+    shown = (Shown("h1", "amqp", now - timedelta(days=3)), Shown("h2", "flower", now + timedelta(days=300)))
+    certificates = Certificates(now + timedelta(days=3000), shown, now, "make cluster-rotate CLUSTER=x")
+    found = collect(nodes=()).with_certificates(certificates)
+    assert "the certificate of h1 ended on 2026-04-28 00:00 UTC" in found.problems[0]
+    assert len(found.problems) == 2
+    assert found.to_json()["certificates"]["hosts"][1]["days_left"] == 300
+    json.dumps(found.to_json())
+    output = io.StringIO()
+    views.show(found, Console(file=output, width=140))
+    assert "certs     good until 2026-04-28 00:00 UTC (h1)" in output.getvalue()
+
+
+def test_the_last_backup_that_was_made_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(audit, "path", lambda _: tmp_path / "audit.jsonl")
+    began = datetime.now(UTC) - timedelta(days=2, hours=4, minutes=1)
+    for days, command, error in ((0, "backup", None), (1, "backup", OSError()), (1, "up", None)):
+        since = (began + timedelta(days=days)).isoformat()
+        entry = audit.AuditEntry(since, "alice@control", 1, f"cluster {command} --cluster local")
+        entry.end(error, 1)
+        audit.write(CLUSTER, entry)
+    output = io.StringIO()
+    views.show(collect(), Console(file=output, width=140))
+    assert "backup    2d 4h ago\n" in output.getvalue()
+
+
+def test_a_private_cluster_says_nothing_of_certificates() -> None:
+    found = collect().with_certificates(None)
+    assert (found.problems, found.to_json()["certificates"]) == ((), None)
+    output = io.StringIO()
+    views.show(found, Console(file=output, width=140))
+    assert "certs" not in output.getvalue()
+
+
+def test_the_tables_show_nodes_queues_and_problems() -> None:
+    output = io.StringIO()
+    views.show(collect(nodes=(replace(NODE, disk_alarm=True),)), Console(file=output, width=120))
+    for words in ("Queues", "celery.dead", "problem", "disk alarm", "http://127.0.0.1:24555/"):
+        assert words in output.getvalue()
+
+
+class Stuck(Control):
+    """A node that held something for nothing."""
+
+    def stats(self) -> dict[str, Any]:
+        found = super().stats()
+        last = [{"task": "shop.ping", "id": "1", "when": 0.0}]
+        found["cpu@localhost"][STATS] = {"messages": 2, "slots": 1, "last": last}
+        return found
+
+
+def test_what_a_node_held_for_nothing_is_named() -> None:
+    found = collect(Stuck())
+    assert not found.problems, "it was given back"
+    out = io.StringIO()
+    views.show(found, Console(file=out, width=200))
+    assert (
+        "cpu@localhost held 2 messages and 1 slots for nothing, and gave them back: the last was shop.ping[1]"
+        in out.getvalue()
+    )
+    node = next(node for node in found.to_json()["nodes"] if node["name"] == "cpu@localhost")
+    assert node["stuck"]["last"][0]["id"] == "1"

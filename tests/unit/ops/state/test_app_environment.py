@@ -1,0 +1,158 @@
+"""The app's variables come from where the inventory says, and what is missing is told all at once."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.state import app_environment, secrets, variable_changes
+from clusterkit.ops.state.vault import Vault
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from clusterkit.ops.inventory.model import Cluster
+    from tests.unit.ops.conftest import Inventory
+
+ALL = """\
+environment: {LOG: json, SITE: "{{ a }}"}
+secrets:
+  TOKEN: {variable: OUR_TOKEN}
+  KEY: {command: echo a b; echo}
+  DATABASE: {file: secrets.yml}
+"""
+
+
+def values(cluster: Cluster) -> Mapping[str, Mapping[str, str]]:
+    return app_environment.load(cluster).services
+
+
+@pytest.fixture
+def complete(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Inventory:
+    inventory.settings(x=ALL)
+    inventory.write("DATABASE: 'postgres://u:p#w@db'\n", "secrets.yml")
+    (inventory.directory / "secrets.yml").chmod(0o600)
+    monkeypatch.setenv("OUR_TOKEN", "t0ken")
+    return inventory
+
+
+def test_each_service_has_the_variables_of_all_and_a_node_its_own_on_top(complete: Inventory) -> None:
+    complete.nodes("name: cpu, queues: [cpu, io, default]", "name: io, queues: [io]")
+    file = complete.directory / "group_vars" / "all.yml"
+    own = "name: cpu, environment: {TOKEN: plain}, secrets: {LOG: {variable: OUR_TOKEN}}"
+    file.write_text(file.read_text().replace("name: cpu", own) + ALL)
+    found = values(complete.load())
+    common = {
+        "LOG": "json",
+        "SITE": "{{ a }}",
+        "TOKEN": "t0ken",
+        "KEY": "a b\n",
+        "DATABASE": "postgres://u:p#w@db",
+    }
+    assert found == {
+        "scheduler": common,
+        "worker-cpu": {**common, "TOKEN": "plain", "LOG": "t0ken"},
+        "worker-io": common,
+    }
+
+
+def test_a_file_of_secrets_may_be_read_by_others_when_it_is_encrypted(
+    complete: Inventory, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    password = tmp_path / "password"
+    password.write_text("of the vault")
+    file = complete.directory / "secrets.yml"
+    file.write_bytes(Vault(password).encrypt(b"DATABASE: other"))
+    file.chmod(0o644)
+    monkeypatch.setenv("ANSIBLE_VAULT_PASSWORD_FILE", str(password))
+    assert values(complete.load())["scheduler"]["DATABASE"] == "other"
+    monkeypatch.delenv("ANSIBLE_VAULT_PASSWORD_FILE")
+    with pytest.raises(
+        PreflightError, match=r"secrets\.yml is encrypted: export ANSIBLE_VAULT_PASSWORD_FILE="
+    ):
+        values(complete.load())
+
+
+def test_all_that_is_missing_is_told_at_once_with_its_place(
+    complete: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    complete.settings(x=ALL.replace("echo a b", "exit 3") + "  OTHER: {file: nowhere.yml}\n")
+    monkeypatch.delenv("OUR_TOKEN")
+    file = complete.directory / "secrets.yml"
+    file.chmod(0o640)
+    with pytest.raises(PreflightError) as caught:
+        values(complete.load())
+    place = "deploy/clusters/test/group_vars/all.yml"
+    assert caught.value.problems == (
+        f"{place}:9: secrets.TOKEN: the variable OUR_TOKEN has no value here: export it",
+        f"{place}:10: secrets.KEY: `exit 3; echo` ended with exit code 3: run it by hand",
+        f"{place}:11: secrets.DATABASE: others on this machine can read {file}: chmod 600 {file}",
+        f"{place}:12: secrets.OTHER: {file.parent / 'nowhere.yml'} cannot be read: No such file or directory",
+    )
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        ("DATABASE: 12345678", "has something else than text for it: put it in quotes"),
+        ("OTHER: hunter2", "secrets.yml has no value for it: add it there"),
+        ("hunter2", "has no `NAME: value` lines in YAML"),
+        ("hunter2: [", "has no `NAME: value` lines in YAML"),
+        ("DATABASE: hunter2\\0", "holds a NUL"),
+        (f"DATABASE: {'hunter2' * 20_000}", "the variables of worker-io are too long together"),
+    ],
+)
+def test_what_no_variable_can_have_is_refused_and_not_shown(
+    complete: Inventory, content: str, said: str
+) -> None:
+    text = content.replace("hunter2\\0", '"hunter2\\0"')
+    (complete.directory / "secrets.yml").write_text(text)
+    with pytest.raises(PreflightError) as caught:
+        values(complete.load())
+    assert said in str(caught.value)
+    assert "hunter2" not in str(caught.value)
+    assert "12345678" not in str(caught.value)
+
+
+def test_what_changed_is_told_by_name_and_remembered_without_values(
+    complete: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def changes() -> variable_changes.VariableChanges:
+        cluster = complete.load()
+        kept = secrets.ensure(cluster.state_dir / "secrets.yml")
+        return variable_changes.compare(cluster, app_environment.load(cluster), kept)
+
+    first = changes()
+    assert first.remarks() == []
+    first.keep()
+    assert changes().remarks() == []
+    since = {one.name: one.since for one in variable_changes.secrets_of(complete.load())}
+    monkeypatch.setenv("OUR_TOKEN", "another")
+    complete.settings(x=ALL.replace("LOG: json", "NEW: x"))
+    second = changes()
+    (said,) = second.remarks()
+    assert said == (
+        "the app's variables: LOG is gone, NEW is new, TOKEN changed;"
+        " replaced: scheduler, worker-cpu, worker-io"
+    )
+    second.keep()
+    assert "another" not in second.path.read_text()
+    assert second.path.stat().st_mode & 0o077 == 0
+    now = {one.name: one.since for one in variable_changes.secrets_of(complete.load())}
+    assert (now["KEY"], now["DATABASE"]) == (since["KEY"], since["DATABASE"])
+
+
+def test_secrets_are_listed_with_their_source_and_who_gets_them(complete: Inventory) -> None:
+    file = complete.directory / "group_vars" / "all.yml"
+    file.write_text(file.read_text().replace("name: cpu", "name: cpu, secrets: {TOKEN: {command: echo x}}"))
+    listed = {(one.name, one.source): one.services for one in variable_changes.secrets_of(complete.load())}
+    everybody = ("scheduler", "worker-cpu", "worker-io")
+    assert listed == {
+        ("DATABASE", "file secrets.yml"): everybody,
+        ("KEY", "command echo a b; echo"): everybody,
+        ("TOKEN", "command echo x"): ("worker-cpu",),
+        ("TOKEN", "variable OUR_TOKEN"): ("scheduler", "worker-io"),
+    }

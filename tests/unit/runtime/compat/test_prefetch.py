@@ -1,0 +1,171 @@
+"""Consumers come and go so that their prefetch adds up to what is wanted."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from kombu import Queue
+
+from clusterkit.runtime._compat import prefetch
+from clusterkit.runtime._compat.prefetch import TaskConsumer
+
+
+class Broker:
+    """A channel that keeps what the broker would know: the prefetch of each consumer."""
+
+    def __init__(self) -> None:
+        self.consumers: dict[str, int] = {}
+        self.next = 0
+        self.callbacks: dict[str, Any] = {}
+        self.cancel_callbacks: dict[str, Any] = {}
+
+    def stop(self, tag: str) -> None:
+        """Stop a consumer for a late message, as py-amqp tells of it; the others stay with it."""
+        self.consumers.pop(tag, None)
+        self.callbacks.pop(tag, None)
+        self.cancel_callbacks.pop(tag)(tag)
+
+    def basic_qos(self, _size: int, count: int, _global: bool) -> None:
+        self.next = count
+
+    def basic_cancel(self, tag: str, nowait: bool = False) -> None:
+        self.consumers.pop(tag, None)
+
+
+class Tasks(TaskConsumer):
+    """A consumer of the queue `cpu` that began with a prefetch."""
+
+    def __init__(self, broker: Broker, prefetch: int) -> None:
+        self._active_tags = {"cpu": "first"}
+        self._queues = {"cpu": Consumed("cpu", broker)}
+        self._active_queue_no_ack: dict[str, bool] = {}
+        self.channel = broker
+        self.no_ack = False
+        self._live, self._gone, self.fits, self.first_prefetch = {}, {}, True, prefetch
+        self._fitted, self.paused, self._drained = False, set(), {}
+        self.tag_prefix, self._tags = "", iter("abcdefgh")
+        broker.consumers["first"] = prefetch
+        self.on_stopped = lambda _: None
+        self._watch("first")
+        self.taken: list[Any] = []
+        self._receive_callback = self.taken.append
+
+
+class Consumed(Queue):
+    """A queue whose consumers the broker notes."""
+
+    def __init__(self, name: str, broker: Broker) -> None:
+        super().__init__(name)
+        self.broker = broker
+
+    def consume(self, tag: str, *_: Any, **__: Any) -> None:
+        self.broker.consumers[tag] = self.broker.next
+
+
+@pytest.fixture
+def broker() -> Broker:
+    return Broker()
+
+
+def test_a_paused_queue_has_no_consumer_until_it_is_taken_from_again(broker: Broker) -> None:
+    tasks = Tasks(broker, 2)
+    assert tasks.consumers_of("cpu", {}) == 1
+    tasks.paused.add("cpu")
+    tasks.fit(2, {"first": 2})
+    assert (broker.consumers, tasks.fits) == ({}, True)
+    tasks.paused.clear()
+    tasks.fit(2, {})
+    assert list(broker.consumers.values()) == [2]
+
+
+def test_a_cancelled_consumer_counts_until_the_broker_has_its_last_acknowledgement(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefetch, "_SETTLE_TIME", 3_600)
+    tasks = Tasks(broker, 2)
+    tasks.fit(8, {})
+    tasks.fit(2, {})
+    assert [tasks.consumers_of("cpu", held) for held in ({"a": 1}, {"a": 0})] == [2, 2]
+    monkeypatch.setattr(prefetch, "_SETTLE_TIME", 0)
+    assert tasks.consumers_of("cpu", {}) == 1
+
+
+def test_more_is_one_more_consumer_and_less_is_one_less(broker: Broker) -> None:
+    tasks = Tasks(broker, 2)
+    tasks.fit(8, {"first": 2})
+    assert (broker.consumers, tasks.fits) == ({"first": 2, "a": 6}, True)
+    tasks.fit(2, {"first": 2})
+    assert (broker.consumers, tasks.fits) == ({"first": 2}, True)
+
+
+def test_nothing_more_comes_while_more_is_here_than_should_be(broker: Broker) -> None:
+    tasks = Tasks(broker, 2)
+    tasks.fit(8, {"first": 2})
+    tasks.fit(2, {"first": 1, "a": 1})
+    assert (broker.consumers, tasks.fits) == ({}, False)
+    tasks.fit(2, {"a": 1})
+    assert (broker.consumers, tasks.fits) == ({"b": 1}, False)
+    tasks.fit(2, {"b": 1})
+    assert (broker.consumers, tasks.fits) == ({"b": 1, "c": 1}, True)
+
+
+def test_what_a_consumer_left_behind_counts_until_it_is_done(broker: Broker) -> None:
+    tasks = Tasks(broker, 8)
+    tasks.fit(3, {"first": 8})
+    assert (broker.consumers, tasks.fits) == ({}, False)
+    tasks.fit(3, {"first": 2})
+    assert (broker.consumers, tasks.fits) == ({"a": 1}, False)
+    tasks.fit(3, {"a": 1})
+    assert (broker.consumers, tasks.fits) == ({"a": 1, "b": 2}, True)
+
+
+def test_stopping_takes_all_of_them_away(broker: Broker) -> None:
+    tasks = Tasks(broker, 2)
+    tasks.fit(8, {})
+    tasks.cancel()
+    assert broker.consumers == {}
+
+
+def test_a_queue_that_is_consumed_again_gets_the_prefetch_of_now(broker: Broker) -> None:
+    tasks = Tasks(broker, 2)
+    tasks.fit(120, {})
+    tasks.fit(2, {})
+    tasks.cancel_by_queue("cpu")
+    tasks._queues["cpu"] = Consumed("cpu", broker)
+    tasks.consume()
+    assert list(broker.consumers.values()) == [2]
+    tasks.fit(3, {})
+    assert list(broker.consumers.values()) == [2, 1]
+
+
+def test_a_consumer_that_the_broker_stopped_gets_another_in_its_place(broker: Broker) -> None:
+    tasks = Tasks(broker, 3)
+    broker.stop("first")
+    assert not tasks.fits
+    tasks.fit(3, {"first": 2})  # the late task, and one beside it
+    assert (broker.consumers, tasks.fits) == ({"a": 1}, False)
+    broker.stop("first")  # the other one is late, too
+    tasks.fit(3, {})
+    assert (broker.consumers, tasks.fits) == ({"a": 1, "b": 2}, True)
+
+
+def test_a_consumer_that_is_stopped_while_another_is_taken_away_counts(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tasks = Tasks(broker, 2)
+    tasks.fit(8, {})
+    monkeypatch.setattr(broker, "basic_cancel", lambda _: broker.stop("first"))
+    tasks.fit(2, {})
+    monkeypatch.undo()
+    tasks.fit(2, {"first": 1})
+    assert not tasks.fits
+
+
+def test_a_stopped_consumer_that_goes_on_hands_over_what_it_got_and_ends(broker: Broker) -> None:
+    tasks = Tasks(broker, 1)
+    broker.stop("first")
+    tasks.fit(1, {})
+    broker.consumers["first"] = 1  # its late message was settled
+    broker.callbacks["first"]("message")
+    assert (broker.consumers, tasks.taken) == ({"a": 1}, ["message"])

@@ -1,0 +1,44 @@
+"""One table says what a broker can, and worker, operator and Ansible's modules read the same."""
+
+from pathlib import Path
+
+import pytest
+
+from clusterkit.runtime._config import capabilities
+
+ROOT = Path(__file__).parents[4]
+
+
+@pytest.mark.parametrize(
+    ("version", "khepri", "priorities"),
+    [
+        ("3.10.8", False, 0),
+        ("3.13.7-1", False, 0),
+        ("4.0.5-6+deb13u2", False, 2),
+        ("4.2.9", False, 2),
+        ("4.3.6", True, 32),
+        ("5.0", True, 32),
+    ],
+)
+def test_a_version_can_what_the_newest_row_not_above_it_says(
+    version: str, khepri: bool, priorities: int
+) -> None:
+    found = capabilities.of(version)
+    assert (found.khepri, found.priorities) == (khepri, priorities)
+
+
+def test_what_is_no_version_is_refused() -> None:
+    with pytest.raises(ValueError, match="'newest' is no version"):
+        capabilities.of("newest")
+
+
+def test_a_broker_gets_no_policy_that_it_would_refuse() -> None:
+    policy = {"name": "cpu", "definition": {"delivery-limit": 20, "consumer-timeout": 1}}
+    wanted = {"users": [], "policies": [policy]}
+    assert capabilities.fitted(wanted, "4.3.6") == wanted
+    assert capabilities.fitted(wanted, "4.0.5")["policies"][0]["definition"] == {"delivery-limit": 20}
+
+
+def test_ansible_modules_read_the_same_table() -> None:
+    link = ROOT / "ansible" / "plugins" / "module_utils" / "clusterkit_capabilities.py"
+    assert link.samefile(capabilities.__file__)

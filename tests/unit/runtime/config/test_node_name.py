@@ -1,0 +1,34 @@
+"""What the inventory calls a node, whatever slot it runs in."""
+
+from __future__ import annotations
+
+import pytest
+
+from clusterkit.runtime._config.node_name import logical, pool_of
+
+
+@pytest.mark.parametrize(
+    ("name", "node"),
+    [
+        ("cpu@h4", "cpu@h4"),
+        ("cpu.b@h4", "cpu@h4"),
+        ("cpu.b@h4.example.org", "cpu@h4.example.org"),
+        ("cpu@h4.example.org", "cpu@h4.example.org"),
+    ],
+)
+def test_a_slot_is_no_part_of_the_nodes_name(name: str, node: str) -> None:
+    assert logical(name) == node
+
+
+@pytest.mark.parametrize(
+    ("implementation", "pool"),
+    [
+        ("celery.concurrency.prefork:TaskPool", "prefork"),
+        ("celery.concurrency.thread:TaskPool", "threads"),
+        ("celery.concurrency.gevent:TaskPool", "gevent"),
+        ("celery.concurrency.eventlet:TaskPool", "eventlet"),
+        ("celery.concurrency.solo:TaskPool", "solo"),
+    ],
+)
+def test_celerys_pool_classes_have_the_inventorys_names(implementation: str, pool: str) -> None:
+    assert pool_of(implementation) == pool

@@ -1,0 +1,40 @@
+"""A program gets the app's variables as they were written, whatever is in them."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+from nasty import values
+
+from clusterkit.runtime._deploy.environment import VARIABLE, packed
+
+BECOME = [sys.executable, "-I", "-m", "clusterkit.runtime.base.environment"]
+
+
+def environment_of(*command: str, given: dict[str, str], typed: str = "") -> dict[str, str]:
+    """Return what `env` sees when it is started by ``command``."""
+    done = subprocess.run(
+        [*command, "/usr/bin/env", "-0"], env=given, input=typed.encode(), capture_output=True, check=True
+    )
+    lines = done.stdout.decode().split("\0")[:-1]
+    return dict(line.split("=", 1) for line in lines)
+
+
+@pytest.mark.parametrize("locale", ["C.UTF-8", "POSIX"])
+def test_what_arrives_is_what_was_written(locale: str) -> None:
+    found = environment_of(
+        *BECOME, given={VARIABLE: packed(values()), "LC_ALL": locale, "NASTY_1": "of the manager"}
+    )
+    assert found == {"LC_ALL": locale, **values()}
+
+
+def test_no_service_manager_finds_anything_to_read_otherwise() -> None:
+    assert packed(values()).strip("=").replace("+", "").replace("/", "").isalnum()
+
+
+def test_it_may_come_through_standard_input() -> None:
+    assert (
+        environment_of(*BECOME, given={}, typed=packed({"TOKEN": "x y"})).items() >= {"TOKEN": "x y"}.items()
+    )

@@ -1,0 +1,131 @@
+"""Commands of a hook get what a worker node has, and what they print tells no secret."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+import venv
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from harness import eventually
+from nasty import values
+
+from clusterkit.runtime._deploy.hook import TIMED_OUT, CommandResult, HookOrder
+
+MODULE = ["-I", "-m", "clusterkit.runtime.base.hook"]
+PROGRAM = [sys.executable, *MODULE]
+KEY = "-----BEGIN KEY-----\nMIIEvQIBADANBg\n}\n"
+
+
+def run(
+    *commands: str, directory: Path, python: Path = Path(sys.executable), **order: Any
+) -> list[CommandResult]:
+    """Run commands as the roles do, with nothing of the environment of the tests."""
+    given = HookOrder(
+        **{
+            "commands": list(commands),
+            "time_limit": 60,
+            "cluster_file": '{"broker_url": "amqp://worker:broker-pass@h1//"}',
+            "variables": {},
+            "secrets": [],
+            **order,
+        }
+    )
+    done = subprocess.run(
+        [python, *MODULE],
+        input=given.packed(),
+        env={"PATH": "/usr/bin:/bin"},
+        cwd=directory,
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+    )
+    return [CommandResult(**result) for result in json.loads(done.stdout)]
+
+
+def test_commands_get_their_variables_byte_for_byte_and_the_releases_python(tmp_path: Path) -> None:
+    (found, python) = run("env -0 > all", "command -v python", directory=tmp_path, variables=values())
+    assert found == CommandResult("env -0 > all", 0, "")
+    lines = (tmp_path / "all").read_bytes().decode().split("\0")[:-1]
+    assert dict(line.split("=", 1) for line in lines).items() >= values().items()
+    assert python.output == f"{Path(sys.executable).parent}/python\n"
+
+
+def test_commands_find_the_apps_files(tmp_path: Path) -> None:
+    python = tmp_path / "venv/bin/python"
+    venv.create(tmp_path / "venv")
+    (packages,) = (tmp_path / "venv").glob("lib/python*/site-packages")
+    (packages / "kit.pth").write_text("\n".join(sys.path))
+    command = 'cd "$CLUSTERKIT_APP_FOLDER" && pwd'
+    assert run(command, directory=tmp_path, python=python)[0].output == f"{packages}\n"
+    (packages / "app-source").mkdir()
+    assert run(command, directory=tmp_path, python=python)[0].output == f"{packages}/app-source\n"
+
+
+def test_the_first_command_that_fails_is_the_last(tmp_path: Path) -> None:
+    results = run("echo one", "echo two >&2; exit 3", "echo three", directory=tmp_path)
+    assert [(result.code, result.output) for result in results] == [(0, "one\n"), (3, "two\n")]
+
+
+@pytest.mark.parametrize(
+    ("secret", "command"),
+    [
+        ("hunter2", 'echo "$SECRET"'),
+        ("o'ne\\n", """python -c 'import os; raise KeyError(os.environ["SECRET"])'"""),
+        ("Århus\t#1", """python -c 'import json, os; print(json.dumps(os.environ["SECRET"]))'"""),
+        ("postgres://me:p%40ss@db/shop", "echo p%40ss p@ss"),
+        (KEY, "echo MIIEvQIBADANBg"),
+        ("", "python -c 'import os; print(open(os.environ[\"CLUSTERKIT_CONFIG\"]).read())'"),
+    ],
+    ids=["as it is", "as Python quotes it", "as JSON has it", "password of a URL", "line", "of the cluster"],
+)
+def test_no_secret_is_in_what_is_printed(tmp_path: Path, secret: str, command: str) -> None:
+    (result,) = run(command, directory=tmp_path, variables={"SECRET": secret}, secrets=["SECRET"])
+    assert "***" in result.output
+    for part in (
+        secret,
+        repr(secret)[1:-1],
+        json.dumps(secret)[1:-1],
+        "p@ss",
+        "p%40ss",
+        "MIIE",
+        "broker-pass",
+    ):
+        assert not part or part not in result.output
+
+
+def test_a_command_that_takes_too_long_is_ended_with_all_that_it_started(tmp_path: Path) -> None:
+    (result, *others) = run(
+        "echo begun; sleep 1000 & echo $! > child; wait", "echo more", directory=tmp_path, time_limit=1
+    )
+    assert not others
+    assert result.code == TIMED_OUT
+    assert result.output == "begun\n\nended: it took more than 1 s"
+    child = (tmp_path / "child").read_text().strip()
+    with contextlib.suppress(psutil.NoSuchProcess):
+        assert psutil.Process(int(child)).status() == psutil.STATUS_ZOMBIE
+
+
+def test_commands_wait_for_those_of_a_deployment_that_was_killed(tmp_path: Path) -> None:
+    def start(command: str) -> subprocess.Popen[str]:
+        order = HookOrder([command], 60, "{}", {}, [])
+        program = subprocess.Popen(
+            PROGRAM, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True
+        )
+        assert program.stdin
+        program.stdin.write(order.packed())
+        program.stdin.close()
+        return program
+
+    with start("touch begun; until [ -e go ]; do sleep 0.1; done; echo first >> log"):
+        eventually((tmp_path / "begun").exists, what="the first begins")
+        with start("echo second >> log") as second:
+            with pytest.raises(subprocess.TimeoutExpired):
+                second.wait(1)
+            (tmp_path / "go").touch()
+    assert (tmp_path / "log").read_text() == "first\nsecond\n"

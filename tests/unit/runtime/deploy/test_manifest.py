@@ -1,0 +1,235 @@
+"""What a release offers: where its tasks go, as Celery would send them, and which settings do not count."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from celery import Celery, Task
+
+from clusterkit.runtime import configure
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.no_loss import NO_LOSS
+from clusterkit.runtime._deploy.manifest import DEFAULT, manifest
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime.errors import BadInputError
+
+
+def only_b(name: str, *_: Any, **__: Any) -> str | None:
+    return "by-function" if name == "b" else None
+
+
+def work() -> None:
+    pass
+
+
+@pytest.fixture
+def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
+    monkeypatch.delenv("CLUSTERKIT_CONFIG", raising=False)
+    monkeypatch.setitem(NO_LOSS, "task_default_queue", DEFAULT)
+    app = Celery("unit", set_as_current=False, task_default_queue="overridden")
+    app.conf.task_routes = [only_b, {"routed.*": {"queue": "by-route"}, "keyed": {"routing_key": "by-key"}}]
+    protect(configure(app))
+    app.task(name="a")(work)
+    app.task(name="b")(work)
+    app.task(name="routed.a")(work)
+    app.task(name="routed.b", queue="its-own")(work)
+    app.task(name="keyed")(work)
+    return app
+
+
+def tasks(app: Celery) -> dict[str, str | None]:
+    found: dict[str, str | None] = manifest(app)["tasks"]
+    return {
+        name: found[name] for name in ("a", "b", "routed.a", "routed.b", "keyed")
+    }  # and those that all apps share
+
+
+def test_a_task_has_the_queue_that_it_names_or_that_a_route_names(app: Celery) -> None:
+    assert tasks(app) == {
+        "a": None,
+        "b": "by-function",
+        "routed.a": "by-route",
+        "routed.b": "its-own",
+        "keyed": "by-key",
+    }
+    assert manifest(app)["named"] == {"task_routes routed.*": "by-route", "task_routes keyed": "by-key"}
+
+
+def test_a_default_queue_that_the_app_sets_last_counts(app: Celery) -> None:
+    app.conf.task_default_queue = "last"
+    assert tasks(app)["a"] == "last"
+
+
+def test_tasks_with_a_priority_of_their_own_or_by_a_route_are_named(app: Celery) -> None:
+    app.conf.task_routes = {"a": {"priority": 9}}
+    app.task(name="soon", priority=9)(work)
+    app.task(name="late", priority=0)(work)
+    assert manifest(app)["urgent"] == ["a", "late", "soon"]
+
+
+def test_entries_of_the_schedule_may_name_a_queue(app: Celery) -> None:
+    app.conf.beat_schedule = {
+        "plain": {"task": "a", "schedule": 60},
+        "nightly": {"task": "a", "schedule": 60, "options": {"queue": "nights"}},
+    }
+    app.add_periodic_task(60, app.tasks["a"].s(), name="added", queue="more")
+    assert manifest(app)["schedule"] == {"nightly": "nights", "added": "more"}
+
+
+#: An app that says much; what it prints is no part of its manifest.
+TALKS = """
+import os
+import subprocess
+
+from celery import Celery
+
+from clusterkit.runtime import configure
+
+print("loading")
+subprocess.run(["echo", "the licence"])
+app = Celery("talks", broker="redis://localhost", backend="db+postgresql://me:secret@db/results?key=secret")
+app.conf.update(
+    task_default_queue="mine", task_serializer="pickle", timezone="Europe/Berlin", worker_concurrency=3,
+    beat_scheduler="django_celery_beat.schedulers:DatabaseScheduler",
+)
+configure(app)
+
+
+@app.task
+def work():
+    pass
+"""
+
+
+def look(folder: Path, code: str, *outbox: str, stock: bool = False) -> subprocess.CompletedProcess[str]:
+    """Run the command as the deployment does, for an app of this code."""
+    (folder / "talks.py").write_text(code)
+    file = ClusterFile(
+        cluster="unit",
+        role="worker",
+        broker_url="amqps://brokers//",
+        result_url="sentinel://a:1/0;sentinel://b:1/0",
+        queues=(DEFAULT,),
+        default_queue=DEFAULT,
+        celery_app="talks:app",
+        ca_file="/nowhere/ca.pem",
+        broker_name="brokers",
+        result_master="results",
+        stock=stock,
+    )
+    (folder / "cluster-file").write_text(json.dumps(asdict(file)))
+    command = [sys.executable, "-m", "clusterkit.runtime.manifest", "talks:app", *outbox]
+    environment = {"CLUSTERKIT_CONFIG": str(folder / "cluster-file")}
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("stock", [False, True])
+def test_what_an_app_prints_while_it_is_imported_is_no_part_of_its_manifest(
+    tmp_path: Path, stock: bool
+) -> None:
+    done = look(tmp_path, TALKS, stock=stock)
+    assert json.loads(done.stdout)["tasks"]["talks.work"] is None
+    assert sorted(done.stderr.splitlines()) == ["loading", "the licence"]
+
+
+@pytest.mark.parametrize(
+    ("outbox", "problem"),
+    [
+        ("talks:motor", "no database at 'talks:motor': module 'talks' has no attribute 'motor'"),
+        ("talks:app", "'talks:app' is a Celery, and the outbox needs an engine"),
+        ("django", "the Django project has no outbox"),
+    ],
+)
+def test_an_outbox_that_is_not_there_is_told(tmp_path: Path, outbox: str, problem: str) -> None:
+    (tmp_path / "plain.py").write_text("SECRET_KEY = 'unused'")
+    named = "import os; os.environ['DJANGO_SETTINGS_MODULE'] = 'plain'\n"
+    done = look(tmp_path, named + TALKS, outbox)
+    assert done.returncode == 2
+    assert problem in done.stderr
+
+
+def test_settings_that_do_not_count_are_told_and_no_password(tmp_path: Path) -> None:
+    done = look(tmp_path, TALKS)
+    found = json.loads(done.stdout)
+    assert found["named"] == {"task_default_queue": "mine"}
+    said = {name: said for name, (said, _) in found["settings"].items()}
+    assert said == {
+        "result_backend": "db+postgresql://...",
+        "task_default_queue": "mine",
+        "task_serializer": "pickle",
+        "worker_concurrency": "3",
+    }
+    assert "secret" not in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("was", "becomes", "said"),
+    [
+        ("@app.task", "", "has no task of its own"),
+        ("configure(app)", "", "is not configured for a cluster"),
+        ("configure(app)", "raise SystemExit", "ends the process that imports it"),
+    ],
+    ids=["no task", "no configure", "an exit"],
+)
+def test_an_app_that_no_worker_could_run_is_refused(
+    tmp_path: Path, was: str, becomes: str, said: str
+) -> None:
+    done = look(tmp_path, TALKS.replace(was, becomes))
+    assert (done.returncode, done.stdout) == (2, "")
+    assert said in done.stderr
+
+
+async def fetch(_: int = 0) -> None:
+    pass
+
+
+def pages(_: int = 0) -> Iterator[None]:
+    yield
+
+
+async def stream(_: int = 0) -> AsyncIterator[None]:
+    yield
+
+
+@pytest.mark.parametrize(
+    ("function", "kind"), [(fetch, "async def"), (pages, "generator"), (stream, "async generator")]
+)
+def test_tasks_whose_body_would_never_run_are_refused_by_name(app: Celery, function: Any, kind: str) -> None:
+    retry = {"autoretry_for": (OSError,)}
+    variants: dict[str, dict[str, Any]] = {
+        "plain": {},
+        "bound": {"bind": True},
+        "retried": retry,
+        "validated": {"pydantic": True},
+        "all": {"bind": True, "pydantic": True, **retry},
+    }
+    for name, options in variants.items():
+        app.task(name=name, shared=False, **options)(function)
+    app.register_task(type("Own", (Task,), {"name": "class", "run": function, **retry}))
+    app.register_task(type("Own", (Task,), {"name": "call", "run": work, "__call__": function}))
+    with pytest.raises(BadInputError) as refused:
+        manifest(app)
+    named = str(refused.value).split("\n  ")[1:]
+    assert named == [f"{name}: {kind}" for name in sorted([*variants, "class", "call"])]
+
+
+def test_wrappers_that_run_the_coroutine_are_accepted(app: Celery) -> None:
+    @functools.wraps(fetch)
+    def wrapper() -> None:
+        asyncio.run(fetch())
+
+    base = type("Own", (Task,), {"__call__": lambda task: asyncio.run(task.run())})
+    app.task(name="wrapper", shared=False, autoretry_for=(OSError,))(wrapper)
+    app.task(name="asgiref", shared=False)(functools.wraps(fetch)(async_to_sync(fetch)))
+    app.task(name="base", shared=False, base=base)(fetch)
+    assert manifest(app)["tasks"].keys() >= {"wrapper", "asgiref", "base"}

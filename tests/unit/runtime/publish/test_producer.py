@@ -1,0 +1,103 @@
+"""A publish has one deadline, however many of the broker's nodes it tries."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import kombu
+import pytest
+from kombu.transport import memory
+
+from clusterkit.runtime._publish import connecting
+from clusterkit.runtime._publish import producer as publish
+from clusterkit.runtime.errors import PublishTimeoutError
+
+LOST, SILENT = ConnectionResetError("lost"), TimeoutError("no confirm")
+
+
+class Publishes:
+    """What becomes of each try, and how many seconds it was given; time passes only here."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *fates: tuple[float, Exception | None]) -> None:
+        self.now, self.fates, self.given = 0.0, list(fates), list[float]()
+        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._wait)
+        monkeypatch.setattr(publish, "time", clock)
+        monkeypatch.setattr(connecting, "connect", lambda *_: None)
+        monkeypatch.setattr(connecting, "until", self._until)
+        monkeypatch.setattr(kombu.Producer, "publish", self._try)
+        monkeypatch.setattr(memory.Transport, "recoverable_connection_errors", (OSError,), raising=False)
+
+    def _wait(self, seconds: float) -> None:
+        self.now += seconds
+
+    @contextlib.contextmanager
+    def _until(self, _: Any, give_up_at: float, patience: float) -> Iterator[None]:
+        self.given.append(round(min(give_up_at - self.now, patience), 1))
+        yield
+
+    def _try(self, *_: Any, timeout: float, confirm_timeout: float, **__: Any) -> str:
+        assert timeout == confirm_timeout >= self.given[-1]
+        seconds, error = self.fates.pop(0)
+        self._wait(min(seconds, self.given[-1]))
+        if error:
+            raise error
+        return "confirmed"
+
+
+def producer(nodes: int, deadline: float | None = 15) -> publish.Producer:
+    urls = ";".join(["memory://"] * nodes)
+    return publish.Producer(kombu.Connection(urls), deadline=deadline)
+
+
+def test_a_busy_broker_has_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    tries = Publishes(monkeypatch, (60, SILENT))
+    with pytest.raises(PublishTimeoutError):
+        producer(3).publish("", retry=True)
+    assert tries.given == [15]
+
+
+@pytest.mark.parametrize(
+    ("headers", "end"), [({"task": "add"}, "the task may still run"), ({"clock": 1}, "cannot be reached")]
+)
+def test_only_of_a_task_it_is_said_that_it_may_still_run(
+    monkeypatch: pytest.MonkeyPatch, headers: dict[str, object], end: str
+) -> None:
+    Publishes(monkeypatch, (60, SILENT))
+    with pytest.raises(PublishTimeoutError, match=f"did not confirm.*{end}\nnext"):
+        producer(1).publish("", headers=headers)
+
+
+def test_who_has_lost_a_node_tries_the_others_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    tries = Publishes(monkeypatch, (5, LOST), (60, SILENT), (0, None))
+    assert producer(3).publish("", retry=True) == "confirmed"
+    assert tries.given == [15, 4, 5]
+
+
+def test_the_only_node_has_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    tries = Publishes(monkeypatch, (5, LOST), (0, None))
+    assert producer(1).publish("", retry=True) == "confirmed"
+    assert tries.given == [15, 9.5]
+
+
+@pytest.mark.parametrize(("nodes", "waits"), [(1, 86_400), (3, 60)])
+def test_who_has_no_deadline_waits_longer_than_connecting_may_take(
+    monkeypatch: pytest.MonkeyPatch, nodes: int, waits: int
+) -> None:
+    tries = Publishes(monkeypatch, (5, LOST), (50, None))
+    assert producer(nodes, deadline=None).publish("", retry=True) == "confirmed"
+    assert tries.given == [waits, waits]
+
+
+def test_a_node_that_holds_publishers_back_is_not_left_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, waits = 0.0, list[float | None]()
+    monkeypatch.setattr(connecting, "time", SimpleNamespace(monotonic=lambda: now))
+    amqp = SimpleNamespace(transport=SimpleNamespace(sock=object(), having_timeout=waits.append))
+    with connecting.until(SimpleNamespace(connection=amqp), give_up_at=15, patience=4):
+        amqp.transport.having_timeout(15)
+        now = 1.0
+        amqp.on_blocked("low on memory")
+        amqp.transport.having_timeout(15)
+    assert waits == [4, 14]

@@ -1,0 +1,53 @@
+"""What the broker refuses is told with who may not do what, and what has to be written."""
+
+from __future__ import annotations
+
+import pytest
+from amqp.exceptions import AccessRefused
+from celery import Celery
+
+from clusterkit.runtime import configure
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._publish import refusals
+from clusterkit.runtime._setup import join
+
+#: As RabbitMQ 4.0 words it.
+TOPIC = "ACCESS_REFUSED - write access to topic '{}' in exchange 'celery' in vhost '/' refused for user 'x'"
+LOGIN = "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN."
+
+
+@pytest.mark.parametrize(
+    ("role", "said", "message", "next_step"),
+    [
+        (
+            "producer-web",
+            TOPIC.format("cpu"),
+            "producer 'web' may not send to queue 'cpu'",
+            "add 'cpu' to `queues` of producer 'web' in the inventory",
+        ),
+        (
+            "producer-web",
+            TOPIC.format("0." * 27 + "1.cpu"),
+            "producer 'web' may not send to queue 'cpu'",
+            "add 'cpu' to `queues` of producer 'web' in the inventory",
+        ),
+        (
+            "producer",
+            TOPIC.format("cpuu"),
+            "producer 'client' may not send to queue 'cpuu'. Did you mean 'cpu'?",
+            "a new queue is added to `queues` in the inventory",
+        ),
+        (
+            "producer-web",
+            LOGIN,
+            "the broker refuses the password of producer 'web'",
+            "make producer-export NAME=web, and copy its files here again",
+        ),
+    ],
+    ids=["a queue", "with a delay", "a misspelt queue", "an old password"],
+)
+def test_a_refusal_says_what_would_allow_it(role: str, said: str, message: str, next_step: str) -> None:
+    file = ClusterFile("shop", role, "amqp://", "redis://", ("default", "cpu"), "default", "shop:app")
+    app = join(configure(Celery("unit", set_as_current=False)), file)
+    error = refusals.explained(AccessRefused(said), app)
+    assert (str(error), error.next_step.removesuffix(", and make cluster-up")) == (message, next_step)

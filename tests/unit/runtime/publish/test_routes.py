@@ -1,0 +1,99 @@
+"""A task goes to the queue that is named, in whichever of Celery's ways."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.exceptions import QueueNotFound
+from kombu import Exchange, Queue
+
+from clusterkit.runtime import configure
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.queues import queues
+from clusterkit.runtime._publish.routes import UnknownQueueError
+from clusterkit.runtime._setup import join, protect
+
+
+@pytest.fixture
+def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
+    monkeypatch.delenv("CLUSTERKIT_CONFIG", raising=False)
+    app = protect(Celery("unit", set_as_current=False))
+    app.conf.update(task_queues=queues(["default", "feeds"], declare=False), task_default_queue="default")
+    app.conf.task_routes = {
+        "import": {"queue": "feeds", "routing_key": "feed.import"},
+        "keyed": {"exchange": "media", "exchange_type": "topic", "routing_key": "feeds"},
+    }
+    return app
+
+
+def key(app: Celery, name: str, **options: Any) -> str:
+    """Return the routing key with which a task is published, with a delay or without."""
+    routed = app.amqp.Router().route(options, name)
+    assert not routed.keys() & {"exchange", "routing_key"}, "they would win over the queue's"
+    return str(routed["queue"].routing_key)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"queue": "feeds"},
+        {"queue": "feeds", "routing_key": "feed.import"},
+        {"queue": Queue("feeds", Exchange("media"), routing_key="feed.#")},
+        {"routing_key": "feeds"},
+        {"exchange": "feeds"},
+        {"exchange": "media", "routing_key": "feeds"},
+        # What a retry takes over of its delivery, the first time and after a delay.
+        {"exchange": "celery", "routing_key": "feeds"},
+        {"exchange": "celery_delayed_delivery", "routing_key": "0." * 27 + "1.feeds"},
+    ],
+    ids=str,
+)
+def test_a_call_goes_to_the_queue_that_it_names(app: Celery, options: dict[str, Any]) -> None:
+    assert key(app, "other", **options) == "feeds"
+
+
+def test_so_does_a_route(app: Celery) -> None:
+    assert {name: key(app, name) for name in ("import", "keyed", "other")} == {
+        "import": "feeds",
+        "keyed": "feeds",
+        "other": "default",
+    }
+
+
+def test_another_exchange_is_refused_with_the_queue_that_is_not_there(app: Celery) -> None:
+    with pytest.raises(QueueNotFound, match="'video'"):
+        key(app, "other", exchange="media", routing_key="video")
+
+
+def test_a_retry_of_a_task_from_a_queue_that_is_gone_goes_where_the_task_came_from(app: Celery) -> None:
+    routed = app.amqp.Router().route({"exchange": "celery", "routing_key": "old"}, "other")
+    assert (routed["exchange"], routed["routing_key"]) == ("celery", "old")
+
+
+def joined(role: str) -> Celery:
+    """Return an app whose cluster file is older than the queue `invoices`."""
+    file = ClusterFile("shop", role, "amqp://", "redis://", ("default", "cpu"), "default", "shop:app")
+    return join(configure(Celery("unit", set_as_current=False)), file)
+
+
+@pytest.mark.parametrize("role", ["producer", "revoker", "producer-web"])
+def test_a_producers_file_may_be_older_than_a_queue(role: str) -> None:
+    assert key(joined(role), "shop.invoice", queue="invoices") == "invoices"
+
+
+def test_a_service_knows_all_queues_and_refuses_others() -> None:
+    with pytest.raises(UnknownQueueError) as refused:
+        joined("worker").send_task("shop.invoice", queue="invoices")
+    assert (
+        str(refused.value)
+        == "queue 'invoices' is not in the cluster file of this process, which has default, cpu"
+    )
+    assert isinstance(refused.value, QueueNotFound)
+
+
+def test_without_a_cluster_the_error_is_celerys() -> None:
+    app = protect(Celery("unit", broker="memory://", set_as_current=False))
+    with pytest.raises(QueueNotFound, match="missing from task_queues"):
+        app.send_task("shop.invoice", queue="invoices")

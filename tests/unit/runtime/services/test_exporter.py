@@ -1,0 +1,81 @@
+"""The service that has the metrics: who may read them, and what it asks of others."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import ssl
+import threading
+from http.client import HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ports import free_ports
+
+from clusterkit.ops.state import pki
+from clusterkit.runtime.services.exporter import Broker, end_of, guarded
+
+
+def test_only_who_has_the_password_gets_an_answer() -> None:
+    said: list[str] = []
+
+    def app(_: Any, start_response: Any) -> list[bytes]:
+        start_response("200 OK", [])
+        return [b"figures"]
+
+    def ask(login: str) -> bytes:
+        header = {"HTTP_AUTHORIZATION": f"Basic {base64.b64encode(login.encode()).decode()}"} if login else {}
+        return b"".join(guarded(app, {"prometheus": "a:b"})(header, lambda status, _: said.append(status)))
+
+    assert [ask(login) for login in ("prometheus:a:b", "prometheus:", "x:a:b", "")] == [
+        b"figures",
+        *[b""] * 3,
+    ]
+    assert said == ["200 OK", *["401 Unauthorized"] * 3]
+
+
+class Api(BaseHTTPRequestHandler):
+    """Answers as RabbitMQ does, to one user."""
+
+    def do_GET(self) -> None:
+        allowed = self.headers["Authorization"] == f"Basic {base64.b64encode(b'flower:secret').decode()}"
+        path = self.path.partition("?")[0]
+        said = {"/api/queues/%2F": b'[{"name": "io"}]', "/api/nodes": b'[{"name": "rabbit@h1"}]'}
+        self.send_response(200 if allowed and path in said else 401)
+        self.end_headers()
+        self.wfile.write(said.get(path, b""))
+
+    def log_message(self, *_: Any) -> None:
+        """Say nothing."""
+
+
+def test_queues_and_brokers_come_from_the_address_that_flower_has_too() -> None:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Api) as server:
+        threading.Thread(target=server.serve_forever).start()
+        place = f"127.0.0.1:{server.server_port}/api/"
+        broker = Broker(f"http://flower:secret@{place}")
+        assert broker.queues() == [{"name": "io"}]
+        assert broker.nodes() == [{"name": "rabbit@h1"}]
+        with pytest.raises(HTTPException, match="401"):
+            Broker(f"http://flower:wrong@{place}").queues()
+        server.shutdown()
+
+
+def test_a_certificate_is_good_until_its_end_and_not_at_all_for_others(tmp_path: Path) -> None:
+    identities = {"h1": pki.Identity(("h1.test.internal",))}
+    own, other = (pki.ensure(tmp_path / name, identities) for name in ("own", "other"))
+    (tmp_path / "h1.pem").write_text(own.hosts["h1"].certificate + own.hosts["h1"].key)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(tmp_path / "h1.pem")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Api) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        server.handle_error = lambda *_: None  # type: ignore[method-assign]
+        threading.Thread(target=server.serve_forever).start()
+        with contextlib.closing(server.socket):
+            found = [end_of("127.0.0.1", server.server_port, str(one.ca_path)) for one in (own, other)]
+            server.shutdown()
+    assert found == [own.hosts["h1"].end.timestamp(), 0]
+    (nobodys,) = free_ports(1)
+    assert end_of("127.0.0.1", nobodys, str(own.ca_path)) is None

@@ -1,0 +1,186 @@
+"""The metrics, as Prometheus reads them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, replace
+from types import SimpleNamespace
+from typing import Any
+
+import psutil
+import pytest
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+from redis.exceptions import NoPermissionError
+
+from clusterkit.runtime._config import counters as counts
+from clusterkit.runtime._config.counters import Counters, Report
+from clusterkit.runtime._config.x_death import REASONS
+from clusterkit.runtime._util import host_capacity
+from clusterkit.runtime.services.metrics import METRICS, Metrics
+
+#: In the order in which the tests name them.
+LABELS = (*dict.fromkeys(label for metric in METRICS.values() for label in metric.labels), "le")
+#: A result store with two replicas, of which one does not keep up.
+STORES = [[host, "results", "192.0.2.1", 6379] for host in ("h1", "h2", "h3")]
+Samples = dict[tuple[str, tuple[str, ...]], float]
+
+
+def report(started: int, *queues: str, ended: bool = False) -> Report:
+    """Return what a node says that began so many tasks."""
+    counters = Counters()
+    for _ in range(started):
+        counters.started("shop.pay", 0.3, redelivered=False)
+    return Report("prefork", "r1", 4, 1, queues, ended, counters.tasks())
+
+
+def samples(
+    monkeypatch: pytest.MonkeyPatch,
+    reports: dict[str, Report],
+    queues: Any = list,
+    refusal: Exception | None = None,
+    **expected: list[str],
+) -> Samples:
+    """Return what Prometheus reads, by name and the values of labels."""
+    monkeypatch.setattr(counts, "read", lambda _: reports)
+    nodes = {f"{name}@h1": queues for name, queues in expected.items()}
+    store: Any = SimpleNamespace(
+        get=lambda _: json.dumps({"nodes": nodes, "servers": STORES}),
+        exists=lambda _: 1,
+        mget=lambda keys: [b"2" if key.endswith("expired") else None for key in keys],
+    )
+    info: dict[str, Any] = {"used_memory": 7, "maxmemory": 9, "connected_slaves": 2}
+    info |= {"slave0": {"state": "online", "lag": 1}, "slave1": {"state": "online", "lag": 40}}
+
+    def tell(*_: str) -> dict[str, Any]:
+        if refusal:
+            raise refusal
+        return info
+
+    store.info = tell
+    registry = CollectorRegistry()
+    ends = SimpleNamespace(ends={("h1", "amqp"): 1.8e9})
+    alarmed = {
+        "name": "rabbit@h1",
+        "running": True,
+        "mem_alarm": True,
+        "disk_free_alarm": False,
+        "disk_free": 5,
+    }
+    broker: Any = SimpleNamespace(
+        queues=queues, nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}], query=None
+    )
+    collector: Any = Metrics(store, broker, ["io"], ends)
+    registry.register(collector)
+    text = generate_latest(registry).decode()
+    return {
+        (one.name, tuple(one.labels[label] for label in LABELS if label in one.labels)): one.value
+        for family in text_string_to_metric_families(text)
+        for one in family.samples
+    }
+
+
+def test_a_node_and_the_one_that_replaces_it_are_counted_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = samples(monkeypatch, {"cpu@h1": report(5, ended=True), "cpu.b@h1": report(2, "cpu")}, cpu=["cpu"])
+    started = "clusterkit_tasks_started_total"
+    assert found[started, ("cpu@h1", "cpu@h1", "shop.pay")] == 5
+    assert found[started, ("cpu@h1", "cpu.b@h1", "shop.pay")] == 2
+    assert found["clusterkit_node_up", ("cpu@h1",)] == found["clusterkit_node_consuming", ("cpu@h1",)] == 1
+    assert ("clusterkit_worker_slots", ("cpu@h1", "cpu@h1")) not in found, "it has ended"
+
+
+def test_a_node_that_is_silent_or_consumes_too_little_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = samples(monkeypatch, {"io@h1": report(0, "io")}, cpu=["cpu"], io=["io", "mail"])
+    assert found["clusterkit_node_up", ("cpu@h1",)] == 0
+    assert found["clusterkit_node_up", ("io@h1",)] == 1
+    assert found["clusterkit_node_consuming", ("io@h1",)] == 0
+
+
+def test_buckets_add_up_to_the_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = samples(monkeypatch, {"io@h1": report(3, "io")})
+    labels, name = ("io@h1", "io@h1", "shop.pay"), "clusterkit_task_wait_seconds"
+    assert [found[f"{name}_bucket", (*labels, end)] for end in ("0.25", "1.0", "+Inf")] == [0, 3, 3]
+    assert found[f"{name}_count", labels] == 3
+    assert found[f"{name}_sum", labels] == pytest.approx(0.9)
+
+
+def test_a_task_that_never_ran_has_counters_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    idle = Report("prefork", "r1", 4, 0, ("io",), ended=False, tasks={"shop.pay": counts.Counts()})
+    found = samples(monkeypatch, {"io@h1": idle})
+    of_task = {name for (name, labels), value in found.items() if "shop.pay" in labels and value == 0}
+    assert of_task == {name for name in METRICS if name.startswith("clusterkit_tasks_")}
+
+
+def test_without_the_broker_the_others_figures_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    def queues() -> Any:
+        raise ConnectionRefusedError
+
+    found = samples(monkeypatch, {"io@h1": report(1, "io")}, queues)
+    assert found["clusterkit_source_up", ("broker",)] == 0
+    assert found["clusterkit_source_up", ("results",)] == 1
+    assert ("clusterkit_worker_slots", ("io@h1", "io@h1")) in found
+    assert found["clusterkit_certificate_expiry_timestamp_seconds", ("h1", "amqp")] == 1.8e9
+
+
+def test_a_broker_that_is_down_or_short_of_something_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = samples(monkeypatch, {})
+    up = {broker: found["clusterkit_broker_up", (broker,)] for broker in ("rabbit@h1", "rabbit@h2")}
+    assert up == {"rabbit@h1": 1, "rabbit@h2": 0}
+    alarms = [
+        labels for (name, labels), value in found.items() if name == "clusterkit_broker_alarm" and value
+    ]
+    assert alarms == [("rabbit@h1", "memory")]
+
+
+def test_members_that_are_down_count_only_on_brokers_that_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = {"name": "io", "members": ["rabbit@h1", "rabbit@h2", "rabbit@h3"], "online": ["rabbit@h3"]}
+    found = samples(monkeypatch, {}, lambda: [queue])
+    down = {labels: value for (name, labels), value in found.items() if name.endswith("replicas_down")}
+    assert down == {("rabbit@h1",): 1}
+
+
+def test_what_is_left_is_told_of_hosts_and_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    room = host_capacity.room()
+    nodes = {name: replace(report(0), host={**room, "of_a_later_version": 1}) for name in ("io@h1", "cpu@h1")}
+    found = samples(monkeypatch, {**nodes, "cpu@h2": report(0)})
+    assert {name: found[f"clusterkit_host_{name}", ("h1",)] for name in room} == room
+    assert 0 < room["disk_free_bytes"] < room["disk_size_bytes"]
+    assert 0 < room["memory_available_bytes"] < room["memory_size_bytes"] == psutil.virtual_memory().total
+    assert found["clusterkit_broker_disk_free_bytes", ("rabbit@h1",)] == 5
+    assert found["clusterkit_store_memory_bytes", ()] == 7
+    assert found["clusterkit_store_replicas_missing", ()] == 1
+
+
+def test_a_store_that_does_not_say_what_it_has_left_says_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = samples(monkeypatch, {"io@h1": report(1)}, refusal=NoPermissionError("INFO"))
+    assert found["clusterkit_source_up", ("results",)] == 1
+    assert ("clusterkit_worker_slots", ("io@h1", "io@h1")) in found
+    assert ("clusterkit_store_memory_bytes", ()) not in found
+
+
+def test_what_a_newer_worker_node_says_besides_is_left_out() -> None:
+    known = report(1, "io")
+    said = {**asdict(known), "later": 1}
+    of_task = said["tasks"]["shop.pay"]
+    of_task["later"] = of_task["ran"]["later"] = 1
+    assert Report.from_json(said) == known
+
+
+def test_only_the_cluster_s_queues_are_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    figures = {"messages_ready": 2, "messages_delayed": 1, "message_stats": {"ack": 5}}
+    there = [{"name": name, **figures} for name in ("io", "celeryev.x")]
+    found = samples(monkeypatch, {}, lambda: there)
+    ready = {labels: value for (name, labels), value in found.items() if name.endswith("messages_ready")}
+    assert ready == {("io",): 3}
+    assert found["clusterkit_queue_messages_acknowledged_total", ("io",)] == 5
+    died = {labels: value for (name, labels), value in found.items() if name.startswith("clusterkit_dead")}
+    assert died == {("io", reason): 2 * (reason == "expired") for reason in REASONS}
+
+
+@pytest.mark.parametrize("name", METRICS)
+def test_names_are_as_prometheus_wants_them(name: str) -> None:
+    metric = METRICS[name]
+    assert name.startswith("clusterkit_")
+    assert name.endswith("_total") == (metric.kind == "counter")
+    assert name.endswith("_seconds") or metric.kind != "histogram"
+    assert metric.help.endswith(".")

@@ -1,0 +1,278 @@
+"""The scheduler with a real store, and a clock that the test moves on."""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import redis
+from celery import Celery
+from celery.schedules import BaseSchedule, crontab, schedstate, schedule
+from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
+from redbeat.schedulers import acquire_distributed_beat_lock
+from resultstore import program
+
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime.services.scheduler import Scheduler
+
+MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Return the address of a store."""
+    socket = tmp_path_factory.mktemp("store") / "socket"
+    process = subprocess.Popen([program(), "--port", "0", "--unixsocket", str(socket), "--save", ""])
+    try:
+        while not answers(socket):
+            assert process.poll() is None
+        yield f"unix://{socket}"
+    finally:
+        process.kill()
+        process.wait()
+
+
+def answers(socket: Path) -> bool:
+    with suppress(redis.ConnectionError):
+        return bool(redis.Redis(unix_socket_path=str(socket)).ping())
+    return False
+
+
+class App(Celery):
+    """An app whose clock stands until it is moved; its tasks run where they are sent, and note when."""
+
+    time: datetime
+    ran: dict[str, list[datetime]]
+
+    def now(self) -> datetime:
+        return self.time.astimezone(self.timezone)
+
+
+@pytest.fixture
+def app(server: str) -> App:
+    """Return an app in Berlin whose store is empty."""
+    redis.Redis.from_url(server).flushall()
+    made = App("unit", broker="memory://", set_as_current=False)
+    made.conf.update(
+        timezone="Europe/Berlin", redbeat_redis_url=server, redbeat_redis_options={}, task_always_eager=True
+    )
+    made.ran = defaultdict(list)
+    protect(made)
+
+    @made.task(name="note", shared=False)
+    def note(name: str) -> None:
+        made.ran[name].append(made.time)
+
+    return made
+
+
+def plan(app: App, **schedules: Any) -> None:
+    """Give the app a schedule; what is no dictionary is an entry's time alone."""
+    app.conf.beat_schedule = {
+        name: {"task": "note", "args": [name], **(given if isinstance(given, dict) else {"schedule": given})}
+        for name, given in schedules.items()
+    }
+
+
+def run(app: App, until: datetime, kind: type[RedBeatScheduler] = Scheduler) -> None:
+    """Start a scheduler, let it run until then, and stop it."""
+    scheduler = kind(app=app, max_interval=300)
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    while app.time < until:
+        app.time += timedelta(seconds=max(scheduler.tick(), 0) + 0.01)
+    scheduler.close()
+
+
+def gaps(times: list[datetime]) -> set[int]:
+    """Seconds from each run to the next; redbeat plans whole seconds, and may be one late."""
+    return {
+        10 * round((later - earlier) / timedelta(seconds=10)) for earlier, later in itertools.pairwise(times)
+    }
+
+
+@pytest.mark.parametrize(
+    ("zone", "evening", "daily"),
+    [
+        ("Europe/Berlin", datetime(2026, 10, 24, 20, 5, tzinfo=UTC), "2026-10-25 02:30 +0200"),
+        ("Europe/Berlin", datetime(2026, 3, 28, 20, 5, tzinfo=UTC), "2026-03-29 03:30 +0200"),
+        ("Australia/Lord_Howe", datetime(2026, 4, 4, 8, 5, tzinfo=UTC), "2026-04-05 02:30 +1030"),
+        ("UTC", datetime(2026, 10, 24, 20, 5, tzinfo=UTC), "2026-10-25 02:30 +0000"),
+    ],
+)
+def test_in_the_night_in_which_clocks_change_nothing_is_left_out_and_nothing_runs_twice(
+    app: App, zone: str, evening: datetime, daily: str
+) -> None:
+    app.conf.timezone = zone
+    app.time = evening
+    plan(app, interval=600, quarters=crontab("*/15"), daily=crontab("30", "2"))
+    run(app, app.time + 14 * HOUR)
+    assert gaps(app.ran["interval"]) == {600}
+    assert len(app.ran["interval"]) == 14 * 6 - 1, "each run is a little late, and the last one too late"
+    assert gaps(app.ran["quarters"]) == {900}
+    assert len(app.ran["quarters"]) == 14 * 4
+    assert [f"{time.astimezone(app.timezone):%Y-%m-%d %H:%M %z}" for time in app.ran["daily"]] == [daily]
+
+
+def test_what_redbeat_stored_itself_goes_on(app: App) -> None:
+    app.time = datetime(2026, 10, 24, 23, 50, tzinfo=UTC)
+    plan(app, quarters=crontab("*/15"))
+    run(app, app.time + 40 * MINUTE, RedBeatScheduler)
+    args = ["added"]
+    RedBeatSchedulerEntry("added", "note", schedule(600, app=app), args=args, app=app).save()
+    run(app, app.time + 3 * HOUR)
+    assert gaps(app.ran["quarters"]) == {900}
+    assert gaps(app.ran["added"]) == {600}
+
+
+class Never(schedule):
+    """An interval that thinks better of it."""
+
+    asked = 0
+
+    def is_due(self, last_run_at: datetime) -> schedstate:
+        self.asked += 1
+        assert last_run_at.tzinfo
+        return schedstate(is_due=False, next=600)
+
+
+class EachHalfHour(BaseSchedule):
+    """A schedule that has nothing but what Celery's own scheduler asks for."""
+
+    def is_due(self, last_run_at: datetime) -> schedstate:
+        wait = (last_run_at + HOUR / 2 - self.now()).total_seconds()
+        return schedstate(wait <= 0, 1800 if wait <= 0 else wait)
+
+
+class Broken(BaseSchedule):
+    """A schedule with a mistake."""
+
+    def is_due(self, last_run_at: datetime) -> schedstate:
+        raise NotImplementedError
+
+
+def test_an_apps_own_schedules_decide_themselves(app: App) -> None:
+    app.time = datetime(2026, 6, 1, 12, 5, tzinfo=UTC)
+    never = Never(60)
+    elsewhere = crontab("0", "*/6")
+    elsewhere.tz = UTC
+    plan(app, broken=Broken(), never=never, half=EachHalfHour(), elsewhere=elsewhere, usual=600)
+    for _ in range(2):  # the second finds them in the store
+        run(app, app.time + 6 * HOUR)
+    assert never.asked > 70
+    assert "never" not in app.ran
+    assert gaps(app.ran["half"]) == {1800}
+    assert [time.hour for time in app.ran["elsewhere"]] == [18, 0]
+    assert gaps(app.ran["usual"]) == {600}
+    # A scheduler of an older version, which waits to take over, has only what is stored.
+    plan(app, usual=600)
+    app.ran.clear()
+    stored = RedBeatSchedulerEntry.from_key("clusterkit:redbeat:half", app=app)
+    assert not stored.is_due().is_due
+
+
+def test_after_an_outage_each_entry_runs_once_or_as_late_as_it_may(app: App) -> None:
+    def late(when: Any, seconds: float) -> dict[str, Any]:
+        return {"schedule": when, "options": {"starting_deadline": seconds}}
+
+    app.time = datetime(2026, 6, 1, 1, 50, tzinfo=UTC)
+    hourly = crontab("0")
+    plan(
+        app,
+        interval=3600,
+        hourly=hourly,
+        interval_at_once=late(3600, 600),
+        hourly_at_once=late(hourly, 600),
+        interval_late=late(3600, 1800),
+        hourly_late=late(hourly, 1800),
+    )
+    run(app, app.time + 65 * MINUTE)  # until 2:55
+    assert {name: len(times) for name, times in app.ran.items()} == dict.fromkeys(app.conf.beat_schedule, 1)
+    app.ran.clear()
+    app.time = back = datetime(
+        2026, 6, 1, 6, 15, tzinfo=UTC
+    )  # 15 min after the crontabs, 25 min after the intervals
+    run(app, back + 10 * MINUTE)
+    assert {name for name, times in app.ran.items() if times[0] - back < MINUTE} == {
+        "interval",
+        "hourly",
+        "interval_late",
+        "hourly_late",
+    }
+    run(app, back + 55 * MINUTE)
+    assert [f"{time:%H:%M}" for time in app.ran["interval_at_once"]] == ["06:50"]
+    assert [f"{time:%H:%M}" for time in app.ran["hourly_at_once"]] == ["07:00"]
+    assert [f"{time:%H:%M}" for time in app.ran["hourly"]] == ["06:15", "07:00"]
+
+
+def run_with(scheduler: Scheduler, app: App, duration: timedelta) -> None:
+    until = app.time + duration
+    while app.time < until:
+        app.time += timedelta(seconds=min(max(scheduler.tick(), 0), 5) + 0.01)
+
+
+def started(app: App) -> Scheduler:
+    scheduler = Scheduler(app=app, max_interval=5)
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    return scheduler
+
+
+EVERY_MINUTE = {"interval": 60, "crontab": crontab()}
+
+
+@pytest.mark.parametrize("then", ["continues", "restarts", "fails over"])
+def test_the_schedule_recovers_after_the_clock_was_a_day_ahead(app: App, then: str) -> None:
+    app.time = datetime(2026, 6, 1, 12, 0, 30, tzinfo=UTC)
+    plan(app, **EVERY_MINUTE, own=EachHalfHour(), daily=crontab("30", "14"))
+    RedBeatSchedulerEntry("added", "note", schedule(60, app=app), args=["added"], app=app).save()
+    scheduler, standby = started(app), Scheduler(app=app, max_interval=5)
+    run_with(scheduler, app, MINUTE)
+    app.time += DAY
+    run_with(scheduler, app, 2 * MINUTE)
+    app.time -= DAY
+    app.ran.clear()
+    if then != "continues":
+        scheduler.close()
+        scheduler = standby if then == "fails over" else Scheduler(app=app, max_interval=5)
+        acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    run_with(scheduler, app, 31 * MINUTE)
+    scheduler.close()
+    assert {name: gaps(app.ran[name]) for name in (*EVERY_MINUTE, "added")} == {
+        "interval": {60},
+        "crontab": {60},
+        "added": {60},
+    }
+    assert (len(app.ran["own"]), len(app.ran["daily"])) == (1, 1)
+
+
+def test_a_standby_whose_clock_is_ahead_does_not_postpone_the_schedule(app: App) -> None:
+    app.time = datetime(2026, 6, 1, 12, 0, 30, tzinfo=UTC)
+    plan(app, **EVERY_MINUTE)
+    scheduler = started(app)
+    app.time += DAY
+    plan(app, **EVERY_MINUTE, new=60)
+    Scheduler(app=app)  # stores the app's schedule before it waits for the lock
+    app.time -= DAY
+    run_with(scheduler, app, 5 * MINUTE)
+    scheduler.close()
+    assert app.ran.keys() == {*EVERY_MINUTE, "new"}
+
+
+def test_a_small_clock_correction_repeats_nothing_and_a_postponed_entry_stays_postponed(app: App) -> None:
+    app.time = datetime(2026, 6, 1, 11, 59, 50, tzinfo=UTC)
+    plan(app, hourly=crontab("0"))
+    postponed = RedBeatSchedulerEntry("postponed", "note", schedule(60, app=app), args=["postponed"], app=app)
+    postponed.save().reschedule(app.time + DAY)
+    scheduler = started(app)
+    run_with(scheduler, app, MINUTE / 3)
+    app.time -= MINUTE / 2
+    run_with(scheduler, app, 3 * MINUTE)
+    scheduler.close()
+    assert {name: len(times) for name, times in app.ran.items()} == {"hourly": 1}

@@ -1,0 +1,682 @@
+"""Results through the kit's backend, against real servers: each role's rights, and the death of a master."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import redis.exceptions
+from celery import Celery, chord, group
+from celery.app.task import Context
+from celery.contrib.abortable import AbortableAsyncResult
+from celery.contrib.testing.worker import start_worker
+from celery.exceptions import TaskRevokedError
+from celery.result import AsyncResult
+from ports import free_ports
+from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
+from resultstore import (
+    ADDRESSES,
+    Store,
+    cluster_file,
+    program,
+    running,
+    unwritable,
+    wait_until,
+)
+from sqlalchemy import MetaData, StaticPool, create_engine
+
+from clusterkit.ops.state import pki
+from clusterkit.runtime._config import counters as counts
+from clusterkit.runtime._config import schedule_keys
+from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime._store import backend as results
+from clusterkit.runtime._store import revokes, settled
+from clusterkit.runtime._worker.rates import ClusterRate
+from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError
+from clusterkit.runtime.outbox import backlog
+from clusterkit.runtime.outbox.database import add_tables
+from clusterkit.runtime.services.scheduler import Scheduler
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    """Return one server."""
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
+        yield one
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Store]:
+    """Return three servers with three Sentinels."""
+    with running(tmp_path, replicated=True) as three:
+        yield three
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let nobody wait for long."""
+    monkeypatch.setattr(results, "PATIENCE", 1.0)
+
+
+# What needs no server.
+
+
+def test_no_setting_has_the_password() -> None:
+    settings = results.store_settings(
+        cluster_file(result_url="sentinel://u:secret@a:1/0;sentinel://u:secret@b:1/0")
+    )
+    assert (
+        settings["result_backend"] == "clusterkit.runtime._store.backend:Backend+redis://a:1/0;redis://b:1/0"
+    )
+    assert "secret" not in repr(settings)
+
+
+def test_a_password_with_signs_is_read_from_its_url() -> None:
+    place = results.Place.parse("rediss://worker:a%2Fb%40c@10.0.0.1:6379/2")
+    assert (place.username, place.password, place.port, place.database) == ("worker", "a/b@c", 6379, 2)
+
+
+def test_patience_ends_after_its_time_with_the_last_error() -> None:
+    begin = time.monotonic()
+    with pytest.raises(redis.exceptions.ConnectionError, match="away"):
+        results.Patience(0.7).call_with_retry(raising(redis.exceptions.ConnectionError("away")), ignore)
+    assert 0.5 <= time.monotonic() - begin < 60
+
+
+def test_without_an_end_patience_goes_on_until_it_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redis.retry.sleep", ignore)
+    errors = [redis.exceptions.ResponseError("NOREPLICAS Not enough good replicas to write.")] * 2_000
+
+    def do() -> str:
+        if errors:
+            raise errors.pop()
+        return "done"
+
+    assert results.Patience(None).call_with_retry(do, ignore) == "done"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [redis.exceptions.AuthenticationError("WRONGPASS"), redis.exceptions.NoPermissionError("no permission")],
+)
+def test_what_waiting_does_not_help_fails_at_once(error: Exception) -> None:
+    tried: list[int] = []
+
+    def do() -> None:
+        tried.append(1)
+        raise error
+
+    with pytest.raises(type(error)):
+        results.Patience(20).call_with_retry(do, ignore)
+    assert tried == [1]
+
+
+def test_submitting_does_not_wait_for_the_store_and_waiting_ends_with_a_reason(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def submit() -> AsyncResult:
+        app = Celery("unit", broker="memory://", set_as_current=False)
+        results.attach(app, cluster_file(result_url="redis://producer:x@127.0.0.1:1/0"))
+        return app.send_task("add", (1, 2))
+
+    monkeypatch.setattr(results, "PATIENCE", 60.0)
+    begin = time.monotonic()
+    submit()
+    assert time.monotonic() - begin < 60
+    monkeypatch.setattr(results, "PATIENCE", 1.0)
+    with pytest.raises(redis.exceptions.ConnectionError, match="has not answered"):
+        submit().get(timeout=60)
+
+
+def run(client: Any, *words: Any) -> Any:
+    return client.execute_command(*words)
+
+
+def raising(error: Exception) -> Callable[[], Any]:
+    def do() -> Any:
+        raise error
+
+    return do
+
+
+def ignore(*_: Any) -> None:
+    return None
+
+
+# Rights.
+
+
+def test_worker_and_producer_can_do_their_work(store: Store) -> None:
+    worker, producer = store.app("worker"), store.app("producer")
+    adding, totalling = producer.signature("add"), producer.signature("total")
+    with start_worker(worker, pool="solo", perform_ping_check=False):
+        assert producer.send_task("add", (1, 2)).get(timeout=60) == 3
+        grouped = group(adding.clone((i, i)) for i in range(5)).apply_async()
+        assert grouped.get(timeout=60) == [0, 2, 4, 6, 8]
+        assert (
+            chord([adding.clone((i, 1)) for i in range(3)], totalling.clone(), app=producer)
+            .apply_async()
+            .get(timeout=60)
+            == 6
+        )
+        complex_header = chord(
+            [group(adding.clone((1, 1)), adding.clone((2, 2)))], totalling.clone(), app=producer
+        )
+        complex_header.apply_async()
+        grouped.save()
+        restored = producer.GroupResult.restore(grouped.id)
+        assert restored.join_native(timeout=60) == [0, 2, 4, 6, 8]
+        restored.forget()
+        restored.delete()
+        assert producer.GroupResult.restore(grouped.id) is None
+        assert AsyncResult(grouped.results[0].id, app=producer).state == "PENDING"
+
+
+def test_a_result_that_is_too_large_is_a_failure(store: Store) -> None:
+    worker, producer = store.app("worker"), store.app("producer")
+    with start_worker(worker, pool="solo", perform_ping_check=False):
+        sent = producer.send_task("add", ("x" * LARGEST_MESSAGE, ""))
+        with pytest.raises(ResultTooLargeError, match="has 16,777,218 bytes, and may have 16,777,216"):
+            sent.get(timeout=60)
+
+
+def test_a_small_result_of_large_arguments_is_stored(store: Store) -> None:
+    backend = store.app("worker").backend
+    backend.mark_as_done("small", 1, Context(task="add", args=["x" * LARGEST_MESSAGE]))
+    assert backend.get_result("small") == 1
+
+
+def _result(backend: Any, key: str) -> None:
+    backend.mark_as_done(key.removeprefix("celery-task-meta-"), 1, Context(task="add"))
+
+
+WRITES: dict[str, Callable[[Any, str], Any]] = {
+    "command": lambda backend, key: backend.client.set(key, 1),
+    "pipeline": lambda backend, key: backend.client.pipeline(transaction=False).set(key, "NOPERM").execute(),
+    "transaction": lambda backend, key: backend.client.pipeline(transaction=True).set(key, 1).execute(),
+    "script": lambda backend, key: backend.client.register_script("redis.call('SET', KEYS[1], 1)")([key]),
+    "result": _result,
+}
+
+
+@contextlib.contextmanager
+def _configured(admin: Any, name: str, value: int) -> Iterator[None]:
+    admin.config_set(name, value)
+    try:
+        yield
+    finally:
+        admin.config_set(name, 0)
+
+
+FAULTS: dict[str, Callable[[Any], contextlib.AbstractContextManager[None]]] = {
+    "MISCONF": unwritable,
+    "OOM": lambda admin: _configured(admin, "maxmemory", 1),
+    "NOREPLICAS": lambda admin: _configured(admin, "min-replicas-to-write", 1),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("reply", FAULTS)
+def test_a_write_is_retried_until_the_error_reply_ends(store: Store, reply: str, write: str) -> None:
+    backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
+    key = f"celery-task-meta-{reply}-{write}"
+    admin.config_resetstat()
+    with ThreadPoolExecutor(1) as thread, FAULTS[reply](admin):
+        written = thread.submit(WRITES[write], backend, key)
+        wait_until(
+            "the write is retried",
+            lambda: (
+                written.done() or admin.info("errorstats").get(f"errorstat_{reply}", {}).get("count", 0) > 2
+            ),
+        )
+    written.result()
+    assert admin.exists(key)
+
+
+def test_a_delayed_write_does_not_replace_a_success(store: Store) -> None:
+    """A task's RETRY state waits for the store, and meanwhile the retry succeeds elsewhere."""
+    backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
+    key = "celery-task-meta-overtaken"
+    admin.config_resetstat()
+    with ThreadPoolExecutor(1) as thread, FAULTS["NOREPLICAS"](admin):
+        written = thread.submit(backend.mark_as_retry, "overtaken", ValueError(), None, Context(task="add"))
+        wait_until("the write is refused", lambda: "errorstat_NOREPLICAS" in admin.info("errorstats"))
+        # One request, so that the success is stored first.
+        with admin.pipeline(transaction=False) as commands:
+            commands.config_set("min-replicas-to-write", 0)
+            commands.set(key, backend.encode({"status": "SUCCESS", "result": 1}))
+            commands.execute()
+    written.result()
+    assert backend.get_task_meta("overtaken", cache=False)["status"] == "SUCCESS"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("LLEN", "a-string"),
+        ("INCR", "a-string"),
+        ("NO-SUCH-COMMAND",),
+        ("GET",),
+        ("SET", "a-string", 1, "EX", 0),
+        ("SET", "a-string", 1, "NO-SUCH-OPTION"),
+        ("EVALSHA", "0" * 40, 0),
+        ("EVAL", "return redis.call('LLEN', KEYS[1])", 1, "a-string"),
+        ("EVAL", "return no_such_variable", 0),
+        ("EVAL", "no Lua", 0),
+    ],
+    ids=str,
+)
+def test_a_permanent_error_reply_is_not_retried(store: Store, command: tuple[Any, ...]) -> None:
+    client = results.client(store.file("operator"), patience=0)  # a retry would raise a ConnectionError
+    client.set("a-string", "text")
+    with pytest.raises(redis.exceptions.ResponseError):
+        run(client, *command)
+    for transaction in (False, True):
+        with pytest.raises(redis.exceptions.ResponseError):
+            run(client.pipeline(transaction=transaction), *command).execute()
+
+
+def test_the_revoke_lookup_retries_an_unknown_error_reply(store: Store) -> None:
+    """BUSY: an operator's script occupies the server until SCRIPT KILL, or for two minutes."""
+    backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
+    backend.note(["revoked-while-busy"])
+    admin.config_set("lua-time-limit", 10)
+    script = "local stop = redis.call('TIME')[1] + 120 while redis.call('TIME')[1] + 0 < stop do end"
+
+    def is_busy() -> bool:
+        try:
+            return not admin.ping()
+        except redis.exceptions.ResponseError:
+            return True
+
+    with ThreadPoolExecutor(1) as thread, pytest.MonkeyPatch.context() as patch:
+        thread.submit(admin.eval, script, 0)
+        wait_until("the server is busy", is_busy)
+        patch.setattr(results, "watchdog", SimpleNamespace(beat=lambda: is_busy() and admin.script_kill()))
+        try:
+            assert revokes.has(backend.client, ["revoked-while-busy"])
+        finally:
+            with contextlib.suppress(redis.exceptions.ResponseError):
+                admin.script_kill()
+
+
+def test_of_an_error_with_too_many_data_their_text_is_kept(store: Store) -> None:
+    backend = store.app("worker").backend
+    mistakes, more = ["a mistake"] * 1_000, ["a mistake"] * 1_000_000
+    for task_id, error in {"some": ValueError(mistakes), "many": ValueError(more)}.items():
+        backend.mark_as_failure(task_id, error)
+    assert backend.get_result("some").args == (mistakes,)
+    (text,) = backend.get_result("many").args
+    assert text.startswith("['a mistake', ")
+    assert "characters left out ...]" in text
+
+
+def test_a_scheduler_keeps_its_schedule_and_its_lock(store: Store) -> None:
+    app = store.app("scheduler")
+    assert get_redis(app) is app.redbeat_redis
+    scheduler = Scheduler(app=app, lazy=True)
+    scheduler.setup_schedule()
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    assert scheduler.lock.owned()
+    assert scheduler.tick() > 0
+    assert set(scheduler.schedule) <= {"sum"}
+    app.conf.beat_schedule = {}
+    app.redbeat_conf.schedule = {}
+    scheduler.setup_schedule()  # removes what is no longer there
+    scheduler.close()
+
+
+def test_a_relay_tells_what_waits_in_its_outbox(store: Store) -> None:
+    ended = threading.Event()
+    engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
+    metadata = MetaData()
+    add_tables(metadata)
+    metadata.create_all(engine)
+    relay = threading.Thread(target=backlog.tell, args=(store.file("scheduler"), engine, ended))
+    relay.start()
+    operator = store.app("operator").backend.client
+    wait_until("the relay has told", lambda: backlog.read(operator) == backlog.Backlog(0, 0))
+    ended.set()
+    relay.join()
+
+
+def test_metrics_are_read_with_flowers_rights_as_worker_nodes_wrote_them(store: Store) -> None:
+    counters = counts.Counters()
+    counters.started("shop.pay", 0.5, redelivered=True)
+    counters.succeeded("shop.pay", 2)
+    room = {"load": 0.5}
+    report = counts.Report("gevent", "r1", 50, 3, ("io",), ended=False, tasks=counters.tasks(), host=room)
+    worker = store.app("worker").backend.client
+    assert counts.write(worker, "io@h1", report) == ["io@h1"]
+    worker.zadd(counts.INDEX, {"of-yesterday@h1": 1})
+    flower = store.app("flower").backend.client
+    assert counts.read(flower) == {"io@h1": report}
+    said = json.loads(flower.get(f"{counts.PREFIX}io@h1"))
+    assert said.keys() == {"pool", "release", "slots", "busy", "queues", "ended", "tasks"}, (
+        "an older exporter reads no report with more"
+    )
+    assert not flower.exists(schedule_keys.LOCK)
+    assert flower.get(counts.EXPECTED) is None
+    assert flower.info("memory", "replication")["connected_slaves"] == 0
+    with pytest.raises(NotAllowedError):
+        counts.write(flower, "io@h1", report)
+
+
+def test_worker_nodes_keep_a_rate_together_and_each_alone_without_the_store(store: Store) -> None:
+    def begins(client: Any) -> bool:
+        rate = ClusterRate(1 / 3_600, set(), name="sum", store=client)
+        return rate.ask(turn=None, hold=0, until=math.inf)[1]
+
+    worker = store.admin(store.addresses[0], user="worker")
+    assert [begins(worker), begins(worker)] == [True, False]
+    nowhere = redis.Redis(port=1)
+    assert [begins(nowhere), begins(nowhere)] == [True, True]
+
+
+#: What each role is refused, besides all that is not listed for it.
+REFUSED: dict[str, list[tuple[Any, ...]]] = {
+    "producer": [
+        ("SET", "celery-task-meta-x", "forged"),
+        ("PUBLISH", "celery-task-meta-x", "forged"),
+        ("EVAL", "return 1", 0),
+        ("ZADD", "clusterkit:redbeat::schedule", 1, "x"),
+        ("GET", "clusterkit:redbeat:x"),
+        ("SET", "clusterkit:executions:x", 1),
+        ("ZADD", revokes.KEY, 1, "x"),
+        ("ZREM", revokes.KEY, "x"),
+    ],
+    "producer-app": [("DEL", "celery-task-meta-x")],
+    "producer-blind": [("GET", "celery-taskset-meta-x")],
+    "producer-sensor": [("SET", "celery-taskset-meta-x", 1), ("DEL", "celery-taskset-meta-x.s")],
+    "flower": [("DEL", "celery-task-meta-x"), ("SET", "celery-taskset-meta-x", 1)],
+    "revoker": [
+        ("SET", "celery-task-meta-x", "forged"),
+        ("PUBLISH", "celery-task-meta-x", "forged"),
+        ("ZREM", revokes.KEY, "x"),
+        ("ZRANGE", revokes.KEY, 0, 1),
+        ("DEL", revokes.KEY),
+    ],
+    "worker": [("HSET", "clusterkit:redbeat:x", "definition", "{}"), ("GET", "clusterkit:redbeat:x")],
+    "scheduler": [
+        ("DEL", "celery-task-meta-x"),
+        ("SET", "celery-task-meta-x", "forged"),
+        ("PUBLISH", "celery-task-meta-x", "forged"),
+        ("SET", "clusterkit:executions:x", 1),
+    ],
+    "replication": [("GET", "celery-task-meta-x"), ("SUBSCRIBE", "celery-task-meta-x")],
+    "sentinel": [
+        ("GET", "celery-task-meta-x"),
+        ("PUBLISH", "celery-task-meta-x", "forged"),
+        ("CONFIG", "GET", "*"),
+    ],
+}
+FOR_NOBODY: list[tuple[Any, ...]] = [
+    ("GET", "another-key"),
+    ("KEYS", "*"),
+    ("SCAN", 0),
+    ("FLUSHALL",),
+    ("CONFIG", "SET", "maxmemory", "1"),
+    ("ACL", "LIST"),
+    ("SHUTDOWN",),
+    ("MONITOR",),
+    ("PSUBSCRIBE", "*"),
+]
+ACTS = [(role, act) for role, acts in REFUSED.items() for act in acts + FOR_NOBODY]
+
+
+@pytest.mark.parametrize(
+    ("role", "act"), ACTS, ids=[f"{role}: {' '.join(map(str, act))}" for role, act in ACTS]
+)
+def test_a_role_is_refused_what_is_not_its_work(store: Store, role: str, act: tuple[Any, ...]) -> None:
+    with pytest.raises(redis.exceptions.NoPermissionError):
+        run(store.admin(store.addresses[0], user=role), *act)
+
+
+def test_a_producer_without_results_sends_groups_and_chords_and_is_told_what_would_let_it_read(
+    store: Store,
+) -> None:
+    worker, blind = store.app("worker"), store.app("producer-blind")
+    adding, totalling = blind.signature("add"), blind.signature("total")
+    with start_worker(worker, perform_ping_check=False, shutdown_timeout=60):
+        sent = blind.send_task("add", (1, 2))
+        grouped = group([adding.clone((i, 1)) for i in range(2)]).apply_async()
+        total = chord([adding.clone((i, 1)) for i in range(3)], totalling.clone(), app=blind)()
+        assert AsyncResult(total.id, app=worker).get(timeout=60, disable_sync_subtasks=False) == 6
+        for read in (lambda: sent.get(timeout=60), lambda: sent.state, sent.forget, grouped.get):
+            with pytest.raises(NotAllowedError, match="producer 'blind' may not") as refused:
+                read()
+            assert "`results: true`" in refused.value.next_step
+
+
+def test_a_refused_forget_or_chord_names_the_inventory_key(store: Store) -> None:
+    worker, app, sensor = (store.app(role) for role in ("worker", "producer-app", "producer-sensor"))
+    header = [sensor.signature("add", (number, 1)) for number in range(2)]
+    with start_worker(worker, perform_ping_check=False, shutdown_timeout=60):
+        sent = group(header).apply_async().results
+        results_of_sensor = [AsyncResult(one.id, app=app) for one in sent]
+        assert [one.get(timeout=60, disable_sync_subtasks=False) for one in results_of_sensor] == [1, 2]
+    with pytest.raises(NotAllowedError, match="producer 'app' may not") as refused:
+        results_of_sensor[0].forget()
+    assert "`forget: true`" in refused.value.next_step
+    with pytest.raises(NotAllowedError, match="producer 'sensor' may not") as refused:
+        chord(header, sensor.signature("total"), app=sensor)()
+    assert "`chords: true`" in refused.value.next_step
+
+
+def test_who_may_revoke_aborts_a_task_and_a_producer_is_told_how_to(store: Store) -> None:
+    asked = AbortableAsyncResult("long", app=store.app("revoker"))
+    asked.abort()
+    worker = store.app("worker").backend
+    assert worker.get_state("long") == "ABORTED"
+    assert AbortableAsyncResult("long", app=store.app("producer")).is_aborted()
+    worker.store_result("long", "as far as it came", "SUCCESS")
+    assert (asked.state, asked.result) == ("SUCCESS", "as far as it came")
+    with pytest.raises(NotAllowedError, match="producer") as refused:
+        AbortableAsyncResult("long", app=store.app("producer")).abort()
+    assert "revoker.json" in refused.value.next_step
+
+
+def test_what_was_revoked_is_known_until_its_time_has_passed(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    revoker, worker = store.app("revoker").backend, store.app("worker").backend.client
+    ids = [f"task-{number}" for number in range(2_500)]
+    revoker.note(ids)
+    revoker.note(["delayed"], 3_600)
+    monkeypatch.setattr(revokes, "KEPT", 0)
+    revokes.forget(worker)
+    assert revokes.has(worker, ["another", "delayed"])
+    assert not revokes.has(worker, ["another", "task-1"])
+    monkeypatch.undo()
+    revoker.note(ids)
+    cursor, found = revokes.names(worker, 0)
+    while cursor:
+        cursor, more = revokes.names(worker, cursor)
+        found += more
+    assert set(found) >= {name.encode() for name in (*ids, "delayed")}
+
+
+def test_who_waits_for_a_revoked_task_is_told_when_no_node_runs_it(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    producer, worker = store.app("producer"), store.app("worker").backend
+    runs, started, waits = (AsyncResult(name, app=producer) for name in ("runs", "started", "waits"))
+    worker.store_result("started", {}, "STARTED")
+    store.app("revoker").backend.note([runs.id, started.id, waits.id])
+    worker.note([revokes.RUNS + runs.id])
+    assert [one.state for one in (runs, started, waits)] == ["PENDING", "STARTED", "PENDING"]
+    monkeypatch.setattr(results, "_LOOK_INTERVAL", 0.1)
+    told: list[Any] = []
+    waiting = threading.Thread(
+        target=lambda: told.append(waits.get(timeout=300, propagate=False)), daemon=True
+    )
+    waiting.start()
+    monkeypatch.setattr(revokes, "_SURE", -60.0)  # a node that runs it would have said so by now
+    waiting.join(timeout=300)
+    assert (waits.state, [type(one) for one in told]) == ("REVOKED", [TaskRevokedError])
+    assert [one.state for one in (runs, started)] == ["PENDING", "STARTED"]
+
+
+def test_a_server_that_starts_again_has_its_transactions_and_scripts(tmp_path: Path) -> None:
+    store = Store(tmp_path, replicated=False)
+    store.start()
+    try:
+        worker = store.admin(ADDRESSES[0], user="worker")
+        worker.pipeline(transaction=True).set("celery-task-meta-1", 1).set("celery-task-meta-2", 2).execute()
+        script = "redis.call('SET', KEYS[1], 3) redis.call('SET', KEYS[2], 4)"
+        run(worker, "EVAL", script, 2, "celery-taskset-meta-3", "celery-taskset-meta-4")
+        with contextlib.suppress(redis.exceptions.ConnectionError):
+            store.admin(ADDRESSES[0]).shutdown()
+        store.processes[ADDRESSES[0]].wait()
+        store.start()
+        assert store.admin(ADDRESSES[0]).dbsize() == 4
+    finally:
+        store.stop()
+
+
+@pytest.mark.parametrize("master", ["", "results"], ids=["one server", "Sentinel"])
+def test_a_certificate_from_one_of_the_systems_cas_is_refused(
+    master: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    identities = {"h1": pki.Identity(("h1.test.internal",), ("127.0.0.1",))}
+    system, own = (pki.ensure(tmp_path / name, identities) for name in ("system", "own"))
+    monkeypatch.setenv("SSL_CERT_FILE", str(system.ca_path))
+    pem, (port,) = tmp_path / "h1.pem", free_ports(1)
+    pem.write_text(system.hosts["h1"].certificate + system.hosts["h1"].key)
+    tls = ["--tls-port", str(port), "--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no"]
+    url = f"redis://127.0.0.1:{port}/0"
+    trusting = results.client(cluster_file(result_url=url, ca_file=str(system.ca_path)), patience=0)
+    file = cluster_file(result_url=url, ca_file=str(own.ca_path), result_master=master)
+    log = tmp_path / "log"
+    command = [program(), "--bind", "127.0.0.1", "--port", "0", "--logfile", str(log), *map(str, tls)]
+    with subprocess.Popen(command, cwd=tmp_path) as server:
+        try:
+            wait_until("the server answers", trusting.ping)
+            with pytest.raises(redis.exceptions.ConnectionError):
+                results.client(file, patience=0).ping()
+            wait_until("the client has refused the CA", lambda: "alert unknown ca" in log.read_text())
+        finally:
+            server.kill()
+
+
+def test_without_a_login_nothing_works(store: Store) -> None:
+    with pytest.raises(redis.exceptions.AuthenticationError):
+        store.admin(store.addresses[0], username=None, password=None).ping()
+
+
+def test_ping_tells_a_wrong_password_at_once(store: Store) -> None:
+    results.ping(store.file("producer"), timeout=60)
+    with pytest.raises(results.StoreLoginError, match="password of producer 'web'") as refused:
+        results.ping(store.file("producer-web", password="wrong"), timeout=60)
+    assert "make producer-export NAME=web" in refused.value.next_step
+
+
+def test_a_death_ends_a_task_once_and_never_after_its_success_or_its_replay(store: Store) -> None:
+    worker = store.app("worker").backend
+    operator = store.admin(store.addresses[0], decode_responses=False)
+
+    def value(status: str, died: int = 0) -> bytes:
+        return json.dumps({"status": status, "result": None, settled.MARK: died}).encode()
+
+    def end(task: str, number: int) -> bool:
+        return settled.end(worker.client, settled.Death(task, task, number), value("FAILURE", number), 60)
+
+    assert end("dies", 1)
+    assert end("dies", 1), "who told of it had died before the end, and another goes on"
+    settled.replayed(operator, settled.Death("dies", "dies", 1))
+    assert settled.result(operator, "dies") is None
+    assert not end("dies", 1), "the notice came after the replay"
+    assert end("dies", 2)
+
+    worker.store_result("works", 1, "SUCCESS")
+    assert not end("works", 1), "delivered again after its success, and dead then"
+    settled.replayed(operator, settled.Death("works", "works", 1), settled.result(operator, "works"))
+    assert worker.get_result("works") == 1
+
+    worker.store_result("raises", ValueError("no"), "FAILURE")  # with acks_on_failure=False
+    assert not end("raises", 1)
+    settled.replayed(operator, settled.Death("raises", "raises", 1), settled.result(operator, "raises"))
+    assert settled.result(operator, "raises") is None
+
+
+# Several servers.
+
+
+def test_a_master_dies_and_nothing_is_lost_and_who_waits_gets_the_result(cluster: Store) -> None:
+    worker, producer = cluster.app("worker"), cluster.app("producer")
+    waited_for = producer.send_task("add", (20, 22))
+    got: list[Any] = []
+    waiting = threading.Thread(target=lambda: got.append(waited_for.get(timeout=300)), daemon=True)
+    waiting.start()
+    for number in range(50):
+        worker.backend.store_result(f"before-{number}", number, "SUCCESS")
+    killed = cluster.master()  # the first, unless the machine was too busy for it to answer
+    cluster.processes[killed].kill()
+    # Each of these waits for a master; the first, until the Sentinels have chosen one.
+    for number in range(50):
+        worker.backend.store_result(f"after-{number}", number, "SUCCESS")
+    worker.backend.store_result(waited_for.id, 42, "SUCCESS")
+    waiting.join(timeout=300)
+    assert got == [42]
+    assert cluster.master() != killed
+    stored = [
+        AsyncResult(f"{when}-{i}", app=producer).result for when in ("before", "after") for i in range(50)
+    ]
+    assert stored == [*range(50), *range(50)]
+
+
+def test_clients_may_find_the_master_and_not_choose_it(cluster: Store) -> None:
+    for role in ("worker", "producer", "scheduler"):
+        sentinel = cluster.admin(ADDRESSES[1], cluster.sentinel_port, user=role)
+        assert "results" in sentinel.sentinel_masters()
+        for act in ("SENTINEL FAILOVER results", "SENTINEL REMOVE results", "SENTINEL SET results quorum 1"):
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                run(sentinel, *act.split())
+
+
+def test_a_master_without_replicas_stores_nothing(cluster: Store, impatient: None) -> None:
+    master = cluster.master()
+    for address in ADDRESSES:
+        if address != master:
+            cluster.processes[address].kill()
+    backend = cluster.app("producer").backend
+    with pytest.raises(redis.exceptions.ConnectionError, match=r"NOREPLICAS|no replica"):
+        backend.ensure(backend._set_chord_key, ("celery-taskset-meta-x.s", 3))
+
+
+def test_the_last_part_of_a_chord_calls_back_although_the_first_answer_was_lost(cluster: Store) -> None:
+    backend = cluster.app("worker").backend
+    backend.set_chord_size("chord", 1)
+    keys = [backend.get_key_for_group("chord", end) for end in (".j", ".t", ".s", ".d", "", ".c")]
+    arguments = ["task", "[1, 2, 3]", 1, 0, 60, 60, 60, "the-token"]
+    lost = backend._count_chord_part(keys, arguments)
+    again = backend._count_chord_part(keys, arguments)
+    assert (lost[0], lost[3]) == (again[0], again[3]) == (1, 1)
+
+
+@pytest.mark.parametrize(("first", "calls_back"), [("is lost", 1), ("calls back", 0), ("fails the chord", 0)])
+def test_a_part_that_comes_again_calls_back_only_if_the_first_was_lost_before_it_had(
+    store: Store, first: str, calls_back: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = store.app("worker").backend
+    backend.set_chord_size(first, 1)
+    keys = [backend.get_key_for_group(first, end) for end in (".j", ".t", ".s", ".d", "", ".c")]
+    arguments = ["task", "[1, 2, 3]", 1, 0, 600, 600, 600]
+    assert backend._count_chord_part(keys, [*arguments, "first"])[3] == 1
+    meanwhile = {
+        "is lost": lambda: backend.client.delete(keys[5]),  # as when its claim expires
+        "calls back": lambda: backend._chord_cleanup_script([keys[5], *keys[:4]], ["first", 600]),
+        "fails the chord": lambda: backend.client.delete(keys[2]),
+    }
+    monkeypatch.setattr(results, "watchdog", SimpleNamespace(beat=meanwhile[first]))
+    assert backend._count_chord_part(keys, [*arguments, "second"])[3] == calls_back

@@ -1,0 +1,332 @@
+"""``configure`` gives any app the settings under which no task is lost."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import celery
+import celery.app.amqp
+import pytest
+from celery import Celery
+from celery.app.defaults import SETTING_KEYS
+
+from clusterkit.runtime import configure
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.no_loss import NO_LOSS, weakened
+from clusterkit.runtime._publish.producer import AMQP, Producer
+from clusterkit.runtime._setup import PUBLISH_DEADLINE, join, protect
+from clusterkit.runtime._store.backend import Backend
+from clusterkit.runtime._worker.control import Control
+from clusterkit.runtime.errors import BadInputError, NoClusterError
+
+FILE: dict[str, Any] = {
+    "cluster": "unit",
+    "role": "producer",
+    "broker_url": "amqp://producer:secret@127.0.0.1:1//",
+    "result_url": "redis://:secret@127.0.0.1:2/0",
+    "queues": ["default", "cpu"],
+    "default_queue": "default",
+    "celery_app": "tasks.app:app",
+    "tasks": {"shop.invoice": "cpu", "shop.ping": None},
+}
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    path = tmp_path / "client.json"
+    path.write_text(json.dumps(FILE))
+    return path
+
+
+def new_app(**settings: Any) -> Celery:
+    app = Celery("unit", set_as_current=False)
+    app.conf.update(settings)
+    return app
+
+
+def test_without_a_cluster_the_broker_stays_the_apps_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("CLUSTERKIT_CONFIG", raising=False)
+    app = configure(new_app(broker_url="memory://"))
+    assert app.conf.broker_url == "memory://"
+
+
+@pytest.mark.parametrize("loaded", [False, True])
+def test_an_app_that_joins_later_gets_the_settings_it_would_have_had_from_the_start(
+    loaded: bool, file: Path
+) -> None:
+    app = configure(new_app(task_acks_late=False))
+    app.conf.accept_content = ["json", "msgpack"]
+
+    @app.task(shared=False)
+    def work() -> None:
+        """Do nothing."""
+
+    if loaded:
+        app.finalize()
+    join(app, ClusterFile.load(file))
+    assert weakened(app).keys() == {"accept_content"}
+    assert work.acks_late
+
+
+def test_the_app_is_that_of_shared_tasks_in_every_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(celery._state, "default_app", None)  # put back afterwards
+    monkeypatch.setattr(celery._state._tls, "current_app", None)
+    app = configure(Celery("unit"))
+    with ThreadPoolExecutor(1) as another_thread:
+        # What a @shared_task asks for when it is called.
+        assert another_thread.submit(celery.current_app._get_current_object).result() is app
+
+
+def test_with_a_cluster_file_the_app_is_pointed_at_the_cluster(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
+    app = configure(new_app(broker_url="memory://"))
+    assert app.conf.broker_url == FILE["broker_url"]
+    assert {queue.name: queue.exchange.type for queue in app.conf.task_queues} == {
+        "default": "topic",
+        "cpu": "topic",
+    }
+    assert all(queue.queue_arguments == {"x-queue-type": "quorum"} for queue in app.conf.task_queues)
+
+
+@pytest.mark.parametrize("order", ["before", "after"])
+def test_an_apps_own_settings_object_does_not_undo_them(order: str) -> None:
+    app = Celery("unit", set_as_current=False)
+    own = {"task_acks_late": False, "timezone": "Europe/Berlin"}
+    if order == "before":
+        app.config_from_object(own)
+    protect(configure(app))
+    if order == "after":
+        app.config_from_object(own)
+    assert app.conf.timezone == "Europe/Berlin"
+    assert weakened(app) == {}
+
+
+def test_what_an_app_weakens_afterwards_is_told() -> None:
+    app = protect(configure(new_app()))
+    app.conf.task_acks_late = False
+    app.conf.broker_transport_options = {}
+    assert set(weakened(app)) == {"task_acks_late", "broker_transport_options.confirm_publish"}
+
+
+def test_the_kits_tasks_are_there() -> None:
+    assert "clusterkit.probe" in configure(new_app()).tasks
+
+
+class Own(celery.Task):
+    """As Flask's documentation has it."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return "in context", self.run(*args, **kwargs)
+
+
+def with_base(app: Celery) -> dict[str, Any]:
+    return {"base": Own}
+
+
+def with_class_for_all(app: Celery) -> dict[str, Any]:
+    app.task_cls = Own
+    return {}
+
+
+def with_older_way_for_all(app: Celery) -> dict[str, Any]:
+    class Context(app.Task):
+        __call__ = Own.__call__
+
+    app.Task = Context
+    return {}
+
+
+@pytest.mark.parametrize("way", [with_base, with_class_for_all, with_older_way_for_all])
+@pytest.mark.parametrize("order", ["before", "after"])
+def test_an_apps_own_task_class_is_kept(way: Callable[[Celery], dict[str, Any]], order: str) -> None:
+    app = new_app()
+    if order == "after":
+        configure(app)
+    options = way(app)
+
+    @app.task(shared=False, **options)
+    def work() -> str:
+        return "worked"
+
+    if order == "before":
+        configure(app)
+    assert work() == ("in context", "worked")
+
+
+def test_an_apps_own_senders_get_what_the_kits_have_also_if_they_were_used_before() -> None:
+    class OwnAMQP(celery.app.amqp.AMQP):
+        argsrepr_maxsize = 10
+
+    app = Celery("unit", amqp=OwnAMQP, set_as_current=False)
+    before = app.amqp, app.control
+    protect(configure(configure(app)))
+    assert isinstance(before[0], OwnAMQP)
+    assert isinstance(app.amqp, OwnAMQP)
+    assert isinstance(app.amqp, AMQP)
+    assert isinstance(app.control, Control)
+
+
+@pytest.mark.parametrize("order", ["before", "after"])
+def test_what_an_app_does_when_it_is_ready_is_done_on_the_cluster(
+    order: str, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
+    app = new_app()
+    if order == "after":
+        configure(app)
+
+    @app.task(name="unit.work", shared=False)
+    def work() -> None:
+        """Do nothing."""
+
+    @app.on_after_configure.connect
+    def plan(sender: Celery, **_: Any) -> None:
+        sender.add_periodic_task(10, work.s(), name="configured")
+
+    @app.on_after_finalize.connect
+    def plan_more(sender: Celery, **_: Any) -> None:
+        sender.add_periodic_task(10, work.s(), name="finalized")
+
+    if order == "before":
+        configure(app)
+    app.finalize()
+    assert app.conf.beat_schedule.keys() == {"configured", "finalized"}
+    assert app.tasks["unit.work"].acks_late
+
+
+def by_setting(app: Celery, _: pytest.MonkeyPatch) -> None:
+    app.conf.broker_url = app.conf.result_backend = "redis://localhost"
+
+
+def by_setting_for_publishing(app: Celery, _: pytest.MonkeyPatch) -> None:
+    app.conf.update(broker_write_url="redis://localhost", result_backend="redis://localhost")
+
+
+def by_object(app: Celery, _: pytest.MonkeyPatch) -> None:
+    app.config_from_object({"broker_url": "redis://localhost", "result_backend": "redis://localhost"})
+
+
+def by_environment(_: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CELERY_BROKER_URL", "redis://localhost")
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "redis://localhost")
+
+
+@pytest.mark.parametrize("way", [by_setting, by_setting_for_publishing, by_object, by_environment])
+@pytest.mark.parametrize("order", ["before", "after"])
+def test_on_the_cluster_an_app_uses_the_clusters_broker_and_results(
+    order: str, way: Callable[..., None], file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
+    app = new_app()
+    if order == "after":
+        configure(app)
+    way(app, monkeypatch)
+    if order == "before":
+        configure(app)
+    assert app.conf.broker_write_url == app.conf.broker_read_url == FILE["broker_url"]
+    assert isinstance(app.backend, Backend)
+
+
+@pytest.mark.parametrize("order", ["before", "after"])
+def test_lazy_settings_can_read_celerys_environment_variables(
+    order: str, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = (
+        "CELERY_BROKER_URL",
+        "CELERY_BROKER_READ_URL",
+        "CELERY_BROKER_WRITE_URL",
+        "CELERY_RESULT_BACKEND",
+    )
+    module = f"lazy_settings_{order}"
+    lines = ["import os", *(f"{name} = os.environ[{name!r}]" for name in names), "CELERY_TIMEZONE = 'CET'"]
+    (tmp_path / f"{module}.py").write_text("\n".join(lines))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
+    for name in names:
+        monkeypatch.setenv(name, "redis://localhost")
+    app = new_app()
+    if order == "after":
+        configure(app)
+    app.config_from_object(module, namespace="CELERY")
+    if order == "before":
+        configure(app)
+    assert app.conf.timezone == "CET"
+    assert app.conf.broker_url == app.conf.broker_write_url == app.conf.broker_read_url == FILE["broker_url"]
+    assert isinstance(app.backend, Backend)
+    assert {os.environ.get(name) for name in names} == {"redis://localhost"}, "tasks may read them, too"
+
+
+def test_tasks_that_were_made_before_are_protected_too_unless_they_say_otherwise() -> None:
+    class Work(celery.Task):
+        def run(self) -> None:
+            """Do nothing."""
+
+    app = new_app()
+    plain = app.register_task(type("Plain", (Work,), {"name": "plain"})())
+    early = app.register_task(type("Early", (Work,), {"name": "early", "acks_late": False})())
+    app.tasks.register(type("Unbound", (Work,), {"name": "unbound"})())  # Celery has not made it yet
+    protect(configure(app))
+    assert (plain.acks_late, plain.reject_on_worker_lost) == (True, True)
+    assert (early.acks_late, early.reject_on_worker_lost) == (False, True)
+
+
+def test_every_setting_exists_in_celery() -> None:
+    assert NO_LOSS.keys() - SETTING_KEYS == set()
+
+
+@pytest.mark.parametrize(
+    ("role", "deadline"), [("producer", PUBLISH_DEADLINE), ("worker", None), ("scheduler", None)]
+)
+def test_who_may_wait_for_the_broker_has_no_deadline(role: str, deadline: float | None) -> None:
+    file = ClusterFile(**{**FILE, "role": role, "queues": ("default", "cpu")})
+    assert join(configure(new_app()), file).conf.clusterkit_publish_deadline == deadline
+
+
+def test_every_producer_of_an_app_is_the_kits() -> None:
+    app = protect(new_app(broker_url="memory://"))
+    assert isinstance(app.amqp.Producer(app.connection_for_write()), Producer), "beat makes its own"
+    with app.producer_pool.acquire() as pooled:
+        assert isinstance(pooled, Producer)
+
+
+def test_two_apps_of_one_broker_each_have_their_own_deadline() -> None:
+    found = []
+    for seconds in (None, 3):
+        app = protect(new_app(broker_url="memory://"))
+        app.conf.clusterkit_publish_deadline = seconds
+        with app.producer_pool.acquire() as producer:
+            found.append(producer.deadline)
+    assert found == [None, 3]
+
+
+def test_only_workers_declare_queues() -> None:
+    for role, declares in (("producer", False), ("worker", True), ("scheduler", False)):
+        file = ClusterFile(**{**FILE, "role": role, "queues": ("default",)})
+        (queue,) = join(configure(new_app()), file).conf.task_queues
+        assert queue.no_declare is not declares
+
+
+def test_tasks_by_name_go_where_the_release_has_them_unless_the_app_says_otherwise(file: Path) -> None:
+    app = join(configure(new_app()), ClusterFile.load(file))
+    assert app.amqp.router.route({}, "shop.invoice")["queue"].name == "cpu"
+    app = join(configure(new_app(task_routes={"shop.invoice": {"queue": "default"}})), ClusterFile.load(file))
+    assert app.amqp.router.route({}, "shop.invoice")["queue"].name == "default"
+
+
+def test_a_cluster_file_s_passwords_are_not_in_its_repr(file: Path) -> None:
+    assert "secret" not in repr(ClusterFile.load(file))
+
+
+def test_a_missing_or_broken_cluster_file_is_told_by_its_path(tmp_path: Path) -> None:
+    with pytest.raises(NoClusterError, match=r"client\.json"):
+        ClusterFile.load(tmp_path / "client.json")
+    (tmp_path / "client.json").write_text('{"cluster": "x", "queues": []}')
+    with pytest.raises(BadInputError, match=r"client\.json.*result_url"):
+        ClusterFile.load(tmp_path / "client.json")

@@ -1,0 +1,310 @@
+"""A main process that stands still is ended, and one that has good reason to wait is not."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import psutil
+import pytest
+from celery.worker import state
+
+from clusterkit.runtime._util import watchdog as module
+from clusterkit.runtime._util.watchdog import Watchdog
+from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime._worker.notifier_launcher import Notifier
+
+#: Seconds that each of these processes may stand still.
+SECONDS = "4"
+
+
+HANGS = """
+def hangs_here():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    time.sleep(1000)
+
+watchdog.arm()
+watchdog.beat()
+hangs_here()
+"""
+STOPS_ALTOGETHER = """
+watchdog.arm()
+child = os.fork()
+if not child:
+    time.sleep(1000)
+print(child, flush=True)
+os.kill(os.getpid(), signal.SIGSTOP)
+"""
+Run = Callable[..., subprocess.Popen[str]]
+
+
+@pytest.fixture(scope="module")
+def run() -> Iterator[Run]:
+    """Runs a program that has a watchdog, in a group of its own as under supervisor."""
+    running: list[subprocess.Popen[str]] = []
+
+    def start(program: str, seconds: str = SECONDS) -> subprocess.Popen[str]:
+        # The module alone, which needs nothing of Celery.
+        head = f"import os, signal, sys, time\nsys.path.append({str(Path(module.__file__).parent)!r})\n"
+        head += "from watchdog import watchdog\n"
+        environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+        process = subprocess.Popen(
+            [sys.executable, "-c", head + textwrap.dedent(program)],
+            env={**environment, "CLUSTERKIT_WATCHDOG": seconds},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+        running.append(process)
+        return process
+
+    yield start
+    for process in running:
+        process.kill()
+        process.communicate()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def silent(run: Run) -> dict[str, subprocess.Popen[str]]:
+    """Processes that say nothing any more; their time passes while other tests run."""
+    return {program: run(program) for program in (HANGS, STOPS_ALTOGETHER)}
+
+
+def watchers(group: int) -> list[psutil.Process]:
+    """The processes that watch one of the group, whose number is that of the watched."""
+    found = []
+    for process in psutil.process_iter():
+        try:
+            if module.__file__ in process.cmdline() and str(group) in process.cmdline():
+                found.append(process)
+        except psutil.Error:
+            continue
+    return found
+
+
+def test_a_loop_that_turns_is_left_alone_and_its_watcher_ends_with_it(run: Any) -> None:
+    process = run(
+        """
+        watchdog.arm()
+        child = os.fork()  # as a pool's process: it must not keep the watcher
+        if not child:
+            os.setpgrp()
+            time.sleep(1000)
+        print(child, flush=True)
+        for _ in range(120):
+            watchdog.beat()
+            time.sleep(0.1)
+        """,
+        "8",  # a sign of life comes every 2.5 s, on a machine that is not busy
+    )
+    child = int(process.stdout.readline())
+    [watcher] = watchers(process.pid)
+    assert watcher not in psutil.Process(process.pid).children(recursive=True), "those are its pool"
+    try:
+        assert process.wait(timeout=300) == 0
+        psutil.wait_procs([watcher], timeout=60)
+        assert not watchers(process.pid)
+    finally:
+        os.kill(child, signal.SIGKILL)
+
+
+def test_a_watcher_that_was_killed_is_started_anew(run: Any) -> None:
+    process = run(
+        """
+        import select
+        watchdog.arm()
+        print(flush=True)
+        while not select.select([sys.stdin], [], [], 0.1)[0]:
+            watchdog.beat()
+        for _ in range(2):
+            watchdog._told = 0
+            watchdog.beat()
+        time.sleep(1000)
+        """,
+        "8",
+    )
+    process.stdout.readline()
+    [watcher] = watchers(process.pid)
+    watcher.kill()
+    psutil.wait_procs([watcher], timeout=60)
+    process.stdin.write("go on\n")
+    process.stdin.flush()
+    process.communicate(timeout=300)
+    assert process.returncode == -signal.SIGABRT
+
+
+def test_a_loop_that_hangs_is_ended_and_the_log_says_where_it_stood(
+    silent: dict[str, subprocess.Popen[str]],
+) -> None:
+    process = silent[HANGS]
+    _, said = process.communicate(timeout=300)
+    assert process.returncode == -signal.SIGABRT
+    assert f"the main process {process.pid} has stood still for 4 s" in said
+    assert "hangs_here" in said
+
+
+def test_one_that_is_stopped_altogether_is_killed_and_its_pool_with_it(
+    silent: dict[str, subprocess.Popen[str]],
+) -> None:
+    process = silent[STOPS_ALTOGETHER]
+    assert process.stdout
+    child = int(process.stdout.readline())
+    process.communicate(timeout=300)
+    assert process.returncode == -signal.SIGKILL
+    gone, _ = psutil.wait_procs([psutil.Process(child)] if psutil.pid_exists(child) else [], timeout=60)
+    assert gone or not psutil.pid_exists(child)
+
+
+@pytest.fixture
+def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], list[str]]]:
+    """Where systemd listens; returns what it was told since."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
+        listening.bind(str(tmp_path / "notify"))
+        listening.setblocking(False)
+        monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+        monkeypatch.setenv("CLUSTERKIT_WATCHDOG", "40")
+        monkeypatch.setenv("CLUSTERKIT_STOP_TIMEOUT", "3630")
+        monkeypatch.setattr("faulthandler.enable", lambda **_: None)
+
+        def told() -> list[str]:
+            lines: list[str] = []
+            try:
+                while True:
+                    lines += listening.recv(4096).decode().splitlines()
+            except BlockingIOError:
+                return lines
+
+        yield told
+
+
+def test_systemd_is_told_for_how_long_and_then_now_and_again(
+    systemd: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "INTERVAL", 3_600.0)
+    watchdog = Watchdog()
+    watchdog.beat()
+    assert systemd() == [], "nothing is watched before the node can serve"
+    watchdog.arm()
+    watchdog.arm()
+    assert systemd() == ["WATCHDOG_USEC=40000000"]
+    watchdog.beat()
+    assert systemd() == [], "it has just spoken"
+    watchdog._told -= module.INTERVAL
+    watchdog.beat()
+    assert systemd() == ["WATCHDOG=1"]
+
+
+def test_a_stopping_node_asks_for_time_as_long_as_it_may_take(systemd: Any) -> None:
+    watchdog = Watchdog()
+    watchdog.arm()
+    watchdog.stopping()
+    assert systemd()[1:] == ["WATCHDOG=1", "EXTEND_TIMEOUT_USEC=40000000"]
+    watchdog._stop_by = time.monotonic() - 1
+    watchdog._told = 0
+    watchdog.beat()
+    assert systemd() == ["WATCHDOG=1"], "its time is over: systemd ends it"
+
+
+def test_a_pools_process_never_speaks_for_the_main_process(systemd: Any) -> None:
+    watchdog = Watchdog()
+    watchdog.arm()
+    systemd()
+    child = os.fork()
+    if not child:
+        watchdog._told = 0
+        watchdog.beat()
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    assert systemd() == []
+
+
+def test_without_the_variable_nothing_is_watched(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("CLUSTERKIT_WATCHDOG", raising=False)
+    watchdog = Watchdog()
+    watchdog.arm()
+    watchdog.beat()
+    assert watchdog._socket is None
+
+
+@pytest.mark.parametrize(
+    ("hub", "drain", "beats"),
+    [(True, None, 1), (None, None, 0), (None, object(), 1)],
+    ids=["a loop fires timers", "a greenlet does", "it stops"],
+)
+def test_a_timer_speaks_for_the_loop_only_where_it_can_know(
+    monkeypatch: pytest.MonkeyPatch, hub: Any, drain: Any, beats: int
+) -> None:
+    consumer: Any = Consumer.__new__(Consumer)
+    consumer.hub, consumer._drain = hub, drain
+    consumer._connects = False
+    spoken: list[int] = []
+    monkeypatch.setattr(module.watchdog, "beat", lambda: spoken.append(1))
+    consumer._beat()
+    assert len(spoken) == beats
+
+
+def test_a_node_whose_loop_waits_asks_for_time_as_soon_as_it_is_to_stop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its loop waits for a broker, and may not see the signal for long."""
+    consumer: Any = Consumer.__new__(Consumer)
+    consumer.hub = consumer._drain = None
+    consumer._connects = True
+    asked: list[int] = []
+    monkeypatch.setattr(module.watchdog, "stopping", lambda: asked.append(1))
+    consumer._beat()
+    assert asked == []
+    monkeypatch.setattr(state, "should_stop", 0)  # a warm shutdown: the exit code
+    consumer._beat()
+    assert asked == [1]
+
+
+def test_an_apps_own_preparations_may_take_longer_than_a_loop_may_stand_still(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    order: list[str] = []
+    monkeypatch.setattr("celery.worker.consumer.Consumer.on_ready", lambda _: order.append("worker_ready"))
+    monkeypatch.setattr(module.watchdog, "arm", lambda: order.append("watched"))
+    consumer: Any = Consumer.__new__(Consumer)
+    consumer.task_consumer, consumer.initial_prefetch_count, consumer.pool = SimpleNamespace(), 1, None
+    consumer._notifier = Notifier("default@h1")
+    consumer.reporter = SimpleNamespace(report=lambda: None)
+    consumer.on_ready()
+    assert order == ["worker_ready", "watched"]
+
+
+def test_each_try_to_connect_is_a_sign_of_life(monkeypatch: pytest.MonkeyPatch) -> None:
+    consumer: Any = Consumer.__new__(Consumer)
+    spoken: list[str] = []
+    monkeypatch.setattr(module.watchdog, "beat", lambda: spoken.append("beat"))
+
+    class Connection:
+        transport = SimpleNamespace(driver_type="memory")
+
+        def ensure_connection(self, *_: Any, callback: Callable[[], None], **__: Any) -> Any:
+            for _try in range(3):
+                callback()
+            return self
+
+    connection = Connection()
+    monkeypatch.setattr(
+        "celery.worker.consumer.consumer.maybe_shutdown", lambda: spoken.append("shall it stop?")
+    )
+    consumer.first_connection_attempt = True
+    consumer.reporter = SimpleNamespace(report=lambda: None)
+    consumer.app = SimpleNamespace(
+        conf=SimpleNamespace(broker_connection_retry_on_startup=True, broker_connection_max_retries=None)
+    )
+    assert consumer.ensure_connected(connection) is connection
+    assert spoken == ["beat", "shall it stop?"] * 3

@@ -1,0 +1,51 @@
+"""A turn of a loop of greenlets takes what came together, and waits for nothing but the first."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from clusterkit.runtime._worker import buffered_reads
+
+FRAME = b"\x01\x00\x01\x00\x00\x00\x02ab\xce"
+
+
+class Connection:
+    """One that has read ahead, and of whose frames each is an event."""
+
+    connected = True
+
+    def __init__(self, read: bytes) -> None:
+        self.transport = SimpleNamespace(_read_buffer=read)
+        self.waits: list[float | None] = []
+
+    def drain_events(self, timeout: float | None) -> None:
+        self.waits.append(timeout)
+        self.transport._read_buffer = self.transport._read_buffer[len(FRAME) :]
+
+    def blocking_read(self) -> None:
+        self.drain_events(None)
+
+
+def turn(read: bytes, **state: Any) -> Connection:
+    connection = Connection(read)
+    vars(connection).update(state)
+    buffered_reads._drain(connection, timeout=2)
+    return connection
+
+
+def test_a_turn_takes_all_whole_frames_that_were_read() -> None:
+    connection = turn(FRAME * 3 + FRAME[:-1])
+    assert connection.waits == [2, None, None]
+    assert connection.transport._read_buffer == FRAME[:-1]
+
+
+def test_a_turn_ends_with_its_connection() -> None:
+    assert turn(FRAME * 3, connected=False).waits == [2]
+
+
+def test_a_turn_ends_when_its_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(buffered_reads, "TURN", 0.0)
+    assert turn(FRAME * 3).waits == [2]

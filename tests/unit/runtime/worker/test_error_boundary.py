@@ -1,0 +1,257 @@
+"""Whatever a message is and whatever goes wrong with it: it is settled, and the worker goes on."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from billiard.einfo import ExceptionInfo
+from celery import Celery, bootsteps
+from celery.concurrency import solo, thread
+from celery.exceptions import Reject
+from celery.worker import state
+from fuzz import Fuzzed, messages
+from greenlet import GreenletExit, greenlet
+from hypothesis import HealthCheck, given, settings
+from redis.exceptions import ConnectionError as StoreAwayError
+from workernode import Node
+
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime._worker.error_boundary import Guard, Run, _Covered, _lower_limit_first, contained
+from clusterkit.runtime._worker.leaks import Finder
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+NAME = "unit.echo"
+
+
+@pytest.fixture(params=[solo.TaskPool, thread.TaskPool], ids=["solo", "threads"], scope="module")
+def node(request: pytest.FixtureRequest) -> Iterator[Node]:
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+
+    @app.task(name=NAME, shared=False)
+    def echo(*args: Any, **kwargs: Any) -> Any:
+        return args, kwargs
+
+    made = Node(app, request.param, Consumer)
+    with made.at_work():
+        yield made
+
+
+#: What became of fuzzed messages, by outcome.
+OUTCOMES: Counter[str] = Counter()
+
+
+@settings(
+    max_examples=400, deadline=None, database=None, suppress_health_check=[*HealthCheck], derandomize=False
+)
+@given(fuzzed=messages(NAME))
+def test_any_message_is_settled_and_none_ends_the_loop(node: Node, fuzzed: Fuzzed) -> None:
+    message = node.receive(fuzzed)
+    if not node.waits_for_its_time(message):
+        outcome = node.outcome(node.number)
+        assert outcome in {"ack", "dead"}, fuzzed
+        OUTCOMES[outcome] += 1
+    held = [request for request in state.reserved_requests.copy() if request.message is message]
+    assert not held or state.active_requests, "no request is left behind"
+
+
+def test_of_the_fuzzed_messages_some_ran_and_some_did_not(node: Node) -> None:
+    assert node
+    if not OUTCOMES:
+        pytest.skip("the test before this one did not run")
+    assert OUTCOMES["ack"], OUTCOMES  # how many, is chance
+    assert OUTCOMES["dead"], OUTCOMES
+
+
+def right(**headers: Any) -> Fuzzed:
+    return Fuzzed({"task": NAME, "id": str(time.monotonic_ns()), **headers}, b"[[1], {}, {}]")
+
+
+def test_a_right_message_runs_and_is_acknowledged(node: Node) -> None:
+    before = time.monotonic()
+    message = node.receive(right())
+    assert message.arrived >= before, "from then on the broker counts how long it is held"
+    assert node.outcome(node.number) == "ack"
+    assert node.app.AsyncResult(message.headers["id"]).get() == [[1], {}]
+
+
+def failing(error: BaseException) -> Any:
+    def fail(*_: Any, **__: Any) -> None:
+        raise error
+
+    return fail
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [(ZeroDivisionError("a defect"), "dead"), (MemoryError(), "dead"), (StoreAwayError("away"), "requeue")],
+)
+@pytest.mark.parametrize("place", ["on_success", "execute_using_pool", "revoked"])
+def test_an_error_of_the_main_process_settles_its_message_alone(
+    node: Node, monkeypatch: pytest.MonkeyPatch, place: str, error: Exception, outcome: str
+) -> None:
+    """Errors that no message causes today: what comes after the check is Celery's."""
+    create = node.consumer.create_task_handler
+    received: list[Any] = []
+
+    def take(request: Any) -> None:
+        monkeypatch.setattr(type(request), place, failing(error))
+        received.append(request)
+        node.consumer.guard.process(request)
+
+    monkeypatch.setattr(node.consumer, "on_task_request", take)
+    node.consumer.update_strategies()
+    node.receive(right())
+    assert node.outcome(node.number) == outcome
+    assert received[0] not in state.reserved_requests
+    assert received[0] not in state.active_requests
+    monkeypatch.undo()
+    node.consumer.update_strategies()
+    assert create
+    node.receive(right())
+    assert node.outcome(node.number) == "ack"
+
+
+def test_what_a_thread_or_greenlet_raises_is_returned() -> None:
+    outcome = contained(failing(Reject("no")))
+    assert isinstance(outcome, ExceptionInfo)
+    assert contained(lambda value: value, 5) == 5
+    with pytest.raises(GreenletExit):
+        contained(failing(GreenletExit()))
+
+
+def test_a_greenlet_that_is_revoked_before_it_begins_its_task_does_not_begin_it() -> None:
+    """As it is accepted it ends itself, and whoever does that goes on to settle the message."""
+    ended: list[int] = []
+    pool = SimpleNamespace(
+        is_green=True, apply_async=None, terminate_job=lambda pid, signal: ended.append(pid), _pool_map={}
+    )
+    consumer: Any = SimpleNamespace(
+        connection_errors=(),
+        channel_errors=(),
+        pool=pool,
+        controller=SimpleNamespace(_process_task=None),
+        on_task_request=int,
+    )
+    notes: Any = None
+    Guard(consumer, notes)
+    begun: list[str] = []
+
+    def run() -> None:
+        pool.terminate_job(1)
+        contained(begun.append, "begun")
+
+    pool._pool_map = {1: greenlet(run), 2: greenlet(run)}
+    pool._pool_map[1].switch()
+    assert (ended, begun) == ([], [])
+    pool.terminate_job(2)
+    assert ended == [2]
+
+
+@pytest.mark.parametrize(
+    ("soft", "hard", "set_soft"), [(300, 3, None), (3, 3, None), (3, 300, 3), (3, None, 3), (None, 3, None)]
+)
+def test_a_soft_limit_that_the_hard_one_precedes_is_left_out(
+    soft: int | None, hard: int | None, set_soft: int | None
+) -> None:
+    limits: list[Any] = []
+    _lower_limit_first(lambda *given: limits.append(given))("job", soft, hard)
+    assert limits == [("job", set_soft, hard)]
+
+
+def test_a_report_of_a_pool_process_that_cannot_be_handled_ends_no_loop() -> None:
+    assert _Covered(lambda value: value, ())(5) == 5
+    assert _Covered(failing(TypeError("a limit")), ())(5) is None
+    with pytest.raises(KeyError):
+        _Covered(failing(KeyError()), ())(5)
+    with pytest.raises(ConnectionError):
+        _Covered(failing(ConnectionResetError()), (ConnectionError,))(5)
+
+
+class Held:
+    """A request, as a node holds it."""
+
+    name, id, acknowledged = "shop.ping", "1", False
+
+    def __init__(self) -> None:
+        self.given_back: list[bool] = []
+
+    def reject(self, *, requeue: bool) -> None:
+        self.acknowledged = True
+        self.given_back.append(requeue)
+
+
+@pytest.fixture
+def held() -> Iterator[Held]:
+    request = Held()
+    state.task_reserved(request)
+    yield request
+    state.task_ready(request)
+
+
+def finder(runs: set[int], slots: Any = None, jobs: int = 0) -> Finder:
+    return Finder(
+        SimpleNamespace(
+            blueprint=SimpleNamespace(state=bootsteps.RUN),
+            guard=SimpleNamespace(runs=lambda request: id(request) in runs),
+            batches=None,
+            slots=None,
+            controller=SimpleNamespace(semaphore=slots),
+            pool=SimpleNamespace(uses_semaphore=slots is not None, _pool=SimpleNamespace(_cache=range(jobs))),
+        )
+    )
+
+
+def test_a_message_that_is_nowhere_in_two_looks_goes_back_and_is_told_of(held: Held) -> None:
+    looks = finder(set())
+    looks.look()
+    assert held.given_back == []
+    looks.look()
+    assert held.given_back == [True]
+    assert held not in state.reserved_requests
+    told = looks.to_json()
+    assert (told["messages"], told["last"][0]["task"], told["last"][0]["id"]) == (1, "shop.ping", "1")
+
+
+def test_a_message_that_runs_or_waits_for_a_slot_stays(held: Held) -> None:
+    waiting = SimpleNamespace(initial_value=2, value=0, _waiting=[(None, (held,), {})])
+    for looks in (finder({id(held)}), finder(set(), waiting, jobs=2)):
+        looks.look()
+        looks.look()
+        assert held.given_back == []
+        assert looks.to_json()["messages"] == 0
+
+
+def test_a_slot_that_nothing_has_in_two_looks_is_free_again() -> None:
+    released: list[int] = []
+    slots = SimpleNamespace(initial_value=4, value=1, _waiting=[], release=lambda: released.append(1))
+    looks = finder(set(), slots, jobs=2)
+    looks.look()
+    assert not released
+    looks.look()
+    assert len(released) == looks.to_json()["slots"] == 1
+
+
+def test_a_run_is_over_when_its_greenlet_is_gone_or_has_ended() -> None:
+    class Greenlet:
+        ended = False
+
+        def ready(self) -> bool:
+            return self.ended
+
+    run, greenlet = Run(), Greenlet()
+    assert not run.over
+    run.follow(greenlet)
+    assert not run.over
+    greenlet.ended = True
+    assert run.over
+    greenlet.ended = False
+    del greenlet
+    assert run.over
+    assert Guard
