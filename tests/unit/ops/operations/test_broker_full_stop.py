@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from tests.unit.ops.operations.test_brokerversions import offer
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError, PreflightError
 from clusterkit.ops.inventory import loader
@@ -16,6 +15,7 @@ from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.audit import AuditEntry
 from clusterkit.ops.state.broker_upgrade import BrokerUpgrade, Holdings
+from tests.unit.ops.operations.test_broker_versions import offer
 from tests.unit.ops.operations.test_playbook_variables import QUIET, Handed, cluster, handed
 
 if TYPE_CHECKING:
