@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -19,6 +20,8 @@ from tests.benchmarks.workload import Workload
 from tests.benchmarks.workloads import drain
 
 _NO_EVENTS = {NO_EVENTS_VARIABLE: "1"}
+#: Seconds. A quick run can finish before the first export, which OpenTelemetry starts after 5 s.
+_EXPORT_TIMEOUT = 60
 
 
 @contextmanager
@@ -31,8 +34,11 @@ def _node(
         more = {"traces": url, "log_format": "json"} if everything else {}
         with scene.variant(KIT_DEFAULT.queue, variables, **more) as started:
             yield started
-        if everything and not collector.headers:
-            raise MeasureError("no trace came to the collector")
+            deadline = time.monotonic() + _EXPORT_TIMEOUT
+            while everything and not collector.headers:
+                if time.monotonic() > deadline:
+                    raise MeasureError(f"the collector received no trace within {_EXPORT_TIMEOUT} s")
+                time.sleep(0.1)
 
 
 WORKLOAD = Workload(
