@@ -62,6 +62,9 @@ LEFT_OUT = {
     "test_tasks.py::test_tasks::test_revoked_by_headers_simple_canvas": _IN_PROCESS,
     "test_tasks.py::test_tasks::test_send_task_without_ignore_result_stores_result": _IN_PROCESS,
     "test_tasks.py::test_tasks::test_send_task_without_ignore_result_uses_task_ignore_result": _IN_PROCESS,
+    "test_tasks.py::test_tasks::test_task_retried_priority": (
+        "a retry is a delayed message, which the kit sends to RabbitMQ 4.2 without its priority"
+    ),
     "test_tasks.py::test_tasks::test_task_sent_event_respects_publish_retry_limit": (
         "the kit tries again until its deadline, whatever `task_publish_retry_policy` says"
     ),
