@@ -58,7 +58,7 @@ class Host:
         folder = self.releases.parent / "builds" / name
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "app.txt").write_text(wheel(folder, "app", name, more).name)
-        wheel(folder, "runtime", "", {"clusterkit/runtime/_deploy/manifest.py": MANIFEST})
+        wheel(folder, "runtime", "", {"clusterkit/runtime/manifest.py": MANIFEST})
         for module, text in modules.items():
             wheel(folder, module, text)
         archive = folder.with_name(f"{name}-cp3.tar")

@@ -68,8 +68,8 @@ def service(program: str, options: Mapping[str, str], inherited: Mapping[str, st
     variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(root), variables.get("PYTHONPATH")]))
     variables["CLUSTERKIT_RELEASE"] = "dev"
     words = shlex.split(options["command"])
-    if app_environment.__name__ in words:
-        words = words[words.index(app_environment.__name__) + 1 :]
+    if app_environment.COMMAND in words:
+        words = words[words.index(app_environment.COMMAND) + 1 :]
     arguments = ["module", *words[2:]] if words[1] == "-m" else ["celery", *words[1:]]
     if "--hostname" in arguments:
         index = arguments.index("--hostname") + 1

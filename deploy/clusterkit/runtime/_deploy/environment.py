@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 #: The variable that has all of the app's.
 VARIABLE: Final = "CLUSTERKIT_ENVIRONMENT"
+#: The module name in service commands. It is the same in every release, so that rollbacks work.
+COMMAND: Final = "clusterkit.runtime.base.environment"
 
 
 def packed(variables: Mapping[str, str]) -> str:

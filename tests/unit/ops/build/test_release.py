@@ -112,7 +112,7 @@ def test_a_second_checkout_is_released_with_its_own_sibling_projects(project: Pa
 
 def test_the_kits_own_wheel_is_built_once_for_all_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
     wheel = release.runtime_wheel(ROOT)
-    monkeypatch.setattr(release, "appwheel", None)
+    monkeypatch.setattr(release, "app_wheel", None)
     assert release.runtime_wheel(ROOT) == wheel
 
 
