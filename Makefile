@@ -14,7 +14,7 @@ unexport $(typed)
 unexport PYTHONDONTWRITEBYTECODE
 
 COMMANDS := \
-  cluster-preflight cluster-up cluster-status cluster-doctor cluster-metrics cluster-top cluster-check cluster-logs \
+  cluster-preflight cluster-up cluster-status cluster-doctor cluster-metrics cluster-top cluster-logs \
   cluster-restart cluster-release cluster-rollback cluster-releases cluster-scale cluster-discover cluster-tune \
   cluster-drain cluster-undrain cluster-upgrade cluster-move cluster-backup cluster-restore cluster-audit \
   cluster-autoscale cluster-rotate cluster-down cluster-destroy \
@@ -22,7 +22,7 @@ COMMANDS := \
   dlq-list dlq-show dlq-replay dlq-drop queue-dump queue-load queue-remove secrets-list \
   producer-list producer-export producer-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
-  drill drill-list drill-table dev submit flower compare bundle
+  drill dev submit flower compare bundle
 .PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format reference requirements
 
 targets:
@@ -33,6 +33,10 @@ help:
 
 $(COMMANDS): .venv/.ready
 	@.venv/bin/python -m clusterkit.ops.cli.make $@ $(filter $(COMMANDS),$(MAKECMDGOALS))
+
+# Removed in 0.3.0.
+cluster-check drill-list drill-table:
+	$(error $@ is now: make $(if $(filter cluster-check,$@),cluster-status PROBE=yes,drill $(if $(filter drill-list,$@),LIST=yes,TABLE=DIRECTORY)))
 
 # Targets for who works on the kit. Each names the variables that it takes.
 only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$(error $@ takes no $(filter-out $(1) PYTHON,$(typed)); it takes: $(or $(1),nothing)))

@@ -126,7 +126,7 @@ def test_what_is_down_or_deleted_is_told_and_an_up_mends_it(cluster: LocalCluste
 
 
 def test_check_has_an_answer_from_every_node_on_each_of_its_queues(cluster: LocalCluster) -> None:
-    answers = json.loads(cluster.make("cluster-check", "JSON=1").stdout)
+    answers = json.loads(cluster.make("cluster-status", "PROBE=yes", "JSON=1").stdout)
     assert answers["complete"]
     assert {queue: list(nodes) for queue, nodes in answers["answers_ms"].items()} == {
         name: [f"{name}@localhost"] for name in ("default", "cpu", "io")
@@ -161,7 +161,7 @@ def test_a_node_that_takes_no_tasks_is_restarted_as_the_status_says_and_the_othe
     cluster.follow("io@localhost: consumes nothing")
     after = cluster.running()
     assert {name for name in before if before[name] != after[name]} == {"worker-io"}
-    cluster.make("cluster-check")
+    cluster.make("cluster-status", "PROBE=yes")
 
 
 def test_a_queue_that_tasks_are_for_cannot_leave_the_inventory(cluster: LocalCluster) -> None:

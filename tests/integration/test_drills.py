@@ -141,7 +141,7 @@ def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: 
             return any(node.memory_alarm for node in broker.nodes())
 
     with (tmp_path / "said").open("w") as said:
-        command = [str(BIN / "clusterkit"), "drill", "run", "memory-alarm", "--tasks", "100", "--rate", "20"]
+        command = [str(BIN / "clusterkit"), "drill", "memory-alarm", "--tasks", "100", "--rate", "20"]
         running = subprocess.Popen(
             [*command, "--cluster", str(cluster.directory)],
             cwd=ROOT,

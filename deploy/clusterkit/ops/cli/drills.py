@@ -1,4 +1,4 @@
-"""The commands of drills."""
+"""``clusterkit drill``."""
 
 from __future__ import annotations
 
@@ -12,37 +12,51 @@ from rich.table import Table
 from clusterkit.ops.cli.options import ClusterName, Json, brought_up, load, print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
-
-commands = typer.Typer(
-    no_args_is_help=True, rich_markup_mode=None, help="Cause faults on purpose, and count what they cost."
-)
+from clusterkit.runtime.errors import BadInputError
 
 
-@commands.command("run", short_help="Send numbered tasks, cause a fault, count its cost.")
-def run(
-    name: Annotated[str, typer.Argument(metavar="[DRILL]", help="A drill, all, or random.")] = "all",
+def drill(
+    name: Annotated[str, typer.Argument(metavar="[DRILL]", help="A drill's name, all, or random.")] = "all",
     cluster: ClusterName = DEFAULT_CLUSTER,
-    tasks: Annotated[int, typer.Option(min=1, help="Tasks to send in each drill, at least.")] = 10_000,
-    rate: Annotated[float, typer.Option(min=1, help="Tasks a second.")] = 200.0,
-    seed: Annotated[
-        int | None, typer.Option(help="Decides about targets, and which drills are random.")
+    tasks: Annotated[int, typer.Option(min=1, help="Minimum number of tasks per drill.")] = 10_000,
+    rate: Annotated[float, typer.Option(min=1, help="Tasks to send per second.")] = 200.0,
+    seed: Annotated[int | None, typer.Option(help="Seed for choosing targets and random drills.")] = None,
+    bulk: Annotated[bool, typer.Option("--bulk", help="Send the tasks with submit_many.")] = False,
+    list_only: Annotated[
+        bool, typer.Option("--list", help="List the drills instead of running one.")
+    ] = False,
+    table: Annotated[
+        list[Path] | None,
+        typer.Option(metavar="DIRECTORY", help="Print a past run as Markdown, or two runs side by side."),
     ] = None,
-    bulk: Annotated[bool, typer.Option("--bulk", help="Send as submit_many does.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Send numbered tasks, cause a fault, undo it, and count what became of every task.
+    """Inject a fault under load and count lost and duplicated tasks.
 
-    Only on a cluster with `drills: true`. Exit code 7: a task is lost, or the cluster stays unhealthy.
+    Requires `drills: true` in the inventory. The fault is undone afterwards. Exits with 7 if a task is lost
+    or the cluster does not recover.
 
     \b
     Examples:
-      clusterkit drill run worker-killed --cluster lab
-      clusterkit drill run all --cluster lab --tasks 2000 --rate 50
-      clusterkit drill run random --cluster lab --seed 42   # the same faults and targets each time
+      clusterkit drill --list --cluster lab
+      clusterkit drill worker-killed --cluster lab
+      clusterkit drill all --cluster lab --tasks 2000 --rate 50
+      clusterkit drill random --cluster lab --seed 42   # same faults and targets each time
+      clusterkit drill --table .cluster/lab/drills/20260102-030405-all
     """
-    from clusterkit.ops.drills import runs, tables
+    from clusterkit.ops.drills import outcome, runs, tables
     from clusterkit.ops.drills.drill import Plan
 
+    if table:
+        if name != "all":
+            raise BadInputError(
+                f"unexpected argument {name!r}", next_step="repeat --table for each directory"
+            )
+        typer.echo(tables.markdown([outcome.read(path) for path in table]), nl=False)
+        return
+    if list_only:
+        _list(cluster, as_json=as_json)
+        return
     loaded = load(cluster)
     runs.refuse_unless_marked(loaded)
     loaded = brought_up(cluster)
@@ -54,8 +68,8 @@ def run(
         tables.show(found, stdout)
         stdout.print(f"report: {directory / 'report.html'}", highlight=False, soft_wrap=True)
     if not found.well:
-        lost = sum(len(outcome.ledger.lost) for outcome in found.outcomes)
-        unwell = (outcome.fault for outcome in found.outcomes if not outcome.well)
+        lost = sum(len(one.ledger.lost) for one in found.outcomes)
+        unwell = (one.fault for one in found.outcomes if not one.well)
         bad = [*unwell, *found.failed, *found.missing]
         raise ClusterUnhealthyError(
             f"{lost} tasks lost; not well: {', '.join(bad)}",
@@ -63,14 +77,7 @@ def run(
         )
 
 
-@commands.command("list", short_help="Show every drill, and whether it is possible.")
-def show_list(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Show every drill: what it does, what should be seen, and whether it is possible on a cluster.
-
-    \b
-    Examples:
-      clusterkit drill list --cluster lab
-    """
+def _list(cluster: str, *, as_json: bool) -> None:
     from clusterkit.ops.drills import runs
     from clusterkit.ops.drills.faults import Fault
 
@@ -99,19 +106,3 @@ def show_list(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
     stdout.print(table)
     if not loaded.drills:
         stdout.print(f"\ncluster {loaded.name} is not marked with drills: true, so none is run on it")
-
-
-@commands.command("table", short_help="Print a run as a Markdown table, or two.")
-def show_table(
-    runs: Annotated[list[Path], typer.Argument(help="Directories of one run or two, below .cluster/.")],
-) -> None:
-    """Print a run as a Markdown table, or two of them side by side.
-
-    \b
-    Examples:
-      clusterkit drill table .cluster/lab/drills/20260102-030405-all
-      clusterkit drill table .cluster/stock/drills/* .cluster/lab/drills/20260102-030405-all
-    """
-    from clusterkit.ops.drills import outcome, tables
-
-    typer.echo(tables.markdown([outcome.read(path) for path in runs]), nl=False)

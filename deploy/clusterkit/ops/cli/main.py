@@ -76,8 +76,15 @@ Exit codes: 0 done; 2 usage; 3 inventory; 4 preflight (nothing was changed); 5 d
 """
 
 
-#: Seconds between two looks at a cluster that is watched.
+#: Seconds between updates of `status --watch`.
 _WATCH_INTERVAL = 3
+#: Commands removed in 0.3.0, and their replacements.
+_REPLACED = {
+    "cluster check": "cluster status --probe",
+    "drill list": "drill --list",
+    "drill run": "drill",
+    "drill table": "drill --table",
+}
 
 
 class _GroupsFirst(TyperGroup):
@@ -128,7 +135,6 @@ app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
 app.add_typer(lab.commands, name="lab", short_help="Blank hosts on this machine, to try clusters out on.")
 app.add_typer(compose.compose_commands, name="compose")
-app.add_typer(drills.commands, name="drill")
 broker_commands.command("restart", short_help="Restart the brokers one after the other.")(broker.restart)
 broker_commands.command("upgrade", short_help="Bring a newer RabbitMQ to them alike.")(broker.upgrade)
 
@@ -206,6 +212,10 @@ def show_status(
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Again every few seconds, until Ctrl-C.")
     ] = False,
+    probe: Annotated[
+        bool, typer.Option("--probe", help="Instead, send a probe task through each queue of each node.")
+    ] = False,
+    deadline: Annotated[float, typer.Option(help="Seconds to wait for the probe tasks.")] = 30.0,
     as_json: Json = False,
 ) -> None:
     """Show services, worker nodes and queues, until when certificates are good, and what is wrong.
@@ -217,10 +227,16 @@ def show_status(
     Examples:
       clusterkit cluster status
       clusterkit cluster status --watch
+      clusterkit cluster status --probe --deadline 120   # allow for a backlog
       clusterkit cluster status --json | jq '.nodes[] | {name, pool, running}'
     """
     from clusterkit.ops.remote import session
 
+    if probe:
+        if watch:
+            raise BadInputError("--probe cannot be combined with --watch", next_step="remove one of them")
+        _probe(cluster, deadline, as_json=as_json)
+        return
     loaded = brought_up(cluster)
     if watch:
         with suppress(KeyboardInterrupt, InterruptedByUserError):  # who watched has seen enough
@@ -258,19 +274,7 @@ cluster_commands.command(short_help="Show what Prometheus gets: nodes, tasks, qu
 cluster_commands.command(short_help="Watch queues, worker nodes, tasks and problems, live.")(top.top)
 
 
-@cluster_commands.command(short_help="Send a probe task through every queue.")
-def check(
-    cluster: ClusterName = DEFAULT_CLUSTER,
-    deadline: Annotated[float, typer.Option(help="Seconds every worker node has to answer.")] = 30.0,
-    as_json: Json = False,
-) -> None:
-    """Send a probe task through every queue of every worker node and wait for all to come back.
-
-    \b
-    Examples:
-      clusterkit cluster check
-      clusterkit cluster check --deadline 120   # behind a backlog
-    """
+def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
     from clusterkit.ops.cli import views
     from clusterkit.ops.remote import problems, session
     from clusterkit.ops.state import drain_marks
@@ -603,6 +607,7 @@ def flower(
         stderr.print("no browser could be opened here; open the address yourself")
 
 
+app.command(short_help="Inject a fault and count lost and duplicated tasks.")(drills.drill)
 app.command(short_help="Run the same work under nine systems.")(compare.compare)
 
 
@@ -614,7 +619,9 @@ def parser() -> Any:
 
 def main() -> NoReturn:
     """Run the command and end the process with the code of what happened; with 0 if `| head` has enough."""
-    printed = os.dup(1)  # rich leaves a pipe that nobody reads
+    if (old := " ".join(sys.argv[1:3])) in _REPLACED:
+        sys.exit(report(BadInputError(f"`clusterkit {old}` is now `clusterkit {_REPLACED[old]}`")))
+    printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
     try:
         parser()(prog_name="clusterkit")  # ends the process, with 2 for a usage error and 130 for Ctrl-C
     except ClusterkitError as error:

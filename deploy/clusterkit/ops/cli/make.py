@@ -34,8 +34,6 @@ from clusterkit.runtime.errors import BadInputError, report
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-#: Targets that are no noun and verb: the command behind each.
-_SHORT: Final[dict[str, tuple[str, ...]]] = {"drill": ("drill", "run")}
 #: What every target takes: which Python makes the virtual environment (deploy/bootstrap).
 _OF_MAKE: Final = "PYTHON"
 _YES: Final = {"1": True, "yes": True, "true": True, "": False, "0": False, "no": False, "false": False}
@@ -71,30 +69,21 @@ class Variable:
                 )
             wanted = _YES[value.lower()]
             return list(self.words[:1] if wanted else self.words[1:])
-        if self.is_path:  # a shell reads `~` only where it stands first in a word
-            value = os.path.expanduser(value)  # noqa: PTH111 - a path is also what stands here as text
-        if not self.words and self.many:
-            try:
-                return shlex.split(value)
-            except ValueError as error:
-                raise BadInputError(
-                    f"make {target}: {self.name}={value}: {error}", next_step="separate them by blanks"
-                ) from None
-        if not self.words:
-            return [value]
-        return [self.words[0], value] if value else []
-
-
-def command_of(target: str) -> tuple[str, ...]:
-    """Return the command behind a target: ``cluster-up`` is ``cluster up``."""
-    return _SHORT.get(target) or tuple(target.split("-", 1))
+        try:
+            values = shlex.split(value) if self.many else [value]
+        except ValueError as error:
+            raise BadInputError(
+                f"make {target}: {self.name}={value}: {error}", next_step="separate the values with spaces"
+            ) from None
+        if self.is_path:  # a shell expands `~` only at the start of a word
+            values = [os.path.expanduser(one) for one in values]  # noqa: PTH111 - keeps the text as typed
+        return [word for one in values for word in (*self.words[:1], one)] if value else []
 
 
 @cache
 def targets() -> dict[str, Any]:
     """Return the commands by their targets, in the order of the help."""
-    short = {words: target for target, words in _SHORT.items()}
-    return {short.get(words, "-".join(words)): command for words, command in _commands(parser())}
+    return {"-".join(words): command for words, command in _commands(parser())}
 
 
 def _commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -176,7 +165,7 @@ def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
         else:
             positions += variable.arguments(target, value)
     end_of_options = ["--"] if any(position.startswith("-") for position in positions) else []
-    return [*command_of(target), *options, *end_of_options, *positions]
+    return [*target.split("-", 1), *options, *end_of_options, *positions]
 
 
 def run() -> None:

@@ -88,7 +88,6 @@ _TITLES = {
     "producer": "Producers",
     "lab": "Lab",
     "compose": "Compose",
-    "drill": "Drills",
     "": "Tasks and tools",
 }
 
@@ -97,8 +96,7 @@ def _targets() -> str:
     """Return what `make help` prints; `make` alone stops after the line that names `make help`."""
     rooms: dict[str, list[str]] = {title: [] for title in _TITLES}
     for target, command in make.targets().items():
-        words = make.command_of(target)
-        lines = rooms[words[0] if len(words) > 1 else ""]
+        lines = rooms[target.rpartition("-")[0]]
         lines.append(f"  {target:18}{command.get_short_help_str(200)}")
         for variable in make.variables(command).values():
             if variable.name not in _EVERYWHERE:

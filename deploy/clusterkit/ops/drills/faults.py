@@ -308,5 +308,5 @@ class Fault(Enum):
         names = [*(fault.title for fault in cls), "all", "random"]
         raise BadInputError(
             f"there is no drill {name!r}. {did_you_mean(name, names, otherwise='Drills')}",
-            next_step="make drill-list says what each does",
+            next_step="make drill LIST=yes says what each does",
         )

@@ -28,6 +28,10 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
         (("cluster", "upp"), 2, "upp"),
         (("cluster", "up", "--colour"), 2, "--colour"),
         (("cluster", "status", "--cluster", "nowhere"), 13, "nowhere"),
+        (("cluster", "check"), 2, "is now `clusterkit cluster status --probe`"),
+        (("drill", "list"), 2, "is now `clusterkit drill --list`"),
+        (("drill", "--table", "a", "b"), 2, "repeat --table"),
+        (("cluster", "status", "--probe", "--watch"), 2, "cannot be combined"),
         (("cluster", "logs", "--lines", "0"), 2, "greater than or equal to 1"),
     ],
 )
@@ -43,7 +47,7 @@ def test_a_mistake_in_the_call_is_told_without_a_traceback(
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
-        (("drill", "list", "--cluster", "local"), 0),  # by rich
+        (("drill", "--list", "--cluster", "local"), 0),  # by rich
         (("cluster", "status", "--help"), 0),  # by typer
         (("cluster", "status", "--cluster", "nowhere"), 13),
     ],
@@ -86,7 +90,7 @@ def test_no_command_waits_for_packages_that_only_some_need() -> None:
     assert done.stdout == "set()\n"
 
 
-@pytest.mark.parametrize("command", ["up", "status", "check", "logs", "restart", "down", "destroy"])
+@pytest.mark.parametrize("command", ["up", "status", "logs", "restart", "down", "destroy"])
 def test_every_command_has_help_with_examples(command: str) -> None:
     said = clusterkit("cluster", command, "--help").stdout
     assert f"\n    clusterkit cluster {command}" in said

@@ -61,6 +61,7 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "cluster scale cpu 2",
         "cluster drain h1",
         "cluster undrain h1",
+        "cluster status --probe",
         "cluster tune",
         "cluster backup",
         "broker restart",
@@ -94,7 +95,7 @@ def test_nobody_who_cannot_be_asked_drops_dead_letters_unless_told_to(inventory:
 
 
 def test_no_drill_runs_on_a_cluster_that_is_not_marked(call: Call) -> None:
-    assert "not marked" in str(refused(call("drill", "run", "poison"), PreflightError))
+    assert "not marked" in str(refused(call("drill", "poison"), PreflightError))
 
 
 def test_arguments_without_a_task_are_refused(call: Call, inventory: Inventory) -> None:

@@ -111,7 +111,8 @@ def test_a_value_arrives_as_it_was_typed(typed: Typed, value: str) -> None:
         (["dlq-replay", "ID=a1 b2"], ["dlq", "replay", "a1", "b2"]),
         (["compare", "N=4", "TASK=m:f"], ["compare", "-n", "4", "m:f"]),
         (["submit", "TASK=t", "WAIT=0"], ["submit", "--no-wait", "t"]),
-        (["drill", "DRILL=random", "SEED=7"], ["drill", "run", "--seed", "7", "random"]),
+        (["drill", "DRILL=random", "SEED=7"], ["drill", "--seed", "7", "random"]),
+        (["drill", "TABLE=a 'b c'"], ["drill", "--table", "a", "--table", "b c"]),
         (["cluster-up", "PYTHON=python3.12"], ["cluster", "up"]),
     ],
 )
@@ -141,7 +142,7 @@ def test_make_e_hands_over_what_was_typed_or_is_refused(
     ("words", "said"),
     [
         (["cluster-up", "BUNDEL=x"], "make cluster-up takes no BUNDEL\nnext:  Did you mean 'BUNDLE'?"),
-        (["cluster-status", "FORCE=1"], "it takes: CLUSTER, WATCH, JSON"),
+        (["cluster-status", "FORCE=1"], "it takes: CLUSTER, WATCH, PROBE, DEADLINE, JSON"),
         (["cluster-scale", "N=8"], "NODE is missing (The worker node, as the inventory names it)"),
         (["cluster-scale"], "next:  make cluster-scale NODE=... N=..."),
         (["queue-dump", "FILE=x.q"], "QUEUE is missing"),
@@ -175,6 +176,20 @@ def test_each_of_several_targets_takes_its_own(typed: Typed) -> None:
 def test_a_home_directory_is_found_whatever_the_shell(typed: Typed) -> None:
     [command] = typed("cluster-backup", "FILE=~/lab.backup", environment={"HOME": "/home/me"})
     assert command[-1] == "/home/me/lab.backup"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("cluster-check", "cluster-status PROBE=yes"),
+        ("drill-list", "drill LIST=yes"),
+        ("drill-table", "drill TABLE=DIRECTORY"),
+    ],
+)
+def test_removed_target_names_its_replacement(typed: Typed, old: str, new: str) -> None:
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        typed(old)
+    assert f"{old} is now: make {new}" in failure.value.stderr
 
 
 def test_every_command_has_its_target_and_every_target_its_command() -> None:

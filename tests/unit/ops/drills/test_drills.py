@@ -288,5 +288,5 @@ def test_one_run_is_a_table_of_its_own(run: Run) -> None:
 def test_the_command_lists_every_drill() -> None:
     from clusterkit.ops.cli.main import app  # noqa: PLC0415
 
-    printed = CliRunner().invoke(app, ["drill", "list", "--json"]).stdout
+    printed = CliRunner().invoke(app, ["drill", "--list", "--json"]).stdout
     assert all(f'"{fault.title}"' in printed for fault in Fault)
