@@ -14,7 +14,7 @@ from resultstore import Store
 
 from clusterkit.runtime._compat import ignored_results
 
-from .test_results import store
+from .store.test_backend import store
 
 __all__ = ["store"]
 
@@ -27,7 +27,8 @@ calls: Counter[str] = Counter()
 @pytest.fixture(scope="module")
 def app(store: Store) -> Iterator[Celery]:
     """An app whose worker runs beside the tests; `heard` returns what it is called with."""
-    ignored_results.tell()
+    ignored_results.patch_ignored_results()
+    ignored_results.patch_ignore_exception()
     app = store.app("worker")
 
     @app.task(name="fail")

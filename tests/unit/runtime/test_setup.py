@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -18,10 +20,10 @@ from celery.app.defaults import SETTING_KEYS
 from clusterkit.runtime import configure
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.no_loss import NO_LOSS, weakened
+from clusterkit.runtime._publish.control import Control
 from clusterkit.runtime._publish.producer import AMQP, Producer
 from clusterkit.runtime._setup import PUBLISH_DEADLINE, join, protect
 from clusterkit.runtime._store.backend import Backend
-from clusterkit.runtime._worker.control import Control
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 FILE: dict[str, Any] = {
@@ -330,3 +332,33 @@ def test_a_missing_or_broken_cluster_file_is_told_by_its_path(tmp_path: Path) ->
     (tmp_path / "client.json").write_text('{"cluster": "x", "queues": []}')
     with pytest.raises(BadInputError, match=r"client\.json.*result_url"):
         ClusterFile.load(tmp_path / "client.json")
+
+
+def run_with_cluster_file(file: Path, script: str) -> None:
+    """Run ``script`` in a new process, where no other test has applied a patch."""
+    start = (
+        "import sys, celery; from celery.worker.control import Panel; commands = dict(Panel.data);"
+        "from clusterkit.runtime import configure; from clusterkit.runtime._compat import registry;"
+        "app = configure(celery.Celery());"
+    )
+    environment = {**os.environ, "CLUSTERKIT_CONFIG": str(file)}
+    subprocess.run([sys.executable, "-c", start + script], env=environment, check=True)
+
+
+def test_a_producer_gets_only_producer_patches_and_no_worker_code(file: Path) -> None:
+    run_with_cluster_file(
+        file,
+        "from clusterkit.runtime import bulk, client, executor, outbox; app.control, app.amqp, app.backend;"
+        "assert registry._applied == {one for one in registry.PATCHES if registry.Role.PRODUCER in one.roles};"
+        "assert not [name for name in sys.modules if name.startswith('clusterkit.runtime._worker')];"
+        "assert Panel.data == commands",
+    )
+
+
+def test_a_worker_gets_its_patches_with_a_producers_cluster_file_and_another_consumer(file: Path) -> None:
+    run_with_cluster_file(
+        file,
+        "app.WorkController(pool_cls='solo', consumer_cls='celery.worker.consumer:Consumer');"
+        "assert registry._applied >= {one for one in registry.PATCHES if registry.Role.WORKER in one.roles};"
+        "assert Panel.data['revoke'] is not commands['revoke']",
+    )

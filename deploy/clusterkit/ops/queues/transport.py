@@ -25,7 +25,7 @@ from kombu.transport.native_delayed_delivery import calculate_routing_key
 
 from clusterkit.ops.config import topology
 from clusterkit.runtime import configure
-from clusterkit.runtime._compat import properties
+from clusterkit.runtime._compat import registry
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._publish import priorities
 from clusterkit.runtime._setup import join
@@ -96,7 +96,7 @@ def connected(cluster: Cluster) -> Iterator[Connection]:
         NoClusterError: the cluster was never brought up from here.
         ClusterUnreachableError: no broker answers, or the connection broke.
     """
-    properties.tolerate()
+    registry.apply(registry.Role.DEAD_LETTER_READER)
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     connection = join(configure(Celery("operator")), file).connection_for_write(
         connect_timeout=_CONNECT_TIMEOUT

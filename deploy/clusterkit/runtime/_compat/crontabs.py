@@ -22,7 +22,7 @@ _DAY: Final = timedelta(days=1)
 BEGIN: Final = datetime(1970, 1, 2, tzinfo=UTC)
 
 
-def count_in_utc() -> None:
+def patch_crontab_dst() -> None:
     """Have Celery's crontabs, and subclasses of them, find their next run by `next_time`, in this process."""
     crontab.remaining_delta = _remaining_delta
 

@@ -33,7 +33,7 @@ _AVOIDED: Final = 60.0
 _lost: dict[str, float] = {}
 
 
-def notice() -> None:
+def patch_dead_connections() -> None:
     """Change py-amqp so in this process; a second time changes nothing."""
     SSLTransport._shutdown_transport = _say_goodbye  # noqa: SLF001 - there is no other way in
     for owner, name, change in (
@@ -103,8 +103,8 @@ def _remembering(collect: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
-def _say_goodbye(transport: Any) -> None:
-    if transport.sock is not None:
-        transport.sock.settimeout(0)
+def _say_goodbye(self: Any) -> None:
+    if self.sock is not None:
+        self.sock.settimeout(0)
         # Raises an OSError instead of waiting, which py-amqp ignores.
-        transport.sock = transport.sock.unwrap()
+        self.sock = self.sock.unwrap()

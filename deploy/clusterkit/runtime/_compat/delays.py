@@ -1,34 +1,53 @@
-"""Delays that Celery's delay queues can hold, whoever asks for them: a task, a name, a retry, a schedule.
+"""Makes task delays fit the delay queues of Celery's native delayed delivery.
 
-kombu 5.7 writes a delay in seconds as 28 bits. It has an error for less than a second, and writes more than
-28 bits as 29: such a task would run after half of its time, or less. Celery 5.7 leaves fractions of a second
-out, for which the worker that gets the task holds it, and no other.
+kombu 5.7 encodes a delay as 28 bits of whole seconds. It raises an error below one second, and writes a 29th
+bit for longer delays, so that the task runs after half of its delay or less. Celery 5.7 rounds delays down,
+so a worker has to hold the task for the remaining fraction of a second.
 """
 
 from __future__ import annotations
 
-import math
-from typing import Final
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
 
 from celery.app import base
-from kombu.transport.native_delayed_delivery import MAX_NUMBER_OF_BITS_TO_USE, calculate_routing_key
+from kombu.transport.native_delayed_delivery import (
+    MAX_LEVEL,
+    MAX_NUMBER_OF_BITS_TO_USE,
+    calculate_routing_key,
+    level_name,
+)
 
 from clusterkit.runtime.errors import BadInputError
 
-#: Seconds: 8.5 years.
-LONGEST: Final = 2**MAX_NUMBER_OF_BITS_TO_USE - 1
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: In seconds: 8.5 years.
+MAX_DELAY: Final = 2**MAX_NUMBER_OF_BITS_TO_USE - 1
+_DELAY_EXCHANGE: Final = level_name(MAX_LEVEL)
 
 
-def bound() -> None:
-    """Have Celery refuse or round others when it sends a task, in this process."""
+def patch_delay_limits() -> None:
+    """Make Celery round a delay up to one second, and reject a delay above `MAX_DELAY`."""
     base.calculate_routing_key = _routing_key
-    base.int = math.ceil  # that module makes nothing but these seconds whole
 
 
-def _routing_key(seconds: int, routing_key: str) -> str:
-    if seconds > LONGEST:
+def round_up(app: Celery, message: Any, options: dict[str, Any]) -> None:
+    """Add a second to the delay in the publish ``options`` if ``message`` would arrive before its ETA."""
+    if getattr(options.get("exchange"), "name", None) != _DELAY_EXCHANGE:
+        return
+    eta = (message.headers or message.body).get("eta")  # protocol 1 has no headers
+    *bits, key = options["routing_key"].split(".", MAX_NUMBER_OF_BITS_TO_USE)
+    seconds = int("".join(bits), 2)
+    if eta and (datetime.fromisoformat(eta) - app.now()).total_seconds() > seconds:
+        options["routing_key"] = _routing_key(seconds + 1, key)
+
+
+def _routing_key(countdown: int, routing_key: str) -> str:
+    if countdown > MAX_DELAY:
         raise BadInputError(
-            f"a task cannot be delayed by {seconds:,} s: delay queues hold {LONGEST:,} s at most (8.5 years)",
-            next_step="keep the date in a database, and have a schedule look for what is due",
+            f"a task cannot be delayed by {countdown:,} s: the maximum is {MAX_DELAY:,} s (8.5 years)",
+            next_step="store the date in a database, and check for due dates with a periodic task",
         )
-    return str(calculate_routing_key(max(seconds, 1), routing_key))
+    return str(calculate_routing_key(max(countdown, 1), routing_key))

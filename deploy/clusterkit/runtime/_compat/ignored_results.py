@@ -25,9 +25,13 @@ _freeze = Signature.freeze
 _apply_tasks = group._apply_tasks  # noqa: SLF001 - the one place that has a group's options and its results
 
 
-def tell() -> None:
-    """Have them told in this process; a second time changes nothing."""
+def patch_ignore_exception() -> None:
+    """Make a task that raises `Ignore` fail its chord and the rest of its chain."""
     TraceInfo.handle_ignore = _handle
+
+
+def patch_ignored_results() -> None:
+    """Mark the results of ``ignore_result`` tasks in a canvas as ignored, so that no caller waits."""
     Signature.freeze = _frozen
     group._apply_tasks = _applied  # noqa: SLF001
 

@@ -26,7 +26,7 @@ _TEXT, _NOTHING = b"SV"
 _FIXED: Final = {b"t"[0]: Struct(">?"), b"I"[0]: Struct(">i"), b"d"[0]: Struct(">d")}
 
 
-def tolerate() -> None:
+def patch_property_decoding() -> None:
     """Have py-amqp escape what it cannot decode, in this process; a second time changes nothing."""
     serialization.PROPERTY_CLASSES[spec.Basic.CLASS_ID] = _properties
     serialization.loads = _loads

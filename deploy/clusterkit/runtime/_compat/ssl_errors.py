@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _METHODS: Final = ("do_handshake", "read", "send", "write", "unwrap")
 
 
-def keep_apart() -> None:
+def patch_ssl_error_queue() -> None:
     """Have a TLS socket's error forgotten once it is raised: of all in this process, the app's own as well.
 
     After gevent or eventlet have put their class in the place of Python's, as they have in a worker.

@@ -43,7 +43,7 @@ NO_LOSS: Final[dict[str, Any]] = {
     # would end the worker; with this it reconnects.
     "broker_channel_error_retry": True,
     # The same defect at its root (kombu #2237): after a half-open drop the worker meets its own
-    # stale exclusive control queue. Durable as well, for a quorum queue (clusterkit.runtime._worker.control)
+    # stale exclusive control queue. Durable as well, for a quorum queue (clusterkit.runtime._publish.control)
     # is nothing else. Node names must be unique: the inventory sees to that.
     "control_queue_exclusive": False,
     "control_queue_durable": True,

@@ -26,7 +26,7 @@ MOST_WAIT: Final = 0.1
 #: times, which counts, and as many deliveries have to be left for stops and dead processes.
 LEAST_DELIVERY_LIMIT: Final = 6
 
-Name = Literal["latency", "throughput", "long-tasks"]
+Name = Literal["default", "latency", "throughput", "long-tasks"]
 
 
 @dataclass(frozen=True)
@@ -54,12 +54,14 @@ def may_give_back(prefetch_multiplier: int) -> bool:
 
 PROFILES: Final[dict[Name, Profile]] = {
     # No task waits at a node for a long one before it: more is taken in advance only while tasks are short.
-    "latency": Profile(prefetch_multiplier=1, time_limit=3_600, batch=32),
+    "default": Profile(prefetch_multiplier=1, time_limit=3_600, batch=32),
     # docs/howto/speed.md has the figures. A minute, for the broker waits for all that a slot has taken: that
     # is an hour for 60 of them, as with `latency`, and a profile can change without a broker's restart.
     "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=32, log_tasks=False),
     "long-tasks": Profile(prefetch_multiplier=1, time_limit=86_400),
 }
+# The former name. Service definitions keep using it, because releases up to 0.2.0 know no other.
+PROFILES["latency"] = PROFILES["default"]
 
 
 def current() -> Profile:
@@ -68,7 +70,7 @@ def current() -> Profile:
     Raises:
         BadInputError: ``$CLUSTERKIT_PROFILE`` names none.
     """
-    name: Any = os.environ.get(PROFILE_VARIABLE) or "latency"
+    name: Any = os.environ.get(PROFILE_VARIABLE) or "default"
     try:
         return PROFILES[name]
     except KeyError:

@@ -24,6 +24,7 @@ from amqp.exceptions import AccessRefused, MessageNacked
 from celery.app.routes import MapRoute
 from kombu.exceptions import EncodeError
 
+from clusterkit.runtime._compat import delays
 from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._config import hidden_arguments, publish_ids, size_limits
 from clusterkit.runtime._config.counters import SENT
@@ -230,6 +231,7 @@ class AMQP(CapturableAMQP):
             headers = options["headers"] = {**carried, SENT: time.time()}
             if SENT in carried:
                 headers[publish_ids.FIRST_SENT] = publish_ids.called_at(carried)
+            delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):
                     return send(producer, name, message, **options)

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import states
 from celery.contrib.abortable import ABORTED
 from celery.exceptions import TaskRevokedError
+from celery.utils.functional import maybe_list
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
 KEY: Final = "clusterkit:revoked"
 #: Seconds for which a note is kept: 12 days.
@@ -28,6 +29,18 @@ _LONG: Final = "long:"
 #: Seconds after which each node has said that it runs a revoked task, if it does: a main process that stands
 #: still for longer is ended.
 _SURE: Final = 60.0
+
+
+def names_of(task_id: str, headers: Mapping[str, Any] | None) -> list[str]:
+    """Return the names under which a task can be revoked: its id, and ``header=stamp`` for each stamp."""
+    if not headers:
+        return [task_id]
+    return [task_id, *(f"{name}={stamp}" for name in headers for stamp in maybe_list(headers[name]) or ())]
+
+
+def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
+    """Return ``header=stamp`` strings for stamped headers, which Celery accepts as a mapping or a list."""
+    return list(headers) if isinstance(headers, list) else names_of("", headers)[1:]
 
 
 def notes(names: Iterable[str], seconds: int = 0) -> dict[str, float]:

@@ -23,7 +23,7 @@ from celery.utils.time import rate
 from celery.worker import state
 
 import clusterkit.runtime._worker.commands  # noqa: F401 - registers control commands, as `giveback` does
-from clusterkit.runtime._compat import apps, properties
+from clusterkit.runtime._compat import apps, registry
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._config.no_loss import weakened
 from clusterkit.runtime._config.node_name import pool_of
@@ -102,7 +102,7 @@ class Consumer(celery.worker.consumer.Consumer):
         # With gevent Celery 5.7 takes it away, for a defect that gevent no longer has: a worker would wait
         # minutes for a broker that answers nothing.
         app.conf.broker_connection_timeout = patience
-        properties.tolerate()
+        registry.apply(registry.Role.WORKER)
         task_log.Successes()
         if isinstance(self.pool, solo.TaskPool):
             # Nobody would send any while a task runs, and a long one would be delivered again beside itself.

@@ -1,54 +1,28 @@
-"""Control commands that outlive a broker node: each worker node's control queue is a quorum queue.
-
-Celery's is a classic queue, and lives on one broker node. When that node dies, a worker whose queue was on
-it cannot declare it again until the node is back, reconnects over and over and takes no task meanwhile
-(Celery 5.7 with RabbitMQ 4.0, three nodes). An exclusive queue, Celery's default, instead locks its own
-worker out after a connection that was cut without a goodbye (kombu #2237).
-"""
+"""Receives control commands in the worker. `_publish.control` sends them."""
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-import celery.app.control
 import celery.worker.consumer.control
 import celery.worker.pidbox
 import kombu.pidbox
-from amqp.exceptions import AccessRefused
-from celery.utils.functional import maybe_list
 from celery.utils.log import get_logger
 from celery.worker.control import Panel
-from kombu import Exchange, binding
-from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
-from clusterkit.runtime._config.queues import EXCHANGE, REVOKES
-from clusterkit.runtime._store import backend as results
+from clusterkit.runtime._config.queues import EXCHANGE
 from clusterkit.runtime._worker import revokes
-from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
     import logging
-    from collections.abc import Iterator, Mapping
 
-    from kombu import Queue
 
 logger: logging.Logger = get_logger(__name__)
 
-#: Seconds a control queue stays without its worker. With Celery's 10 it is deleted while a broker node is
-#: away, and made anew; the node that comes back brings the old one along, wins the election with it, and
-#: deletes the new one from under its worker, who is not told and answers nobody any more (RabbitMQ 4.0.5).
-_EXPIRES = 86_400
 #: Seconds until a lost connection for control commands is made anew.
 _PAUSE = 1.0
-#: Who may give every control command; others revoke through the exchange of tasks.
-_COMMANDERS = {"operator", "flower"}
-#: The levels of delayed delivery below this one keep a task for 6 days at most, a note outlasts them anyway.
-_LONG_DELAY = 19
-#: Ids in one command: each worker node takes some 10 ms for it, and runs tasks in between.
-_REVOKED_AT_ONCE = 5_000
 
 
 class Node(kombu.pidbox.Node):
@@ -69,154 +43,6 @@ class Node(kombu.pidbox.Node):
             body = {name: body[name] for name in ("method", "arguments", "destination")}
         self.state.consumer.synchronize()
         return super().handle_message(body, message)
-
-
-class Mailbox(kombu.pidbox.Mailbox):
-    """Celery's mailbox with replicated queues."""
-
-    node_cls = Node
-
-    def get_queue(self, hostname: str) -> Queue:
-        """Return the control queue of the worker node ``hostname``."""
-        queue = super().get_queue(hostname)
-        queue.queue_arguments = {**(queue.queue_arguments or {}), "x-queue-type": "quorum"}
-        queue.expires = _EXPIRES
-        queue.bindings = {binding(self.exchange), binding(Exchange(EXCHANGE, "topic"), routing_key=REVOKES)}
-        return queue
-
-    def get_reply_queue(self) -> Queue:
-        """Return the queue of answers, which is declared before each command: it may have expired.
-
-        kombu 5.7 declares a durable queue once a connection unless it finds `x-expires` among its arguments,
-        where ``expires`` is not. A node's answer then came before the queue was there again, and was lost.
-        """
-        queue = super().get_reply_queue()
-        if queue.expires:
-            queue.queue_arguments = {"x-expires": int(queue.expires * 1_000)}
-        return queue
-
-
-class Control(celery.app.control.Control):
-    """Celery's control with the kit's mailbox, and connections that died in the pool made anew."""
-
-    Mailbox = Mailbox
-
-    def broadcast(
-        self,
-        command: str,
-        arguments: dict[str, Any] | None = None,
-        destination: list[str] | None = None,
-        connection: kombu.Connection | None = None,
-        **options: Any,
-    ) -> Any:
-        """Send a command to worker nodes; as Celery's, which everything else here is made of.
-
-        A connection that lay in the pool while its broker node restarted is dead, which only its next use
-        tells: Celery's then fails with BrokenPipeError. Asked before, because a command sent twice may do
-        its work twice (``pool_grow``).
-
-        Raises:
-            NotAllowedError: this process's user may not give control commands.
-        """
-        with self._usable(connection) as usable:
-            try:
-                return super().broadcast(command, arguments, destination, usable, **options)
-            except AccessRefused as error:
-                raise NotAllowedError(
-                    f"the broker's user {usable.userid!r} may not ask or command worker nodes ({command})",
-                    next_step="operator.json, which is beside client.json, may do everything; to revoke tasks"
-                    " revoker.json is enough (docs/howto/revoke.md)",
-                ) from error
-
-    @contextlib.contextmanager
-    def _usable(self, connection: kombu.Connection | None = None) -> Iterator[kombu.Connection]:
-        with self.app.connection_or_acquire(connection) as usable:
-            if usable.connected:
-                try:
-                    usable.channel().close()
-                except usable.recoverable_connection_errors:
-                    usable.collect()
-            yield usable
-
-    def revoke(
-        self,
-        task_id: str | list[str],
-        destination: list[str] | None = None,
-        terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
-        signal: str = "SIGTERM",
-        **options: Any,
-    ) -> Any:
-        """Have tasks not run, wherever they are by now; with ``terminate`` also end those that run.
-
-        Raises:
-            NotAllowedError: this process's user may not revoke tasks.
-        """
-        names, delay = [str(one) for one in maybe_list(task_id) or ()], self._longest_delay()
-        answer = None
-        for begin in range(0, max(len(names), 1), _REVOKED_AT_ONCE):
-            part = names[begin : begin + _REVOKED_AT_ONCE]
-            how = {"terminate": terminate, "signal": signal, "noted": self._note(part, delay)}
-            # Nodes go by the order: an answer to the last command is one to all.
-            is_last = begin + _REVOKED_AT_ONCE >= len(names)
-            answering = options if is_last else {**options, "reply": False}
-            answer = self._tell("revoke", {"task_id": part, **how}, destination, answering)
-        return answer
-
-    def revoke_by_stamped_headers(
-        self,
-        headers: Mapping[str, Any] | list[str],
-        destination: list[str] | None = None,
-        terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
-        signal: str = "SIGTERM",
-        **options: Any,
-    ) -> Any:
-        """Have tasks with one of these stamps not run; with ``terminate`` also end those that run.
-
-        Raises:
-            NotAllowedError: this process's user may not revoke tasks.
-        """
-        noted = self._note(revokes.stamps(headers), self._longest_delay())
-        how = {"terminate": terminate, "signal": signal, "noted": noted}
-        return self._tell("revoke_by_stamped_headers", {"headers": headers, **how}, destination, options)
-
-    def _note(self, names: list[str], longest_delay: int) -> bool:
-        """Note in the result store what is revoked; False for an app that is not on a cluster."""
-        backend = self.app.backend
-        if not isinstance(backend, results.Backend):
-            return False
-        backend.note(names, longest_delay)
-        return True
-
-    def _longest_delay(self) -> int:
-        """Return for how many seconds the broker may keep a task that is delayed now; 0: not for long.
-
-        Level n keeps a task for 2^n s and hands it to those below.
-        """
-        if not isinstance(self.app.backend, results.Backend):
-            return 0
-        with self._usable() as connection:
-            connection.connect()  # the pool may give one that an error has closed, which has no channels
-            with connection.channel() as channel:
-                for level in range(MAX_LEVEL, _LONG_DELAY - 1, -1):
-                    if channel.queue_declare(level_name(level), passive=True).message_count:
-                        return int(2 ** (level + 1))
-        return 0
-
-    def _tell(
-        self, command: str, arguments: dict[str, Any], destination: list[str] | None, options: dict[str, Any]
-    ) -> Any:
-        cluster = self.app.conf.get("clusterkit_cluster_file")
-        if not cluster or cluster.role in _COMMANDERS:
-            return self.broadcast(command, arguments, destination, **options)
-        with self.app.producer_or_acquire() as producer:
-            producer.publish(
-                {"method": command, "arguments": arguments, "destination": destination},
-                exchange=EXCHANGE,
-                routing_key=REVOKES,
-                serializer="json",
-                retry=True,
-            )
-        return None
 
 
 class GreenPidbox(celery.worker.pidbox.gPidbox):

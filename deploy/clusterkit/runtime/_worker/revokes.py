@@ -56,19 +56,9 @@ class Revoked(Ignore):
     """Ends a task that was revoked, in the place of running it."""
 
 
-def names_of(task_id: str, stamps: Mapping[str, Any] | None) -> list[str]:
-    """Return by what a task can be revoked: its id, and each of its stamps."""
-    if not stamps:
-        return [task_id]
-    return [
-        task_id,
-        *(f"{header}={stamp}" for header in stamps for stamp in maybe_list(stamps[header]) or ()),
-    ]
-
-
 def is_revoked(app: Celery, task_id: str, request: Mapping[str, Any]) -> bool:
     """Whether the task that is about to run must not; asked where it runs: it may wait for the store."""
-    names = names_of(task_id, request.get("stamps"))
+    names = revokes.names_of(task_id, request.get("stamps"))
     # Of a task that was delayed it shall be certain, even if this node has not yet heard of it.
     if (
         _marks[_PLACES]
@@ -162,12 +152,7 @@ def revoke(state: Any, task_id: Any, **options: Any) -> dict[str, str]:
 )
 def revoke_by_stamped_headers(state: Any, headers: Any, **options: Any) -> dict[str, str]:
     """Have tasks with one of these stamps not run; with `terminate` also end those that run."""
-    return _revoke(state, stamps(headers), **options)
-
-
-def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
-    """Return the names of stamps, which Celery takes as an object or as texts."""
-    return list(headers) if isinstance(headers, list) else names_of("", headers)[1:]
+    return _revoke(state, revokes.stamps(headers), **options)
 
 
 #: What one may do who may revoke, and give no other command.
@@ -190,7 +175,9 @@ def _revoke(
         *held(worker_state.reserved_requests),
         *held(worker_state.active_requests),
     }
-    here = [request for request in known if not wanted.isdisjoint(names_of(request.id, request.stamps))]
+    here = [
+        request for request in known if not wanted.isdisjoint(revokes.names_of(request.id, request.stamps))
+    ]
     backend = state.app.backend
     if isinstance(backend, results.Backend):
         # A program without the kit has noted nothing. Of what may run here nobody shall say that it does not.

@@ -15,6 +15,7 @@ from django.utils import timezone
 from django_celery_beat.schedulers import DatabaseScheduler as Unlocked
 from redbeat.schedulers import ensure_conf
 
+from clusterkit.runtime._compat import registry
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, ClockCheck
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ class DatabaseScheduler(Unlocked):
 
     def __init__(self, app: Celery, **options: Any) -> None:
         ensure_conf(app)
+        registry.apply(registry.Role.SCHEDULER)
         self._clock_check = ClockCheck()
         self.lock_key = app.redbeat_conf.lock_key
         self.lock_timeout = app.redbeat_conf.lock_timeout

@@ -29,7 +29,7 @@ from kombu.utils import json as kombu_json
 
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._builtin.errbacks import ERRBACKS
-from clusterkit.runtime._compat import properties
+from clusterkit.runtime._compat import registry
 from clusterkit.runtime._config import counters, publish_ids, x_death
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._store import backend as results
@@ -394,7 +394,7 @@ def main(node: str) -> None:
         level=logging.INFO, format="[%(asctime)s: %(levelname)s/notices] %(message)s", stream=sys.stderr
     )
     logging.getLogger("celery").setLevel(logging.WARNING)
-    properties.tolerate()
+    registry.apply(registry.Role.DEAD_LETTER_READER)
     app.conf.result_backend = app.conf.result_backend.replace(results.__name__, __name__, 1)
     ended = threading.Event()
     threading.Thread(target=_wait_for_end, args=(ended,), daemon=True).start()

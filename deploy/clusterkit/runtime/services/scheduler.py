@@ -20,6 +20,7 @@ from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
 from redbeat.schedulers import get_redis
 from redbeat.schedules import rrule
 
+from clusterkit.runtime._compat import registry
 from clusterkit.runtime._compat.crontabs import BEGIN
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
 
@@ -138,6 +139,7 @@ class Scheduler(RedBeatScheduler):
     Entry = Entry
 
     def __init__(self, app: Celery, **options: Any) -> None:
+        registry.apply(registry.Role.SCHEDULER)
         self._clock_check = ClockCheck()
         super().__init__(app, **options)
 

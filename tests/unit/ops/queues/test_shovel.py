@@ -10,7 +10,7 @@ from kombu.transport.native_delayed_delivery import calculate_routing_key
 
 from clusterkit.ops.queues.shovel import seconds_left
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._compat.delays import LONGEST
+from clusterkit.runtime._compat.delays import MAX_DELAY
 from clusterkit.runtime._worker.rates import TURN
 
 NOW = datetime(2027, 1, 1, 12, tzinfo=UTC).timestamp()
@@ -24,7 +24,7 @@ NOW = datetime(2027, 1, 1, 12, tzinfo=UTC).timestamp()
         ({"eta": "2027-01-01T12:00:10"}, 10),
         ({"eta": "2027-01-01T12:00:00.1+00:00"}, 1),
         ({"eta": "2027-01-01T11:00:00+00:00"}, 0),
-        ({"eta": "2100-01-01T00:00:00+00:00"}, LONGEST),
+        ({"eta": "2100-01-01T00:00:00+00:00"}, MAX_DELAY),
         ({"eta": None, TURN: NOW + 10}, 0),
         # Without a time: of 64 + 32 + 4 s, the level of 64 is over.
         ({}, 36),

@@ -13,7 +13,7 @@ from celery import Celery
 from celery.schedules import crontab
 from dateutil import tz  # type: ignore[import-untyped]
 
-from clusterkit.runtime._compat.crontabs import count_in_utc, next_time
+from clusterkit.runtime._compat.crontabs import next_time, patch_crontab_dst
 
 QUARTER = timedelta(minutes=15)
 BEGIN, END = datetime(2026, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)
@@ -95,7 +95,7 @@ def test_for_a_year_crontabs_run_when_the_clock_shows_their_times(zone: str) -> 
 
 
 def test_an_hourly_crontab_of_celery_runs_in_the_second_hour_too() -> None:
-    count_in_utc()
+    patch_crontab_dst()
     app = Celery("unit", set_as_current=False)
     app.conf.timezone = "America/Los_Angeles"
     # What celery #10107 reports.

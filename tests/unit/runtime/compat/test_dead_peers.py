@@ -17,8 +17,8 @@ from clusterkit.runtime._compat import dead_peers
 
 @pytest.fixture(params=[TCPTransport, SSLTransport])
 def transport(request: pytest.FixtureRequest) -> Any:
-    dead_peers.notice()
-    dead_peers.notice()
+    dead_peers.patch_dead_connections()
+    dead_peers.patch_dead_connections()
     made = request.param("localhost", ssl={}) if request.param is SSLTransport else request.param("localhost")
     made.connected = True
     return made
@@ -52,7 +52,7 @@ def test_where_nothing_came_in_time_one_goes_on(transport: Any) -> None:
 def test_a_broker_that_accepts_and_says_nothing_comes_last_at_the_next_try(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    dead_peers.notice()
+    dead_peers.patch_dead_connections()
     monkeypatch.setattr(dead_peers, "_lost", {})
     with ExitStack() as stack:
         first = stack.enter_context(socket.create_server(("127.0.0.2", 0)))

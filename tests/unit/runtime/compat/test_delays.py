@@ -10,7 +10,7 @@ import celery
 import pytest
 from celery import Celery
 
-from clusterkit.runtime._compat.delays import LONGEST
+from clusterkit.runtime._compat.delays import MAX_DELAY
 from clusterkit.runtime._config.queues import queues
 from clusterkit.runtime._publish.frames import CapturingProducer
 from clusterkit.runtime._setup import protect
@@ -57,10 +57,10 @@ def delay(app: Celery, way: str, **options: Any) -> int:
 def test_a_task_is_held_as_long_as_it_should_or_is_refused(app: Celery, way: str) -> None:
     now = datetime.now(UTC)
     app.now = lambda: now
-    soon, later, never = (now + timedelta(seconds=seconds) for seconds in (0.5, 1.2, LONGEST + 1))
+    soon, later, never = (now + timedelta(seconds=seconds) for seconds in (0.5, 1.2, MAX_DELAY + 1))
     assert delay(app, way, countdown=0.2) == delay(app, way, eta=soon) == 1
     assert delay(app, way, countdown=1.2) == delay(app, way, eta=later) == 2
-    assert delay(app, way, countdown=LONGEST) == LONGEST
-    for too_long in ({"countdown": LONGEST + 1}, {"eta": never}):
+    assert delay(app, way, countdown=MAX_DELAY) == MAX_DELAY
+    for too_long in ({"countdown": MAX_DELAY + 1}, {"eta": never}):
         with pytest.raises(BadInputError, match="cannot be delayed by 268,435,456 s"):
             delay(app, way, **too_long)

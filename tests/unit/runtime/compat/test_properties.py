@@ -65,13 +65,13 @@ def test_headers_are_read_as_by_py_amqp(seed: int, monkeypatch: pytest.MonkeyPat
         sent += [bytes(broken), whole[: chance.randrange(len(whole))]]
     monkeypatch.setattr(serialization, "loads", loads)
     own = [outcome(serialization.decode_properties_basic, frame) for frame in sent]
-    properties.tolerate()
+    properties.patch_property_decoding()
     assert [outcome(serialization.decode_properties_basic, frame) for frame in sent] == own
 
 
 def test_what_is_no_text_is_escaped_and_the_rest_is_as_it_was() -> None:
-    properties.tolerate()
-    properties.tolerate()
+    properties.patch_property_decoding()
+    properties.patch_property_decoding()
     kept = {"content_type": "text/plain", "application_headers": {"task": "shop.ping", "n": 1}}
     sent = amqp.Message(b"", correlation_id="IDID", **kept)._serialize_properties()
     assert read(sent) == {**kept, "correlation_id": "IDID"}

@@ -117,7 +117,7 @@ def test_the_deadline_is_that_of_connecting_too(
 @pytest.mark.parametrize("silent", ["TLS"], indirect=True)
 def test_a_connection_is_closed_though_the_other_side_says_no_goodbye(silent: tuple[int, Any]) -> None:
     port, tls = silent
-    dead_peers.notice()
+    dead_peers.patch_dead_connections()
     transport = Transport(f"127.0.0.1:{port}", connect_timeout=1e6, ssl=tls)
     transport.connect()
     assert ended(transport.close)

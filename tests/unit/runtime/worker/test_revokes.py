@@ -8,18 +8,19 @@ from billiard.einfo import ExceptionInfo
 from celery.app.trace import trace_ok_t
 from celery.exceptions import TaskRevokedError
 
+from clusterkit.runtime._store.revokes import names_of, stamps
 from clusterkit.runtime._worker import revokes
 
 
 def test_a_task_can_be_revoked_by_its_id_and_by_each_of_its_stamps() -> None:
-    assert revokes.names_of("a", None) == ["a"]
-    assert revokes.names_of("a", {"order": ["17", "18"], "user": "x"}) == [
+    assert names_of("a", None) == ["a"]
+    assert names_of("a", {"order": ["17", "18"], "user": "x"}) == [
         "a",
         "order=17",
         "order=18",
         "user=x",
     ]
-    assert revokes.stamps({"order": "17"}) == revokes.stamps(["order=17"]) == ["order=17"]
+    assert stamps({"order": "17"}) == stamps(["order=17"]) == ["order=17"]
 
 
 def test_the_main_process_can_tell_a_task_that_was_not_run_from_one_that_failed() -> None:

@@ -1,0 +1,165 @@
+"""The registry of process-wide patches to Celery and its libraries.
+
+To add a patch, write a function in this package that applies it, and add an entry to `PATCHES`.
+``make reference`` generates docs/celery-workarounds.md from the entries.
+"""
+
+from __future__ import annotations
+
+import enum
+import inspect
+from dataclasses import dataclass
+from pkgutil import resolve_name
+from typing import Final
+
+from clusterkit.runtime.errors import ClusterkitError
+
+
+class Role(enum.Flag):
+    """The kinds of process that need a patch. A process can have several roles."""
+
+    PRODUCER = enum.auto()  # every process that joins a cluster
+    SCHEDULER = enum.auto()
+    WORKER = enum.auto()
+    GEVENT_WORKER = enum.auto()
+    DEAD_LETTER_READER = enum.auto()
+
+
+@dataclass(frozen=True)
+class Patch:
+    """One process-wide change to a library.
+
+    Attributes:
+        function: ``module:function`` in this package that applies the patch. It is imported only when needed.
+        fixes: What goes wrong without the patch.
+        versions: The libraries and versions in which the defect was seen.
+        roles: The processes that need the patch.
+        requires: The library names that the patch relies on, as ``module:name``. ``module:name(a, b)`` also
+            requires those leading parameters.
+        test: The name of the test that covers the patch.
+        issue: The upstream issue, if one is known.
+    """
+
+    function: str
+    fixes: str
+    versions: str
+    roles: Role
+    requires: tuple[str, ...]
+    test: str
+    issue: str = ""
+
+    def check(self) -> None:
+        """Raise `ClusterkitError` if the installed libraries lack anything in ``requires``."""
+        for requirement in self.requires:
+            if not _is_met(requirement):
+                raise ClusterkitError(
+                    f"cannot apply the patch {self.function}: the installed library has no {requirement}",
+                    next_step=f"install the versions that the patch was written for: {self.versions}",
+                )
+
+
+PATCHES: Final = (
+    Patch(
+        "dead_peers:patch_dead_connections",
+        fixes="A connection that the kernel has timed out is treated as a slow one, so a gevent worker spins"
+        " forever. Closing a TLS connection blocks on a hung broker. Every reconnect starts with the same"
+        " address, even if the broker there is unresponsive.",
+        versions="py-amqp 5.4",
+        roles=Role.PRODUCER,
+        requires=(
+            "amqp.transport:_AbstractTransport._connect(self, host, port, timeout)",
+            "amqp.transport:_AbstractTransport.read_frame",
+            "amqp.transport:SSLTransport._shutdown_transport(self)",
+            "amqp:Connection.collect(self)",
+        ),
+        test="test_what_the_kernel_gave_up_is_lost",
+    ),
+    Patch(
+        "ssl_errors:patch_ssl_error_queue",
+        fixes="After one TLS connection breaks, the thread's other TLS connections fail with the same error.",
+        versions="CPython 3.13.5 and 3.14.8 with OpenSSL 3.5 and 3.6",
+        roles=Role.PRODUCER,
+        requires=("ssl:SSLSocket.do_handshake", "ssl:SSLSocket.read", "ssl:SSLSocket.unwrap"),
+        test="test_a_broken_connection_takes_no_other_with_it",
+        issue="cpython #148594",
+    ),
+    Patch(
+        "delays:patch_delay_limits",
+        fixes="A delay below one second raises an error, and a task delayed by over 8.5 years runs early.",
+        versions="Celery 5.7, kombu 5.7",
+        roles=Role.PRODUCER,
+        requires=("celery.app.base:calculate_routing_key(countdown, routing_key)",),
+        test="test_a_task_is_held_as_long_as_it_should_or_is_refused",
+    ),
+    Patch(
+        "ignored_results:patch_ignored_results",
+        fixes="Waiting for a group, chain or chord blocks forever if one of its tasks has `ignore_result`.",
+        versions="Celery 5.7",
+        roles=Role.PRODUCER,
+        requires=("celery.canvas:Signature.freeze", "celery.canvas:group._apply_tasks(self, tasks)"),
+        test="test_nobody_waits_for_a_result_that_is_ignored",
+    ),
+    Patch(
+        "ignored_results:patch_ignore_exception",
+        fixes="A chord or chain never finishes if one of its tasks raises `Ignore`.",
+        versions="Celery 5.7",
+        roles=Role.WORKER,
+        requires=(
+            "celery.app.trace:TraceInfo.handle_ignore(self, task, req)",
+            "celery.backends.base:Backend._fail_chain",
+        ),
+        test="test_a_chord_fails_with_an_error_that_names_the_part",
+    ),
+    Patch(
+        "crontabs:patch_crontab_dst",
+        fixes="Crontab schedules skip runs when daylight saving time ends.",
+        versions="Celery 5.7",
+        roles=Role.SCHEDULER | Role.WORKER,  # a worker can embed beat, and its tasks can edit the schedule
+        requires=("celery.schedules:crontab.remaining_delta(self, last_run_at, tz)",),
+        test="test_for_a_year_crontabs_run_when_the_clock_shows_their_times",
+        issue="celery #10107",
+    ),
+    Patch(
+        "properties:patch_property_decoding",
+        fixes="A message with undecodable properties crashes every worker that receives it. Decoding headers"
+        " takes a third of the main process's time for a short task.",
+        versions="py-amqp 5.4",
+        roles=Role.WORKER | Role.DEAD_LETTER_READER,
+        requires=(
+            "amqp.serialization:PROPERTY_CLASSES",
+            "amqp.serialization:pstr_t",
+            "amqp.serialization:loads(format, buf, offset)",
+            "amqp.serialization:_read_item(buf, offset)",
+        ),
+        test="test_what_is_no_text_is_escaped_and_the_rest_is_as_it_was",
+    ),
+)
+_applied: Final[set[Patch]] = set()
+
+
+def apply(role: Role) -> None:
+    """Apply the patches that ``role`` needs. Each patch is applied once per process.
+
+    Raises:
+        ClusterkitError: an installed library does not meet a patch's requirements.
+    """
+    for patch in PATCHES:
+        if role & patch.roles and patch not in _applied:
+            patch.check()
+            resolve_name(f"{__package__}.{patch.function}")()
+            _applied.add(patch)
+
+
+def _is_met(requirement: str) -> bool:
+    name, _, parameters = requirement.removesuffix(")").partition("(")
+    try:
+        found = resolve_name(name)
+    except (ImportError, AttributeError):
+        return False
+    if not parameters or str(found.__module__).startswith(__package__):  # a test applied it directly
+        return True
+    expected = parameters.split(", ")
+    actual = inspect.signature(found).parameters
+    # Instrumentation (Sentry, OpenTelemetry) may have wrapped the function with *args.
+    is_wrapped = any(one.kind is one.VAR_POSITIONAL for one in actual.values())
+    return is_wrapped or list(actual)[: len(expected)] == expected

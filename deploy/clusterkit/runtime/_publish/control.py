@@ -1,0 +1,190 @@
+"""Sends control commands to workers, through control queues that are quorum queues.
+
+Celery's control queue is a classic queue on one broker node. While that node is down, the worker cannot
+declare the queue, reconnects in a loop and runs no tasks (Celery 5.7, RabbitMQ 4.0, three nodes). An
+exclusive queue, Celery's default, locks its own worker out after a half-open connection (kombu #2237).
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+import celery.app.control
+import kombu.pidbox
+from amqp.exceptions import AccessRefused
+from celery.utils.functional import maybe_list
+from kombu import Exchange, binding
+from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
+from kombu.utils.imports import symbol_by_name
+
+from clusterkit.runtime._config.queues import EXCHANGE, REVOKES
+from clusterkit.runtime._store import revokes
+from clusterkit.runtime._store.backend import Backend
+from clusterkit.runtime.errors import NotAllowedError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from kombu import Queue
+
+#: Seconds before an unused control queue expires. With Celery's 10 it expires and is redeclared during a
+#: broker node's outage. The returning node brings back the old queue, which wins the election and replaces
+#: the new one. The worker is not notified and stops replying to commands (RabbitMQ 4.0.5).
+_EXPIRES = 86_400
+#: Roles that may send any control command. Other roles revoke through the task exchange.
+_ADMIN_ROLES = {"operator", "flower"}
+#: Delay queues below this level hold a task for at most 6 days, and a revoke is stored for longer than that.
+_LONG_DELAY_LEVEL = 19
+#: Task ids per revoke command. A worker needs about 10 ms for that many, and runs tasks between commands.
+_REVOKE_BATCH = 5_000
+
+
+class Mailbox(kombu.pidbox.Mailbox):
+    """Celery's mailbox with replicated queues."""
+
+    @property
+    def node_cls(self) -> Any:
+        """The worker's end of the mailbox. Importing it replaces Celery's revoke commands."""
+        return symbol_by_name("clusterkit.runtime._worker.control:Node")
+
+    def get_queue(self, hostname: str) -> Queue:
+        """Return the control queue of the worker node ``hostname``."""
+        queue = super().get_queue(hostname)
+        queue.queue_arguments = {**(queue.queue_arguments or {}), "x-queue-type": "quorum"}
+        queue.expires = _EXPIRES
+        queue.bindings = {binding(self.exchange), binding(Exchange(EXCHANGE, "topic"), routing_key=REVOKES)}
+        return queue
+
+    def get_reply_queue(self) -> Queue:
+        """Return the reply queue, set up to be redeclared before each command because it may have expired.
+
+        kombu 5.7 declares a durable queue only once per connection unless its arguments contain `x-expires`;
+        the ``expires`` attribute does not count. Replies to an expired queue would be lost.
+        """
+        queue = super().get_reply_queue()
+        if queue.expires:
+            queue.queue_arguments = {"x-expires": int(queue.expires * 1_000)}
+        return queue
+
+
+class Control(celery.app.control.Control):
+    """``app.control`` on a cluster: stores revokes in the result store, and replaces dead connections."""
+
+    Mailbox = Mailbox
+
+    def broadcast(
+        self,
+        command: str,
+        arguments: dict[str, Any] | None = None,
+        destination: list[str] | None = None,
+        connection: kombu.Connection | None = None,
+        **options: Any,
+    ) -> Any:
+        """Send a control command to workers.
+
+        A pooled connection is dead after a broker restart, and Celery fails with BrokenPipeError. This method
+        tests the connection first instead of retrying, because some commands are not idempotent.
+
+        Raises:
+            NotAllowedError: this process's user may not send control commands.
+        """
+        with self._live_connection(connection) as live:
+            try:
+                return super().broadcast(command, arguments, destination, live, **options)
+            except AccessRefused as error:
+                raise NotAllowedError(
+                    f"broker user {live.userid!r} may not send control commands ({command})",
+                    next_step="use operator.json, which is next to client.json; to revoke tasks, revoker.json"
+                    " is enough (docs/howto/revoke.md)",
+                ) from error
+
+    @contextlib.contextmanager
+    def _live_connection(self, connection: kombu.Connection | None = None) -> Iterator[kombu.Connection]:
+        with self.app.connection_or_acquire(connection) as acquired:
+            if acquired.connected:
+                try:
+                    acquired.channel().close()
+                except acquired.recoverable_connection_errors:
+                    acquired.collect()
+            yield acquired
+
+    def revoke(
+        self,
+        task_id: str | list[str],
+        destination: list[str] | None = None,
+        terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
+        signal: str = "SIGTERM",
+        **options: Any,
+    ) -> Any:
+        """Revoke tasks by id. With ``terminate``, also kill the ones that are running.
+
+        Raises:
+            NotAllowedError: this process's user may not revoke tasks.
+        """
+        ids, delay = [str(one) for one in maybe_list(task_id) or ()], self._longest_delay()
+        reply = None
+        for start in range(0, max(len(ids), 1), _REVOKE_BATCH):
+            batch = ids[start : start + _REVOKE_BATCH]
+            how = {"terminate": terminate, "signal": signal, "noted": self._store_revokes(batch, delay)}
+            # Workers handle commands in order, so a reply to the last batch covers all of them.
+            is_last = start + _REVOKE_BATCH >= len(ids)
+            batch_options = options if is_last else {**options, "reply": False}
+            reply = self._send_revoke("revoke", {"task_id": batch, **how}, destination, batch_options)
+        return reply
+
+    def revoke_by_stamped_headers(
+        self,
+        headers: Mapping[str, Any] | list[str],
+        destination: list[str] | None = None,
+        terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
+        signal: str = "SIGTERM",
+        **options: Any,
+    ) -> Any:
+        """Revoke tasks that have one of these stamps. With ``terminate``, also kill the running ones.
+
+        Raises:
+            NotAllowedError: this process's user may not revoke tasks.
+        """
+        stored = self._store_revokes(revokes.stamps(headers), self._longest_delay())
+        arguments = {"headers": headers, "terminate": terminate, "signal": signal, "noted": stored}
+        return self._send_revoke("revoke_by_stamped_headers", arguments, destination, options)
+
+    def _store_revokes(self, names: list[str], longest_delay: int) -> bool:
+        """Record revokes in the result store. Return False if the app has not joined a cluster."""
+        backend = self.app.backend
+        if not isinstance(backend, Backend):
+            return False
+        backend.note(names, longest_delay)
+        return True
+
+    def _longest_delay(self) -> int:
+        """Return an upper bound in seconds for the delay of any waiting task, or 0 if it is under 6 days.
+
+        The delay queue of level n holds a task for 2^n s and then passes it to the lower levels.
+        """
+        if not isinstance(self.app.backend, Backend):
+            return 0
+        with self._live_connection() as connection:
+            connection.connect()  # a pooled connection may have been closed by an error
+            with connection.channel() as channel:
+                for level in range(MAX_LEVEL, _LONG_DELAY_LEVEL - 1, -1):
+                    if channel.queue_declare(level_name(level), passive=True).message_count:
+                        return int(2 ** (level + 1))
+        return 0
+
+    def _send_revoke(
+        self, command: str, arguments: dict[str, Any], destination: list[str] | None, options: dict[str, Any]
+    ) -> Any:
+        cluster = self.app.conf.get("clusterkit_cluster_file")
+        if not cluster or cluster.role in _ADMIN_ROLES:
+            return self.broadcast(command, arguments, destination, **options)
+        with self.app.producer_or_acquire() as producer:
+            producer.publish(
+                {"method": command, "arguments": arguments, "destination": destination},
+                exchange=EXCHANGE,
+                routing_key=REVOKES,
+                serializer="json",
+                retry=True,
+            )
+        return None
