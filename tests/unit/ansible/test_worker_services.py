@@ -55,7 +55,7 @@ def test_a_node_is_told_when_it_is_to_send_no_task_events() -> None:
 
 def test_a_node_is_told_how_long_tasks_may_wait_behind_others() -> None:
     assert profiles.WAIT_VARIABLE not in service_of()["environment"]
-    assert service_of(most_wait=0.02)["environment"][profiles.WAIT_VARIABLE] == "0.02"
+    assert service_of(max_wait=0.02)["environment"][profiles.WAIT_VARIABLE] == "0.02"
 
 
 def test_celery_is_told_in_its_unit_how_much_memory_a_pool_process_may_have() -> None:

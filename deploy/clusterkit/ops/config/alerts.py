@@ -217,7 +217,7 @@ def _idle(workers: str, queues: str) -> str:
 
 def _of_tasks(cluster: Cluster) -> Iterator[Alert]:
     metrics = cluster.make("cluster-metrics")
-    prompt = "|".join(node.name for node in cluster.worker_nodes if cluster.profile_of(node) == "latency")
+    prompt = "|".join(node.name for node in cluster.worker_nodes if cluster.profile_of(node) == "default")
     if prompt:
         yield Alert(
             "ClusterkitTasksWaitLong",

@@ -1,1 +1,1 @@
-"""An inventory, read, checked and explained."""
+"""Loading and validation of a cluster's Ansible inventory."""

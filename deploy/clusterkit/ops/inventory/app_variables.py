@@ -1,4 +1,4 @@
-"""The app's environment variables in the inventory: names, values, and where secret ones come from."""
+"""Types for the app's environment variables and secrets in the inventory."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Annotated, Any, Final
 
 from pydantic import AfterValidator, BeforeValidator, model_validator
 
-from clusterkit.ops.inventory.strict import Model, nothing_as_empty
-from clusterkit.ops.inventory.yaml_source import say
+from clusterkit.ops.inventory.strict import Model, none_as_empty
+from clusterkit.ops.inventory.yaml_source import describe_value
 
-#: The keys that have the app's environment variables: of the settings, and of each worker node.
+#: Keys that define the app's environment variables, at the top level and in each worker node.
 APP_VARIABLES: Final = ("environment", "secrets")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-#: The kit's own, and those by which a service would find other programs and packages than its release's.
+#: Set by clusterkit, or able to make a service load code from outside its release.
 _RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PATH|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET")
 _NO_SOURCE: Final = (
-    "has no source. The inventory never holds the value itself: write where it comes from, such as"
+    "must name the source of the secret, not its value. Use"
     " {file: secrets.yml}, {variable: NAME} or {command: pass show NAME}"
 )
 
@@ -24,61 +24,61 @@ _NO_SOURCE: Final = (
 def _variable_name(value: str) -> str:
     if not _VARIABLE.fullmatch(value):
         raise ValueError(
-            f"{value!r} is no variable's name: letters, digits and _, not beginning with a digit"
+            f"invalid variable name {value!r}: use letters, digits and _, not starting with a digit"
         )
     if _RESERVED_VARIABLES.fullmatch(value):
-        raise ValueError(f"{value} is what the kit gives its services: take another name")
+        raise ValueError(f"{value} is reserved by clusterkit: choose another name")
     return value
 
 
 def variable_value(value: str) -> str:
-    """Return ``value`` if an environment variable can have it.
+    """Return ``value`` if an environment variable can hold it.
 
     Raises:
-        ValueError: says why not, without the value.
+        ValueError: The value is invalid. The message omits the value, which may be a secret.
     """
     if "\0" in value:
-        raise ValueError("holds a NUL, which no environment variable can")
+        raise ValueError("contains a NUL character, which is not allowed in environment variables")
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise ValueError("holds half a character (a surrogate), which is no text") from None
+        raise ValueError("contains a lone surrogate, which is not valid UTF-8") from None
     return value
 
 
 def _text(value: Any) -> Any:
-    # What YAML makes of `no` or `1.10` is not what was written.
+    # YAML converts `no` and `1.10`, so the original text cannot be recovered.
     if isinstance(value, str):
         return value
-    raise ValueError(f"must be text, not {say(value)}: put it in quotes")
+    raise ValueError(f"must be a string, not {describe_value(value)}: put it in quotes")
 
 
 def _secret_source(value: Any) -> Any:
-    # Whatever else stands there may be the secret itself: it is not repeated.
+    # Any other value may be the secret itself, so the error must not include it.
     if isinstance(value, (dict, SecretSource)):
         return value
     raise ValueError(_NO_SOURCE)
 
 
 class SecretSource(Model):
-    """Where a secret's value comes from at each deployment; just one of the keys.
+    """The source of a secret's value. Set exactly one key.
 
-    The value has to be text. It is read on the machine that runs `make`.
+    The value must be a string. It is read on the control machine at every deployment.
     """
 
     file: str | None = None
-    """YAML file that has the value under the secret's name, such as `secrets.yml` beside `hosts.yml`. Its
-    path is relative to the inventory. It is encrypted with `ansible-vault`, or only its owner can read it."""
+    """YAML file that maps the secret's name to its value, such as `secrets.yml`, relative to the inventory
+    directory. It must be encrypted with `ansible-vault` or readable only by its owner."""
 
     variable: str | None = None
-    """Environment variable of who types `make`."""
+    """Name of an environment variable on the control machine."""
 
     command: str | None = None
-    """Shell command that prints the value, such as `pass show shop/database`; one line break at the end is
-    no part of it."""
+    """Shell command that prints the value, such as `pass show shop/database`. One trailing newline is
+    removed."""
 
     @model_validator(mode="after")
-    def _is_one(self) -> SecretSource:
+    def _check_single_source(self) -> SecretSource:
         given = [key for key, value in self.model_dump().items() if value]
         if len(given) > 1:
             raise ValueError(f"has {len(given)} sources ({', '.join(given)}): keep one")
@@ -92,9 +92,9 @@ class SecretSource(Model):
 
 VariableName = Annotated[str, AfterValidator(_variable_name)]
 VariableValue = Annotated[str, BeforeValidator(_text), AfterValidator(variable_value)]
-Environment = Annotated[dict[VariableName, VariableValue], BeforeValidator(nothing_as_empty)]
+Environment = Annotated[dict[VariableName, VariableValue], BeforeValidator(none_as_empty)]
 Secret = Annotated[SecretSource, BeforeValidator(_secret_source)]
 SecretSources = Annotated[
     dict[VariableName, Secret],
-    BeforeValidator(nothing_as_empty),
+    BeforeValidator(none_as_empty),
 ]

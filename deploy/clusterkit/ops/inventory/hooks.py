@@ -1,4 +1,4 @@
-"""The hooks of a release in the inventory: commands that run before and after it, and notices."""
+"""The `hooks` settings: commands that run before and after a release."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pydantic import AfterValidator, Field
 
 from clusterkit.ops.inventory.strict import Model
 
-#: Hooks that the app runs on a host.
+#: Hooks that run on a host, in the app's environment.
 AppHook = Literal["before_release", "after_release", "on_failure"]
 
 
 def _command(value: str) -> str:
     if not value.strip():
-        raise ValueError("is empty: write a command, or remove the entry")
+        raise ValueError("is empty: specify a command, or remove the entry")
     return value
 
 
@@ -23,26 +23,26 @@ Commands = Annotated[tuple[Command, ...], Field(strict=False)]
 
 
 class Hooks(Model):
-    """Shell commands that run with a release, one after the other; the first that fails is the last."""
+    """Shell commands to run with a release. Each list runs in order and stops at the first failure."""
 
     before_release: Commands = ()
-    """Commands of the app that run before any service gets the release, such as
-    `python -m django migrate --noinput`. When one fails nothing is switched. They may run again."""
+    """Commands to run before any service switches to the release, such as `python -m django migrate
+    --noinput`. A failure aborts the release. They can run more than once, so make them idempotent."""
 
     after_release: Commands = ()
-    """Commands of the app that run when all worker nodes have the release and answered."""
+    """Commands to run after all worker nodes have switched to the release and responded."""
 
     on_failure: Commands = ()
-    """Commands of the app that run when the release failed after `before_release` had begun. Some hosts may
-    have the release by then."""
+    """Commands to run if the release fails after `before_release` has started. Some hosts may already be
+    running the new release."""
 
     time_limit: int = Field(default=3_600, ge=1)
-    """Seconds that each command of the app may take."""
+    """Timeout for each `before_release`, `after_release` and `on_failure` command, in seconds."""
 
     notify: Commands = ()
-    """Commands that run on the machine where `make` was typed when a release or a rollback has ended. They
-    read from their standard input what happened, as JSON. One that fails is a note and no more."""
+    """Commands to run on the control machine after a release or rollback. They receive the outcome as JSON on
+    standard input. A failure is reported but otherwise ignored."""
 
     def steps(self) -> list[str]:
-        """Return the commands that each release goes through."""
+        """Return the `before_release` and `after_release` commands."""
         return [*self.before_release, *self.after_release]

@@ -1,10 +1,10 @@
-"""The hosts and groups of an inventory's hosts.yml, in Ansible's YAML form."""
+"""Parse the hosts and groups in hosts.yml (Ansible's YAML inventory format)."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.inventory.model import GROUPS, Group, Host
 from clusterkit.ops.inventory.yaml_source import Position, Problem
@@ -15,24 +15,24 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.yaml_source import Document, KeyPath
 
-#: Groups whose hosts decide by majority, and how many they may be. An even number survives no more lost
-#: hosts than one less; RabbitMQ advises against more than 7 members of a quorum queue.
+#: Allowed sizes of the groups that need a quorum. An even size tolerates no more failures than the odd size
+#: below it, and RabbitMQ advises against more than 7 members in a quorum queue.
 MAJORITY_GROUPS: Final[dict[str, tuple[int, ...]]] = {"brokers": (1, 3, 5, 7), "results": (1, 3, 5)}
 
-#: The kit's own variable of a host.
+#: The only host variable that clusterkit defines.
 ADDRESS_VARIABLE: Final = "cluster_address"
 
 _SECTIONS = ("hosts", "children", "vars")
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?")
 _RANGE = re.compile(r"\[(\d+):(\d+)(?::(\d+))?\]")
-#: A range of more hosts than this is a typing mistake.
-_LONGEST_RANGE = 1_000
+#: A larger range is assumed to be a typo.
+_MAX_RANGE = 1_000
 _NEEDED = ", ".join(GROUPS)
 
 
 @dataclass
 class HostGroups:
-    """What hosts.yml says; ``problems`` is empty when all of it makes sense."""
+    """The hosts and groups of an inventory, with any problems found while parsing."""
 
     members: dict[str, tuple[str, ...]] = field(default_factory=dict)
     hosts: dict[str, Host] = field(default_factory=dict)
@@ -40,7 +40,7 @@ class HostGroups:
     scaled: tuple[str, ...] = ()
 
     def add_scaled(self, document: Document) -> None:
-        """Take in the worker hosts of ``document``, which `cluster-autoscale` wrote."""
+        """Add the worker hosts that `cluster-autoscale` recorded in ``document``."""
         reader = _Reader(document)
         if not document.problems:
             reader.read()
@@ -49,7 +49,9 @@ class HostGroups:
             if name in self.hosts or any(
                 name in reader.direct[one] for one in reader.direct.keys() - {"workers"}
             ):
-                message = "may be removed at any time: it must be in `workers` alone, and not in hosts.yml"
+                message = (
+                    "an autoscaled host must be only in the group workers, and must not appear in hosts.yml"
+                )
                 self.problems.append(Problem(document.positions[path], path, message))
             else:
                 self.hosts[name] = Host(
@@ -60,7 +62,7 @@ class HostGroups:
 
 
 def parse(document: Document) -> HostGroups:
-    """Work out which host is in which group."""
+    """Return the hosts and group memberships defined in hosts.yml."""
     if document.problems:
         return HostGroups(problems=list(document.problems))
     reader = _Reader(document)
@@ -82,26 +84,28 @@ def only_ansible_variables(
             yield Problem(
                 document.positions[*path, key],
                 (*path, key),
-                f"has no effect {place}: the kit's settings belong in group_vars/all.yml,"
-                " only ansible_* variables may stand here",
+                f"has no effect {place}: only ansible_* variables are allowed here."
+                " Move it to group_vars/all.yml",
             )
 
 
 def expand(pattern: str) -> list[str]:
-    """Return the host names that Ansible's numeric ranges in ``pattern`` stand for: `h[01:03]`.
+    """Expand an Ansible host range such as `h[01:03]` into host names.
 
     Raises:
-        ValueError: the pattern is none, or names no host.
+        ValueError: The pattern is invalid, or the range is empty or too large.
     """
     match = _RANGE.search(pattern)
     if not match:
         if not _HOST.fullmatch(pattern):
-            raise ValueError("is no host name: letters, digits, dots, - and _ (a range is written h[1:3])")
+            raise ValueError(
+                "invalid host name: use letters, digits, dots, - and _, or a range such as h[1:3]"
+            )
         return [pattern]
     first, last, step = match[1], match[2], int(match[3] or 1)
     numbers = range(int(first), int(last) + 1, step) if step else range(0)
-    if not 0 < len(numbers) <= _LONGEST_RANGE:
-        raise ValueError(f"stands for {len(numbers)} hosts; a range is written h[1:3], the lower end first")
+    if not 0 < len(numbers) <= _MAX_RANGE:
+        raise ValueError(f"expands to {len(numbers)} hosts: use an ascending range such as h[1:3]")
     width = len(first) if first.startswith("0") else 0
     return [
         name
@@ -115,7 +119,7 @@ def _address(variables: dict[str, Any]) -> Any:
 
 
 class _Reader:
-    """One pass over hosts.yml."""
+    """Parses one hosts file and collects its problems."""
 
     def __init__(self, document: Document) -> None:
         self.document = document
@@ -129,34 +133,32 @@ class _Reader:
     def read(self) -> None:
         data = self.document.data
         if not isinstance(data, dict):
-            self._complain((), "names no groups" if data is None else "must be a mapping of groups")
+            self._report((), "defines no groups" if data is None else "must be a mapping of groups")
             return
         for group, body in data.items():
             self._group(group, body, (group,))
 
     def _group(self, group: str, body: Any, path: KeyPath) -> None:
         if group not in (*GROUPS, "all"):
-            self._complain(path, f"unknown group. {did_you_mean(group, GROUPS, otherwise='Groups')}")
+            self._report(path, f"unknown group. {did_you_mean(group, GROUPS, otherwise='Groups')}")
         self.places.setdefault(group, path)
         self.direct.setdefault(group, {})
         self.children.setdefault(group, {})
         if body is None:
             return
         if not isinstance(body, dict):
-            self._complain(path, "must be a mapping with hosts, children or vars")
+            self._report(path, "must be a mapping with hosts, children or vars")
             return
         for section, content in body.items():
             self._section(group, section, content, (*path, section))
 
     def _section(self, group: str, section: str, content: Any, path: KeyPath) -> None:
         if section not in _SECTIONS:
-            self._complain(path, f"unknown key. {did_you_mean(section, _SECTIONS)}")
+            self._report(path, f"unknown key. {did_you_mean(section, _SECTIONS)}")
         elif section == "vars":
             self.problems += only_ansible_variables(self.document, content, path, "in hosts.yml")
         elif content is not None and not isinstance(content, dict):
-            self._complain(
-                path, f"must be a mapping: each of the {section} is a key (`name:`, without a dash)"
-            )
+            self._report(path, "must be a mapping: write each entry as `name:`, without a dash")
         elif section == "children":
             for child, body in (content or {}).items():
                 self.children[group][child] = None
@@ -169,7 +171,7 @@ class _Reader:
         try:
             names = expand(pattern)
         except ValueError as error:
-            self._complain(path, str(error))
+            self._report(path, str(error))
             return
         self.problems += only_ansible_variables(
             self.document, variables, path, "in hosts.yml", besides=(ADDRESS_VARIABLE,)
@@ -177,16 +179,14 @@ class _Reader:
         address = _address(variables) if isinstance(variables, dict) else None
         for name in names:
             if name in GROUPS:
-                self._complain(
-                    path, f"{name!r} is what the hosts call the whole group: name the host otherwise"
-                )
+                self._report(path, f"{name!r} is reserved as a group name: rename the host")
             self.direct[group][name] = None
             self.host_places.setdefault(name, path)
             if isinstance(address, str) and "{{" not in address:
                 self.addresses[name] = address
 
     def resolve(self) -> tuple[dict[str, tuple[str, ...]], dict[str, Host]]:
-        """Return the hosts of each group, children's included, and every host."""
+        """Return the members of each group (including child groups) and all hosts by name."""
         members = {group: self._members(group, ()) for group in GROUPS}
         if isinstance(self.document.data, dict):
             for group in GROUPS:
@@ -195,13 +195,13 @@ class _Reader:
         for name, path in self.host_places.items():
             groups: tuple[Group, ...] = tuple(group for group in GROUPS if name in members[group])
             if not groups and not self.problems:
-                self._complain(path, f"is in none of the groups {_NEEDED}: nothing would run on it")
+                self._report(path, f"is in none of the groups {_NEEDED}: nothing would run on it")
             hosts[name] = Host(name=name, groups=groups, address=self.addresses.get(name, name))
-        return {group: members[group] for group in get_args(Group)}, hosts
+        return {group: members[group] for group in GROUPS}, hosts
 
     def _members(self, group: str, parents: tuple[str, ...]) -> tuple[str, ...]:
         if group in parents:
-            self._complain(self.places[group], "is a child of itself")
+            self._report(self.places[group], "is a child of itself")
             return ()
         found = dict(self.direct.get(group, {}))
         for child in self.children.get(group, {}):
@@ -210,19 +210,19 @@ class _Reader:
 
     def _check_size(self, group: str, hosts: tuple[str, ...]) -> None:
         if group not in self.places:
-            message = f"the group {group} is missing; a cluster has {_NEEDED}"
+            message = f"the group {group} is missing; a cluster needs {_NEEDED}"
             self.problems.append(Problem(Position(self.document.file), (), message))
-        elif not hosts and not self._complained_below(self.places[group]):
-            self._complain(self.places[group], "the group has no hosts")
+        elif not hosts and not self._has_problem_below(self.places[group]):
+            self._report(self.places[group], "the group has no hosts")
         elif group in MAJORITY_GROUPS and len(hosts) not in MAJORITY_GROUPS[group]:
             allowed = " or ".join(map(str, MAJORITY_GROUPS[group]))
-            self._complain(
+            self._report(
                 self.places[group],
-                f"has {len(hosts)} hosts ({', '.join(hosts)}), must have {allowed}: they decide by majority",
+                f"has {len(hosts)} hosts ({', '.join(hosts)}), but a quorum needs {allowed}",
             )
 
-    def _complained_below(self, path: KeyPath) -> bool:
+    def _has_problem_below(self, path: KeyPath) -> bool:
         return any(problem.path[: len(path)] == path for problem in self.problems)
 
-    def _complain(self, path: KeyPath, message: str) -> None:
+    def _report(self, path: KeyPath, message: str) -> None:
         self.problems.append(Problem(self.document.positions[path], path, message))

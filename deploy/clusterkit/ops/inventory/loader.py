@@ -1,10 +1,7 @@
-"""A cluster from its inventory directory, checked whole: every problem at once, each with file and line.
+"""Load and validate an inventory directory, reporting all problems at once with file and line.
 
-    cluster = load("local", root)
-    cluster.ports.amqp, cluster.nodes_on("localhost"), cluster.to_ansible()
-
-Ansible reads the same directory. What Ansible would read and the kit would not (other inventory files,
-kit settings in other group_vars) is refused, so that nothing about a cluster is silently ignored.
+Ansible reads the same directory. Files and settings that only Ansible would read (extra inventory files,
+clusterkit settings in other group_vars) are rejected, so that nothing is silently ignored.
 """
 
 from __future__ import annotations
@@ -16,48 +13,26 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import host_groups, rules
+from clusterkit.ops.inventory import deprecated, host_groups, rules
 from clusterkit.ops.inventory.messages import describe, is_consequence
-from clusterkit.ops.inventory.model import (
-    OF_THE_APP,
-    AppSource,
-    AutoConcurrency,
-    Cluster,
-    Host,
-    Ports,
-    QueueSettings,
-    Settings,
-    WorkerNode,
-)
-from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, read, spell
+from clusterkit.ops.inventory.model import Cluster, Settings
+from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
+from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, format_path, read
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-__all__ = [
-    "AppSource",
-    "AutoConcurrency",
-    "Cluster",
-    "Host",
-    "Ports",
-    "QueueSettings",
-    "Settings",
-    "WorkerNode",
-    "clusters",
-    "load",
-]
-
 HOSTS_FILE: Final = "hosts.yml"
-#: Worker hosts that come and go. Ansible reads files in the order of their names: these are never the first
-#: of their group, which runs the hooks and gets a release first.
+#: Autoscaled worker hosts. Ansible reads files in name order, so these hosts never come first in their
+#: group. That matters because the first host runs the hooks and receives a release first.
 SCALED_FILE: Final = "scaled-hosts.yml"
-#: Values of the app's secrets (`{file: secrets.yml}`); `ansible.cfg` has Ansible pass it over.
+#: Values of the app's secrets (`{file: secrets.yml}`). `ansible.cfg` makes Ansible ignore this file.
 SECRETS_FILE: Final = "secrets.yml"
 _CLUSTER_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
-_VARIABLE_FILE_ENDINGS = ("", ".yml", ".yaml", ".json")
-#: Endings of files that Ansible passes over in an inventory directory (its REJECT_EXTS and defaults).
+_VARIABLE_FILE_SUFFIXES = ("", ".yml", ".yaml", ".json")
+#: File name suffixes that Ansible ignores in an inventory directory (its REJECT_EXTS and defaults).
 _NOT_INVENTORY = (
     *(".pyc", ".pyo", ".swp", ".bak", "~", ".rpm", ".md", ".txt", ".rst"),
     *(".orig", ".cfg", ".retry"),
@@ -66,15 +41,15 @@ _INVENTORY_FOLDERS = ("group_vars", "host_vars")
 
 
 def load(cluster: str | Path, root: Path) -> Cluster:
-    """Return the cluster ``cluster`` of the checkout ``root``.
+    """Load and validate an inventory of the checkout ``root``.
 
-    ``cluster`` is a name below `deploy/clusters/` or the path of an inventory directory. Settings come
-    from group_vars/all.yml, or from the files of group_vars/all/ in the order of their names, where a
-    later file replaces a whole top-level key, as Ansible does by default.
+    ``cluster`` is a directory name in `deploy/clusters/` or the path of an inventory directory. Settings come
+    from group_vars/all.yml, or from the files in group_vars/all/ in name order. As in Ansible, a later file
+    replaces a whole top-level key.
 
     Raises:
-        NoClusterError: there is no such inventory.
-        InventoryError: it is wrong; has every problem found.
+        NoClusterError: The inventory does not exist.
+        InventoryError: The inventory is invalid. The error lists every problem found.
     """
     root = root.resolve()
     directory = _find(cluster, root)
@@ -94,27 +69,30 @@ def _find(cluster: str | Path, root: Path) -> Path:
     if path.is_dir() and (len(path.parts) > 1 or (path / HOSTS_FILE).is_file()):
         return path.resolve()
     known = clusters(root)
-    hint = did_you_mean(str(cluster), known, otherwise="Clusters") if known else "There are none"
+    hint = (
+        did_you_mean(str(cluster), known, otherwise="Clusters")
+        if known
+        else "The directory has no inventories"
+    )
     raise NoClusterError(
-        f"there is no cluster {str(cluster)!r} below {root / 'deploy' / 'clusters'}. {hint}",
-        next_step="give the name of a directory there, or the path of an inventory directory",
+        f"no cluster {str(cluster)!r} found in {root / 'deploy' / 'clusters'}. {hint}",
+        next_step="set CLUSTER to the name of a directory there, or to the path of an inventory directory",
     )
 
 
 class _Loader:
-    """One reading of one inventory; collects problems until the end."""
+    """Loads one inventory and collects its problems and warnings."""
 
     def __init__(self, directory: Path, root: Path) -> None:
         self.directory = directory
         self.root = root
         self.problems: list[Problem] = []
         self.warnings: list[Problem] = []
-        self.complained: set[KeyPath] = set()
+        self.reported: set[KeyPath] = set()
         self.raw: dict[str, Any] = {}
         self.positions: dict[KeyPath, Position] = {}
 
     def load(self) -> Cluster:
-        """Return the cluster, or raise with all that is wrong."""
         self._check_directory()
         groups = self._read_hosts()
         self._read_other_variables()
@@ -125,18 +103,18 @@ class _Loader:
 
     def _check_directory(self) -> None:
         if not _CLUSTER_NAME.fullmatch(self.directory.name):
-            self._complain(
+            self._report(
                 self.directory,
-                "the directory's name is the cluster's: at most 40 lower-case letters, digits, - and _",
+                "invalid cluster name: rename the directory, using up to 40 of a-z, 0-9, - and _",
             )
         for entry in sorted(self.directory.iterdir()):
             name = entry.name
             if name in (HOSTS_FILE, SCALED_FILE, SECRETS_FILE, *_INVENTORY_FOLDERS) or name.startswith("."):
                 continue
             if not name.endswith(_NOT_INVENTORY):
-                self._complain(
+                self._report(
                     entry,
-                    f"Ansible would read this as part of the inventory, the kit reads only {HOSTS_FILE}",
+                    f"Ansible would read this file, but clusterkit reads only {HOSTS_FILE}: move it away",
                 )
 
     def _read_hosts(self) -> host_groups.HostGroups:
@@ -149,12 +127,12 @@ class _Loader:
     def _all_files(self) -> list[Path]:
         """Return the files that Ansible reads for the group all, in its order."""
         folder = self.directory / "group_vars"
-        found = [path for ending in _VARIABLE_FILE_ENDINGS if (path := folder / f"all{ending}").exists()]
+        found = [path for suffix in _VARIABLE_FILE_SUFFIXES if (path := folder / f"all{suffix}").exists()]
         if not found:
-            self._complain(folder / "all.yml", "there is no such file")
+            self._report(folder / "all.yml", "file not found: create it with the cluster's settings")
             return []
         for path in found[1:]:
-            self._complain(path, f"Ansible reads only {found[0].name} of the two: move the settings together")
+            self._report(path, f"is ignored because group_vars/{found[0].name} exists: merge the two")
         return self._files_below(found[0]) if found[0].is_dir() else [found[0]]
 
     def _files_below(self, folder: Path) -> list[Path]:
@@ -163,8 +141,8 @@ class _Loader:
             if path.name.startswith(".") or path.name.endswith("~"):
                 continue
             if path.is_dir():
-                self._complain(path, "directories below group_vars/all are not read by the kit")
-            elif path.suffix in _VARIABLE_FILE_ENDINGS:
+                self._report(path, "subdirectories of group_vars/all are not supported: move the files up")
+            elif path.suffix in _VARIABLE_FILE_SUFFIXES:
                 files.append(path)
         return files
 
@@ -175,10 +153,10 @@ class _Loader:
         for file in files:
             document = read(file)
             self.problems += document.problems
-            self.complained |= {problem.path for problem in document.problems}
+            self.reported |= {problem.path for problem in document.problems}
             if document.encrypted:
                 self._warn(
-                    Position(file), (), "is encrypted and not read; the kit's settings must not be in it"
+                    Position(file), (), "is encrypted and was skipped; keep clusterkit settings out of it"
                 )
             elif isinstance(document.data, dict):
                 self._merge(document)
@@ -186,7 +164,7 @@ class _Loader:
                 readable = readable and not document.problems
             else:
                 readable = False
-                self._complain(file, "must be a mapping: `key: value` lines")
+                self._report(file, "must be a mapping: `key: value` lines")
         return readable
 
     def _merge(self, document: Document) -> None:
@@ -198,12 +176,12 @@ class _Loader:
         self.positions |= document.positions
 
     def _read_other_variables(self) -> None:
-        """Refuse settings where Ansible reads them and the kit does not."""
+        """Reject clusterkit settings in variable files other than group_vars/all."""
         for folder in _INVENTORY_FOLDERS:
             for file in sorted((self.directory / folder).glob("**/*")):
                 below = file.relative_to(self.directory / folder)
                 of_all = folder == "group_vars" and below.parts[0].partition(".")[0] == "all"
-                if not of_all and file.is_file() and file.suffix in _VARIABLE_FILE_ENDINGS:
+                if not of_all and file.is_file() and file.suffix in _VARIABLE_FILE_SUFFIXES:
                     document = read(file)
                     self.problems += document.problems
                     self.problems += host_groups.only_ansible_variables(
@@ -211,6 +189,17 @@ class _Loader:
                     )
 
     def _read_settings(self, groups: host_groups.HostGroups) -> Settings | None:
+        # Settings must not name autoscaled hosts, which can disappear at any time.
+        members = {
+            group: tuple(host for host in hosts if host not in groups.scaled)
+            for group, hosts in groups.members.items()
+        }
+        written = rules.RawSettings(self.raw, members, tuple(groups.hosts), self.root)
+        self._add(deprecated.conflicts(written))
+        for path, message in deprecated.migrate(written):
+            self._warn(self._position(path), path, message)
+            if new := deprecated.NODE_KEYS.get(str(path[-1])):
+                self.positions.setdefault((*path[:-1], new), self._position(path))
         self._add(_templates(self.raw, ()))
         try:
             settings = Settings.model_validate(self._with_home(self.raw))
@@ -219,19 +208,13 @@ class _Loader:
             self._add(
                 describe(detail) for detail in error.errors(include_url=False) if not is_consequence(detail)
             )
-        # No setting may name a host that comes and goes.
-        members = {
-            group: tuple(host for host in hosts if host not in groups.scaled)
-            for group, hosts in groups.members.items()
-        }
-        written = rules.RawSettings(self.raw, members, tuple(groups.hosts), self.root)
         self._add(rules.problems(written))
         for path, message in rules.warnings(written):
             self._warn(self._position(path), path, message)
         return settings
 
     def _with_home(self, raw: dict[str, Any]) -> dict[str, Any]:
-        """Return the settings with an absolute ``home``: only here is known what it is relative to."""
+        """Return the settings with ``home`` resolved against the checkout."""
         home = raw.get("home", f".cluster/{self.directory.name}")
         if raw.get("service_backend") != "supervisor" or not isinstance(home, str):
             return raw
@@ -255,7 +238,7 @@ class _Loader:
                 "nodes_everywhere": tuple(node.name for node in settings.worker_nodes if not node.hosts),
                 "ports_place": self._ports_place(),
                 "secret_places": {
-                    spell(path): self._place(place)
+                    format_path(path): self._place(place)
                     for path, place in self.positions.items()
                     if path[-2:-1] in {("secrets",), ("alerts",)}
                 },
@@ -264,38 +247,38 @@ class _Loader:
         )
 
     def _ports_place(self) -> str:
-        """Return where ports are chosen, for messages about a taken one: `file:line` if it is written."""
+        """Return the `file:line` of the port settings, or only the file if there are none."""
         path: KeyPath = ("ports",) if ("ports",) in self.positions else ("port_base",)
         written = path in self.positions
         return self._place(self._position(path) if written else Position(self._position(()).file))
 
     def _add(self, findings: Iterable[rules.Finding]) -> None:
-        """Add findings, at most one per place: the first is the cause, the others follow from it."""
+        """Record at most one problem per key: later ones are usually consequences of the first."""
         for path, message in findings:
-            if path not in self.complained:
-                self.complained.add(path)
+            if path not in self.reported:
+                self.reported.add(path)
                 self.problems.append(Problem(self._position(path), path, message))
 
     def _position(self, path: KeyPath) -> Position:
-        """Return the place of ``path``, or of the nearest thing around it that was written."""
+        """Return the position of ``path``, or of its nearest ancestor that appears in a file."""
         while path not in self.positions:
             if not path:
                 return Position(self.directory / "group_vars" / "all.yml")
             path = path[:-1]
         return self.positions[path]
 
-    def _complain(self, file: Path, message: str) -> None:
+    def _report(self, file: Path, message: str) -> None:
         self.problems.append(Problem(Position(file), (), message))
 
     def _warn(self, position: Position, path: KeyPath, message: str) -> None:
         self.warnings.append(Problem(position, path, message))
 
     def _line(self, problem: Problem) -> str:
-        where = f"{spell(problem.path)}: " if problem.path else ""
+        where = f"{format_path(problem.path)}: " if problem.path else ""
         return f"{self._place(problem.position)}: {where}{problem.message}"
 
     def _place(self, position: Position) -> str:
-        file = _shown(position.file, self.root)
+        file = _display_path(position.file, self.root)
         return f"{file}:{position.line}" if position.line else str(file)
 
     def _error(self) -> InventoryError:
@@ -309,8 +292,8 @@ class _Loader:
         )
 
 
-def _shown(file: Path, root: Path) -> Path:
-    """Return ``file`` as somebody in the current directory would write it."""
+def _display_path(file: Path, root: Path) -> Path:
+    """Return ``file`` relative to the current directory or the checkout, if it is inside either."""
     for base in (Path.cwd(), root):
         if file.is_relative_to(base):
             return file.relative_to(base)
@@ -318,16 +301,13 @@ def _shown(file: Path, root: Path) -> Path:
 
 
 def _templates(value: Any, path: KeyPath) -> Iterator[rules.Finding]:
-    """Yield the texts that Ansible would fill in: the kit takes them as they stand.
-
-    The app's variables and hooks may have anything in them: Ansible gets to see none.
-    """
+    """Yield an error for each value with Jinja syntax, which Ansible would expand but clusterkit does not."""
     if isinstance(value, dict):
         for key, item in value.items():
-            if key not in OF_THE_APP:
+            if key not in UNTEMPLATED_KEYS:
                 yield from _templates(item, (*path, key))
     elif isinstance(value, list):
         for index, item in enumerate(value):
             yield from _templates(item, (*path, index))
     elif isinstance(value, str) and ("{{" in value or "{%" in value):
-        yield path, "is a template; the kit's settings are read as they stand, write the value itself"
+        yield path, "Jinja templates are not supported in clusterkit settings: use a literal value"

@@ -1,4 +1,4 @@
-"""Pydantic's validation errors in the words of somebody who writes an inventory."""
+"""Translate Pydantic validation errors into messages for inventory authors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from clusterkit.ops.inventory.model import (
     Sizes,
     WorkerNode,
 )
-from clusterkit.ops.inventory.yaml_source import say
+from clusterkit.ops.inventory.yaml_source import describe_value
 from clusterkit.runtime._util.suggest import did_you_mean
 
 if TYPE_CHECKING:
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.yaml_source import KeyPath
 
-#: Parts of a place that nobody has written: a key itself, and a kind of value where there are several.
-_PYDANTICS = {"[key]", "[number]", "[sizes]"}
+#: Location parts added by Pydantic (dictionary keys and union tags) that do not appear in the YAML.
+_INTERNAL_PARTS = {"[key]", "[number]", "[sizes]"}
 _SECTIONS: dict[str, type[BaseModel]] = {
     "ports": Ports,
     "alerts": Alerts,
@@ -36,10 +36,10 @@ _SECTIONS: dict[str, type[BaseModel]] = {
     "autoscale": Autoscale,
 }
 _KINDS: dict[str, str] = {
-    "int": "a whole number",
+    "int": "an integer",
     "float": "a number",
     "bool": "true or false",
-    "string": "text",
+    "string": "a string",
     "list": "a list",
     "tuple": "a list",
     "dict": "a mapping",
@@ -49,25 +49,25 @@ _KINDS: dict[str, str] = {
 
 
 def describe(error: ErrorDetails) -> tuple[KeyPath, str]:
-    """Return where ``error`` is in the settings, and what it says to a person."""
-    path: KeyPath = tuple(part for part in error["loc"] if part not in _PYDANTICS)
+    """Return the key path of ``error`` and a readable message."""
+    path: KeyPath = tuple(part for part in error["loc"] if part not in _INTERNAL_PARTS)
     kind = error["type"]
     if kind == "extra_forbidden":
-        return path, f"unknown key. {did_you_mean(str(path[-1]), _fields(path[:-1]), otherwise='Keys')}"
+        keys = list(_model_at(path[:-1]).model_fields)
+        return path, f"unknown key. {did_you_mean(str(path[-1]), keys, otherwise='Keys')}"
     if kind == "missing":
-        return path, "is required and missing"
+        return path, "is required but missing"
     if kind.endswith("_type"):
         return path, _wrong_type(kind.removesuffix("_type"), error["input"])
-    return path, _MESSAGES.get(kind, _as_it_is)(error)
+    return path, _MESSAGES[kind](error) if kind in _MESSAGES else error["msg"]
 
 
 def is_consequence(error: ErrorDetails) -> bool:
-    """Return whether ``error`` only follows from others: a list counts as empty when each entry is wrong."""
+    """Return whether ``error`` is a side effect: Pydantic calls a list empty if every entry is invalid."""
     return error["type"] == "too_short" and bool(error["input"])
 
 
-def _fields(path: KeyPath) -> list[str]:
-    """Return the keys that the mapping at ``path`` can have."""
+def _model_at(path: KeyPath) -> type[BaseModel]:
     model: type[BaseModel] = Settings
     match path:
         case ("secrets", _) | ("worker_nodes", _, "secrets", _) | ("alerts", _):
@@ -82,43 +82,34 @@ def _fields(path: KeyPath) -> list[str]:
             model = QueueSettings
         case (str(key),):
             model = _SECTIONS.get(key, Settings)
-    return list(model.model_fields)
+    return model
 
 
 def _wrong_type(wanted: str, value: Any) -> str:
-    message = f"must be {_KINDS.get(wanted, wanted)}, not {say(value)}"
+    message = f"must be {_KINDS.get(wanted, wanted)}, not {describe_value(value)}"
     if wanted == "int" and isinstance(value, str) and value.removeprefix("-").isdecimal():
-        return f"{message}: write {int(value)}"  # 08 is text without quotes, too
+        return f"{message}: write {int(value)}"  # YAML also reads an unquoted 08 as a string.
     return message
 
 
 def _bound(words: str, key: str) -> Callable[[ErrorDetails], str]:
-    return lambda error: f"must be at {words} {error.get('ctx', {})[key]}, is {error['input']}"
+    return lambda error: f"must be at {words} {error.get('ctx', {})[key]}, got {error['input']}"
 
 
 def _choice(error: ErrorDetails) -> str:
     value, field = error["input"], error["loc"][-1]
-    model = WorkerNode if error["loc"][0] == "worker_nodes" else Settings
+    model = _model_at(error["loc"][:-1])
     choices = get_args(model.model_fields[str(field)].annotation)
-    message = (
-        f"must be one of {', '.join(choices)}; is {repr(value) if isinstance(value, str) else say(value)}"
-    )
+    got = repr(value) if isinstance(value, str) else describe_value(value)
+    message = f"must be one of {', '.join(choices)}; got {got}"
     hint = did_you_mean(value, choices) if isinstance(value, str) else ""
     return f"{message}. {hint}" if hint.startswith("Did") else message
-
-
-def _own(error: ErrorDetails) -> str:
-    return str(error["ctx"]["error"])
-
-
-def _as_it_is(error: ErrorDetails) -> str:
-    return error["msg"]
 
 
 _MESSAGES: dict[str, Callable[[ErrorDetails], str]] = {
     "greater_than_equal": _bound("least", "ge"),
     "less_than_equal": _bound("most", "le"),
     "literal_error": _choice,
-    "too_short": lambda _: "is empty; it needs at least one entry",
-    "value_error": _own,
+    "too_short": lambda _: "is empty; add at least one entry",
+    "value_error": lambda error: str(error["ctx"]["error"]),
 }

@@ -1,8 +1,7 @@
-"""Rules about several settings at once, checked on what was written, before there is a model.
+"""Validation rules that involve several settings.
 
-Working on the written values lets every problem be told in one go: a misspelt key elsewhere does not
-keep these rules from running. Each rule looks only at values of the right type; the others have been
-complained about already.
+The rules run on the raw YAML values, so that all problems are reported together even when the model cannot
+be built. They skip values of the wrong type, which Pydantic reports.
 """
 
 from __future__ import annotations
@@ -13,17 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
-from clusterkit.ops.inventory.model import (
-    Backend,
-    Settings,
-    WorkerNode,
-    app_source,
-    default_ports,
-    is_apt_source,
-    profile_defaults,
-    profiles_of,
-)
-from clusterkit.ops.inventory.yaml_source import spell
+from clusterkit.ops.inventory.model.app import app_source
+from clusterkit.ops.inventory.model.ports import default_ports
+from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
+from clusterkit.ops.inventory.model.workers import WorkerNode, profile_defaults, profiles_of
+from clusterkit.ops.inventory.yaml_source import format_path
 from clusterkit.runtime._config.cluster_file import OWN_PRODUCERS
 from clusterkit.runtime._util.suggest import did_you_mean
 
@@ -32,26 +25,26 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.yaml_source import KeyPath
 
-#: (where, what) of a problem or a warning.
+#: The key path and message of an error or warning.
 Finding = tuple["KeyPath", str]
 
-#: Which time limits a pool enforces; run with Celery 5.7: threads and eventlet let a 2 s limit pass,
-#: gevent kept the hard one, and solo has nobody to keep it.
-_KEEPS: Final[dict[str, tuple[str, ...]]] = {
+#: Time limits that each pool enforces. Tested with Celery 5.7 and a 2 s limit: threads, eventlet and solo
+#: enforce neither, gevent only the hard limit.
+_ENFORCED_LIMITS: Final[dict[str, tuple[str, ...]]] = {
     "prefork": ("time_limit", "soft_time_limit"),
     "gevent": ("time_limit",),
 }
-#: Eventlet 0.41 says so at each start, and `celery[eventlet]` installs nothing on Python 3.10 or later.
+#: Eventlet 0.41 warns at every start, and `celery[eventlet]` installs nothing on Python 3.10 or later.
 _EVENTLET: Final = (
-    "eventlet works, but its authors have deprecated it and Celery no longer installs it. Change to"
-    " `pool: gevent`, which runs the same tasks; one that imports eventlet itself has to import gevent"
+    "eventlet is deprecated by its maintainers, and Celery no longer installs it. Switch to `pool: gevent`;"
+    " only tasks that import eventlet directly need changes"
 )
-_PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "most_wait")
+_PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "max_wait")
 
 
 @dataclass(frozen=True)
 class RawSettings:
-    """The settings as written, with the inventory they belong to."""
+    """Unvalidated settings, with the hosts and checkout they belong to."""
 
     raw: dict[str, Any]
     members: dict[str, tuple[str, ...]]
@@ -65,7 +58,7 @@ class RawSettings:
 
     @property
     def queues(self) -> dict[str, Any] | None:
-        """The queues by name; None when there are none to compare with."""
+        """The queues by name, or None if `queues` is missing, empty or not a mapping."""
         return self.get("queues", dict) or None
 
     def nodes(self) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
@@ -83,35 +76,38 @@ class RawSettings:
 
 
 def problems(written: RawSettings) -> Iterator[Finding]:
-    """Yield what is wrong with how the settings fit together."""
+    """Yield the errors found by all rules."""
     for rule in _RULES:
         yield from rule(written)
 
 
 def warnings(written: RawSettings) -> Iterator[Finding]:
-    """Yield the settings that somebody wrote and that have no effect, lose tasks, or are on their way out."""
+    """Yield warnings about settings that have no effect, lose tasks or are deprecated."""
     if written.raw.get("celery_settings") == "stock":
-        yield ("celery_settings",), "Celery's own defaults on classic queues: this cluster LOSES tasks"
+        yield (
+            ("celery_settings",),
+            "stock uses Celery's defaults and classic queues: this cluster LOSES tasks",
+        )
     for path, node in written.nodes():
         pool = _pool(node)
         if pool == "eventlet":
             yield (*path, "pool"), _EVENTLET
         for key in ("time_limit", "soft_time_limit"):
-            if node.get(key) is not None and key not in _KEEPS.get(pool, ()):
+            if node.get(key) is not None and key not in _ENFORCED_LIMITS.get(pool, ()):
                 yield (*path, key), _no_effect(pool, key)
         if node.get("soft_time_limit") is not None and profiles_of(written.raw, node) == ["throughput"]:
             yield (
                 (*path, "soft_time_limit"),
-                "with it each task goes to a process alone: most of what `throughput` gains is lost",
+                "disables batching, which removes most of the benefit of the `throughput` profile",
             )
 
 
 def _no_effect(pool: str, key: str) -> str:
     if key == "soft_time_limit":
-        return f"has no effect: the pool {pool} does not enforce it; only prefork does"
+        return f"has no effect with the {pool} pool; only prefork enforces it"
     return (
-        f"the pool {pool} does not enforce it, a task that hangs keeps its slot; only prefork and gevent do."
-        " The broker still counts with it"
+        f"is not enforced by the {pool} pool (only by prefork and gevent), so a hung task keeps its slot."
+        " It still determines the broker's consumer_timeout"
     )
 
 
@@ -128,23 +124,23 @@ def _strings(node: dict[str, Any], key: str) -> Iterator[tuple[int, str]]:
 
 
 def _names_differ(written: RawSettings) -> Iterator[Finding]:
-    # Celery identifies a node by name@host; a second one of the same name fights over its control queue.
+    # Two nodes with the same name@host would compete for one control queue.
     yield from _taken_names(written.nodes(), {})
-    own = {name: f"{name}.json, which each cluster has" for name in OWN_PRODUCERS}
+    own = {name: f"the built-in producer of {name}.json" for name in OWN_PRODUCERS}
     yield from _taken_names(written.producers(), own)
 
 
 def _taken_names(
     entries: Iterator[tuple[KeyPath, dict[str, Any]]], taken: dict[str, str]
 ) -> Iterator[Finding]:
-    """Yield the entries with the name of an earlier one, or one of ``taken``, which says by what."""
+    """Yield an error for each name used by an earlier entry or listed in ``taken`` (name -> owner)."""
     for path, entry in entries:
         name = entry.get("name")
         if not isinstance(name, str):
             continue
         if name in taken:
-            yield (*path, "name"), f"{name!r} is taken by {taken[name]}; each needs its own"
-        taken.setdefault(name, spell(path))
+            yield (*path, "name"), f"{name!r} is already used by {taken[name]}: choose a unique name"
+        taken.setdefault(name, format_path(path))
 
 
 def _queues_are_known(written: RawSettings) -> Iterator[Finding]:
@@ -164,12 +160,12 @@ def _queues_are_consumed(written: RawSettings) -> Iterator[Finding]:
     queues = written.queues or {}
     consumed = {queue for _, node in nodes for _, queue in _strings(node, "queues")}
     if consumed - queues.keys():
-        return  # a misspelt name: complained about where it stands
+        return  # Probably a misspelled queue name, which another rule reports.
     for queue in queues:
         if queue not in consumed:
             yield (
                 ("queues", queue),
-                "no worker node takes tasks from this queue. Add it to the `queues` of one, or remove it",
+                "no worker node consumes this queue. Add it to a node's `queues`, or remove it",
             )
 
 
@@ -181,17 +177,17 @@ def _default_queue_is_known(written: RawSettings) -> Iterator[Finding]:
     if "default_queue" in written.raw:
         yield ("default_queue",), f"unknown queue {queue!r}. {hint}"
     else:
-        yield ("queues",), f"default_queue is {queue!r} unless set, and there is no such queue. {hint}"
+        yield ("queues",), f"has no queue {queue!r}: add it, or set default_queue to another. {hint}"
 
 
-def _no_entry_twice(written: RawSettings) -> Iterator[Finding]:
+def _no_duplicates(written: RawSettings) -> Iterator[Finding]:
     for path, entry in (*written.nodes(), *written.producers()):
         for key in ("queues", "hosts", "writable"):
             counts: Counter[str] = Counter()
             for index, value in _strings(entry, key):
                 counts[value] += 1
                 if counts[value] > 1:
-                    yield (*path, key, index), f"{value!r} is there twice"
+                    yield (*path, key, index), f"{value!r} is listed twice"
 
 
 def _hosts_are_workers(written: RawSettings) -> Iterator[Finding]:
@@ -208,7 +204,7 @@ def _hosts_are_workers(written: RawSettings) -> Iterator[Finding]:
             yield (*path, "hosts", index), message
 
 
-def _soft_limit_is_sooner(written: RawSettings) -> Iterator[Finding]:
+def _soft_limit_is_lower(written: RawSettings) -> Iterator[Finding]:
     default = WorkerNode.model_fields["time_limit"].default
     for path, node in written.nodes():
         limits = {"time_limit": default} | profile_defaults(written.raw, node) | node
@@ -224,16 +220,16 @@ def _profiles_agree(written: RawSettings) -> Iterator[Finding]:
         if len(profiles) > 1:
             yield (
                 (*path, "queues"),
-                f"have different profiles ({', '.join(profiles)}): give each a node of its own",
+                f"have different profiles ({', '.join(profiles)}): use a separate node for each profile",
             )
         multiplier = node.get("prefetch_multiplier")
         if profiles == ["long-tasks"] and isinstance(multiplier, int) and multiplier > 1:
             yield (
                 (*path, "prefetch_multiplier"),
-                f"{multiplier} lets tasks wait behind long ones; the profile long-tasks takes just 1",
+                f"must be 1 with the long-tasks profile, got {multiplier}: tasks would wait behind long ones",
             )
-        if profiles == ["long-tasks"] and node.get("most_wait") is not None:
-            yield (*path, "most_wait"), "has no effect: the profile long-tasks takes nothing in advance"
+        if profiles == ["long-tasks"] and node.get("max_wait") is not None:
+            yield (*path, "max_wait"), "has no effect with the long-tasks profile: remove it"
 
 
 def _options_suit_the_pool(written: RawSettings) -> Iterator[Finding]:
@@ -241,11 +237,11 @@ def _options_suit_the_pool(written: RawSettings) -> Iterator[Finding]:
         pool = _pool(node)
         for key in _PREFORK_ONLY:
             if pool != "prefork" and node.get(key) is not None:
-                yield (*path, key), f"only works with the pool prefork, and this node's is {pool}"
+                yield (*path, key), f"requires the prefork pool, but this node uses {pool}"
         if pool == "solo" and node.get("concurrency", "auto") not in ("auto", 1):
-            yield (*path, "concurrency"), "the pool solo runs one task at a time: 1 or auto"
+            yield (*path, "concurrency"), "must be 1 or auto: the solo pool runs one task at a time"
         if pool == "threads" and isinstance(node.get("concurrency"), dict):
-            yield (*path, "concurrency"), "the pool threads has a fixed size: write a number, or auto"
+            yield (*path, "concurrency"), "the threads pool cannot be resized: use a number or auto"
 
 
 def _variables_are_either_secret_or_not(written: RawSettings) -> Iterator[Finding]:
@@ -253,7 +249,7 @@ def _variables_are_either_secret_or_not(written: RawSettings) -> Iterator[Findin
         plain, secret = (settings.get(key) for key in APP_VARIABLES)
         if isinstance(plain, dict) and isinstance(secret, dict):
             for name in plain.keys() & secret.keys():
-                yield (*path, "environment", name), "is among the secrets too: keep one of the two"
+                yield (*path, "environment", name), "is also defined in `secrets`: remove one of the two"
 
 
 def _ports_differ(written: RawSettings) -> Iterator[Finding]:
@@ -264,23 +260,23 @@ def _ports_differ(written: RawSettings) -> Iterator[Finding]:
     for name, port in own.items():
         others = [other for other, number in ports.items() if number == port and other != name]
         if others:
-            yield ("ports", name), f"{port} is the port of {' and '.join(others)} too"
+            yield ("ports", name), f"port {port} is also used by {' and '.join(others)}"
 
 
-#: Settings that mean something with one of the backends only, and what holds with the others.
+#: Backend -> setting that requires it -> explanation for users of other backends.
 _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
     "supervisor": {
-        "home": "elsewhere everything has its usual place",
+        "home": "other backends use fixed paths",
         "bind_address": "hosts listen on their own address (cluster_address in hosts.yml)",
     },
     "systemd": {
-        "client_networks": "a private cluster has no firewall",
-        "rabbitmq_packages": "a private cluster gets its servers from conda-forge",
-        "autoscale": "a private cluster has one host",
-        "firewall": "a private cluster has none",
-        "prometheus": "`make cluster-metrics OUT=` writes what one of your own needs",
-        "logs": "no other has a journal to send",
-        "alerts": "`make cluster-metrics OUT=` writes alerts for a Prometheus of your own",
+        "client_networks": "other backends have no firewall",
+        "rabbitmq_packages": "other backends do not install RabbitMQ with apt on hosts",
+        "autoscale": "other backends run on a single machine",
+        "firewall": "other backends have no firewall",
+        "prometheus": "`make cluster-metrics OUT=DIR` writes a configuration for your own Prometheus",
+        "logs": "other backends have no journal to export",
+        "alerts": "`make cluster-metrics OUT=DIR` writes alert rules for your own Prometheus",
     },
 }
 _NODE_ONLY_WITH_SYSTEMD: Final = ("cpu_affinity", "cpu_quota", "memory_max")
@@ -299,55 +295,55 @@ def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:
         if not isinstance(node.get("concurrency"), dict):
             continue
         if backend == "compose":
-            yield (*path, "concurrency"), "a container has a fixed size: write a number, or auto"
+            yield (*path, "concurrency"), "nodes cannot be resized with Compose: use a number or auto"
         if written.get("celery_settings", str) == "stock":
-            yield (*path, "concurrency"), "no node sizes itself with celery_settings: stock: write a number"
+            yield (*path, "concurrency"), "nodes cannot be resized with celery_settings: stock; use a number"
 
 
 def _one_host_without_systemd(written: RawSettings) -> Iterator[Finding]:
     if written.get("service_backend", str) == "supervisor" and len(written.hosts) > 1:
         yield (
             ("service_backend",),
-            f"supervisor runs a private cluster on one host, not on {', '.join(written.hosts)}: use systemd",
+            f"supervisor supports only one host, but hosts.yml has {', '.join(written.hosts)}: use systemd",
         )
 
 
 def _alerts_have_a_prometheus(written: RawSettings) -> Iterator[Finding]:
     if written.raw.get("alerts") and not written.raw.get("prometheus"):
-        yield ("alerts",), "nothing sends them without `prometheus: true`"
+        yield ("alerts",), "requires `prometheus: true`"
 
 
 def _added_hosts_have_work(written: RawSettings) -> Iterator[Finding]:
     nodes = [node for _, node in written.nodes()]
     if written.raw.get("autoscale") and nodes and all("hosts" in node for node in nodes):
-        yield ("autoscale",), "an added host would run nothing: leave out `hosts` of a worker node"
+        yield ("autoscale",), "an added host would run nothing: remove `hosts` from at least one worker node"
 
 
 def _stock_settings_are_for_drills(written: RawSettings) -> Iterator[Finding]:
     if written.raw.get("celery_settings") == "stock" and written.raw.get("drills") is not True:
         yield (
             ("celery_settings",),
-            "stock loses tasks, and is only for clusters that may be hurt: drills: true, or no-loss",
+            "stock loses tasks and is only for test clusters: set `drills: true`, or use no-loss",
         )
 
 
 def _app_source_exists(written: RawSettings) -> Iterator[Finding]:
     source = written.get("app_source", str)
-    if not source or ":" in source:  # a URL, or what is refused as none
+    if not source or ":" in source:  # URLs are validated by the model.
         return
     location = Path(app_source(source, written.root).location)
     if not location.exists():
-        yield ("app_source",), f"{source!r}: there is no {location}"
+        yield ("app_source",), f"{source!r} not found: {location} does not exist"
     elif location.is_file() and location.suffix != ".whl":
-        yield ("app_source",), f"{source!r} is a file but no wheel (.whl)"
+        yield ("app_source",), f"{source!r} must be a project directory or a wheel (.whl)"
 
 
-def _own_packages_are_there(written: RawSettings) -> Iterator[Finding]:
+def _rabbitmq_packages_exist(written: RawSettings) -> Iterator[Finding]:
     source = written.get("rabbitmq_packages", str)
     if source and not is_apt_source(source):
         folder = written.root / Path(source).expanduser()
         if not any(folder.glob("rabbitmq-server_*.deb")):
-            yield ("rabbitmq_packages",), f"there is no rabbitmq-server_*.deb in {folder}"
+            yield ("rabbitmq_packages",), f"no rabbitmq-server_*.deb found in {folder}"
 
 
 _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
@@ -355,9 +351,9 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _queues_are_known,
     _queues_are_consumed,
     _default_queue_is_known,
-    _no_entry_twice,
+    _no_duplicates,
     _hosts_are_workers,
-    _soft_limit_is_sooner,
+    _soft_limit_is_lower,
     _profiles_agree,
     _options_suit_the_pool,
     _variables_are_either_secret_or_not,
@@ -368,5 +364,5 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _added_hosts_have_work,
     _stock_settings_are_for_drills,
     _app_source_exists,
-    _own_packages_are_there,
+    _rabbitmq_packages_exist,
 )

@@ -1,4 +1,4 @@
-"""What the parts of the inventory's model have in common."""
+"""Base class and helpers for the inventory models."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pydantic import BaseModel, ConfigDict
 
 
 class Model(BaseModel):
-    """A frozen object; values must have their type already, and an unknown key is an error."""
+    """An immutable model that rejects unknown keys and does not coerce types."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, use_attribute_docstrings=True)
 
 
-def nothing_as_empty(value: Any) -> Any:
-    """Return an empty mapping for a key with nothing behind it."""
+def none_as_empty(value: Any) -> Any:
+    """Convert None (a YAML key without a value) to an empty mapping."""
     return {} if value is None else value

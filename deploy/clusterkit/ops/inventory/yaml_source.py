@@ -1,4 +1,4 @@
-"""YAML files read with the place of every key, so that a problem can be told by file and line."""
+"""Read YAML files with the line number of every key, for error messages."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-#: The way from the top of a document to one value: keys of mappings and indexes of lists.
+#: Path from the root of a document to a value: mapping keys and list indexes.
 KeyPath = tuple[str | int, ...]
 
 _STANDARD_TAGS = "tag:yaml.org,2002:"
 _VAULT_HEADER = "$ANSIBLE_VAULT;"
 _OCTAL = re.compile(r"[-+]?0[0-7_]+")
-#: libyaml's parser where PyYAML was built with it: the same nodes, ten times sooner.
+#: libyaml's parser, if PyYAML was built with it, is ten times faster.
 _Loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 class Position(NamedTuple):
-    """A place in a file; ``line`` counts from 1, and 0 means the file as a whole."""
+    """A file and a 1-based line number. Line 0 refers to the whole file."""
 
     file: Path
     line: int = 0
@@ -31,7 +31,7 @@ class Position(NamedTuple):
 
 @dataclass(frozen=True)
 class Problem:
-    """Something wrong at one place, and where that is in the document's own terms."""
+    """An error or warning, with its position in the file and its key path."""
 
     position: Position
     path: KeyPath
@@ -40,17 +40,17 @@ class Problem:
 
 @dataclass(frozen=True)
 class Tagged:
-    """A value with a tag of its own, such as Ansible's ``!vault``, left unread."""
+    """Placeholder for a value with a custom tag, such as Ansible's ``!vault``, which is not parsed."""
 
     tag: str
 
 
 @dataclass(frozen=True)
 class Document:
-    """What one YAML file holds.
+    """A parsed YAML file.
 
-    ``data`` is plain Python; ``positions`` has the line of every key and list item below it.
-    A file that cannot be read has ``problems`` and no data.
+    ``data`` holds plain Python values, and ``positions`` the line of every key and list item.
+    An unreadable file has ``problems`` and no data.
     """
 
     file: Path
@@ -61,9 +61,9 @@ class Document:
 
 
 def read(file: Path) -> Document:
-    """Read ``file``; whatever is wrong with it ends up in the document's ``problems``.
+    """Parse ``file``. Errors are returned in ``Document.problems`` instead of being raised.
 
-    An Ansible vault file is not decrypted: its document is empty and says so.
+    An Ansible Vault file is not decrypted: its document has no data and ``encrypted`` is true.
     """
     try:
         text = file.read_text(encoding="utf-8")
@@ -85,8 +85,8 @@ def read(file: Path) -> Document:
     return Document(file, data, builder.positions, tuple(builder.problems))
 
 
-def spell(path: KeyPath) -> str:
-    """Write a path as people write it: ``worker_nodes[1].concurrency``."""
+def format_path(path: KeyPath) -> str:
+    """Format a key path, such as ``worker_nodes[1].concurrency``."""
     text = ""
     for part in path:
         if isinstance(part, int):
@@ -106,9 +106,9 @@ def _syntax_problem(file: Path, error: yaml.YAMLError) -> Problem:
 
 
 def _other_base(written: str, value: float) -> str:
-    """Return what is wrong with a number that YAML 1.1 reads in another base than people write it in.
+    """Return an error message if YAML 1.1 reads the number in an unexpected base, otherwise "".
 
-    Ansible reads 12:30 in base 60, and a number that begins with 0 in base 8. Nobody writes 0x10 by accident.
+    Ansible reads 12:30 in base 60 and 010 in base 8. Hexadecimal is allowed, since 0x10 is never a typo.
     """
     if ":" in written:
         base, right = "60", value
@@ -116,11 +116,11 @@ def _other_base(written: str, value: float) -> str:
         base, right = "8", int(written.replace("_", ""))
     else:
         return ""
-    return f"{written} is {value} for YAML (base {base}): write {right}, or '{written}' if text is meant"
+    return f"YAML reads {written} as {value} (base {base}): write {right}, or '{written}' for a string"
 
 
 class _Builder:
-    """Turns PyYAML's nodes into plain Python, noting where each came from."""
+    """Converts PyYAML nodes to plain Python values and records their positions."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -132,7 +132,7 @@ class _Builder:
     def build(self, node: yaml.Node, path: KeyPath) -> Any:
         self.positions.setdefault(path, self._position(node))
         if any(node is parent for parent in self._open):
-            self._complain(node, path, "refers to itself")
+            self._report(node, path, "contains an alias of itself")
             return None
         self._open.append(node)
         try:
@@ -150,10 +150,10 @@ class _Builder:
         try:
             value = self._scalars.construct_object(node)
         except (yaml.YAMLError, ValueError) as error:  # such as the date 2025-02-30
-            self._complain(node, path, f"cannot be read as {node.tag.removeprefix(_STANDARD_TAGS)}: {error}")
+            self._report(node, path, f"cannot be read as {node.tag.removeprefix(_STANDARD_TAGS)}: {error}")
             return None
-        if type(value) in {int, float} and (meant := _other_base(node.value, value)):
-            self._complain(node, path, meant)
+        if type(value) in {int, float} and (problem := _other_base(node.value, value)):
+            self._report(node, path, problem)
             return None
         return value
 
@@ -163,7 +163,7 @@ class _Builder:
         try:
             self._scalars.flatten_mapping(node)  # resolves `<<: *anchor`; own keys come after merged ones
         except yaml.YAMLError as error:
-            self._complain(node, path, f"cannot be merged: {getattr(error, 'problem', error)}")
+            self._report(node, path, f"cannot be merged: {getattr(error, 'problem', error)}")
             return result
         for key, key_node, value_node in self._entries(node, path):
             self.positions[*path, key] = self._position(key_node)
@@ -175,8 +175,8 @@ class _Builder:
             if isinstance(key_node, yaml.ScalarNode) and key_node.tag == f"{_STANDARD_TAGS}str":
                 yield key_node.value, key_node, value_node
             else:
-                written = key_node.value if isinstance(key_node, yaml.ScalarNode) else "this"
-                self._complain(key_node, path, f"the key {written} is not text; put it in quotes")
+                key = f"the key {key_node.value}" if isinstance(key_node, yaml.ScalarNode) else "a key"
+                self._report(key_node, path, f"{key} is not a string: put it in quotes")
 
     def _find_duplicates(self, node: yaml.MappingNode, path: KeyPath) -> None:
         first: dict[str, int] = {}
@@ -185,33 +185,33 @@ class _Builder:
                 continue
             key, line = key_node.value, key_node.start_mark.line + 1
             if key in first:
-                self._complain(key_node, (*path, key), f"is there twice; the first is on line {first[key]}")
+                self._report(key_node, (*path, key), f"duplicate key, first defined on line {first[key]}")
             first.setdefault(key, line)
 
-    def _complain(self, node: yaml.Node, path: KeyPath, message: str) -> None:
+    def _report(self, node: yaml.Node, path: KeyPath, message: str) -> None:
         self.problems.append(Problem(self._position(node), path, message))
 
     def _position(self, node: yaml.Node) -> Position:
         return Position(self.file, node.start_mark.line + 1)
 
 
-def say(value: Any) -> str:
-    """Return a YAML value in words: ``the text '8'``."""
+def describe_value(value: Any) -> str:
+    """Describe a YAML value for an error message, such as ``the string '8'``."""
     match value:
         case None:
-            said = "empty"
+            description = "empty"
         case bool():
-            said = "true" if value else "false"
+            description = "true" if value else "false"
         case int() | float():
-            said = f"the number {value}"
+            description = f"the number {value}"
         case str():
-            said = f"the text {value!r}"
+            description = f"the string {value!r}"
         case dict():
-            said = "a mapping"
+            description = "a mapping"
         case list() | tuple():
-            said = "a list"
+            description = "a list"
         case Tagged():
-            said = f"a value tagged {value.tag} (it is not read here)"
+            description = f"a value tagged {value.tag} (tags are not supported here)"
         case _:
-            said = f"a {type(value).__name__}"
-    return said
+            description = f"a {type(value).__name__}"
+    return description

@@ -25,7 +25,7 @@ worker_nodes:
   - {name: slow-2, pool: gevent, queues: [steady], concurrency: 1000}
   - {name: mixed-1, queues: [mixed], concurrency: 1}
   - {name: mixed-2, queues: [mixed], concurrency: 1}
-  - {name: fair-1, queues: [mixed], concurrency: 1, most_wait: 0.02}
-  - {name: fair-2, queues: [mixed], concurrency: 1, most_wait: 0.02}
+  - {name: fair-1, queues: [mixed], concurrency: 1, max_wait: 0.02}
+  - {name: fair-2, queues: [mixed], concurrency: 1, max_wait: 0.02}
   - {name: long, queues: [long]}
   - {name: default, queues: [default], prefetch_multiplier: 2}

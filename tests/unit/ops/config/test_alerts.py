@@ -376,7 +376,7 @@ def test_rules_name_metrics_that_exist_and_labels_that_alerts_have(inventory: In
 
 
 @pytest.mark.parametrize(
-    ("profile", "longest"), [("latency", "65m"), ("throughput", "6m"), ("long-tasks", "1445m")]
+    ("profile", "longest"), [("default", "65m"), ("throughput", "6m"), ("long-tasks", "1445m")]
 )
 def test_a_node_is_stuck_when_its_tasks_should_have_ended(
     inventory: Inventory, profile: str, longest: str

@@ -87,16 +87,19 @@ def test_a_secret_of_alerts_that_is_not_to_be_had_is_told_with_its_place(
 @pytest.mark.parametrize(
     ("written", "complaint"),
     [
-        ("alerts: {webhook: {variable: A}}", "alerts: nothing sends them without `prometheus: true`"),
+        ("alerts: {webhook: {variable: A}}", "alerts: requires `prometheus: true`"),
         (
             "prometheus: true\nalerts: {webhook: https://chat.example.org/hunter2}",
-            "alerts.webhook: has no source.",
+            "alerts.webhook: must name the source of the secret",
         ),
         ("prometheus: true\nalerts: {webhok: {variable: A}}", "unknown key. Did you mean 'webhook'?"),
-        ("prometheus: true\nalerts: {mail_to: a@b.org}", "alerts: mail needs mail_from and mail_server, too"),
+        (
+            "prometheus: true\nalerts: {mail_to: a@b.org}",
+            "alerts: email alerts also require mail_from and mail_server",
+        ),
         (
             "prometheus: true\nalerts: {mail_server: smtp.example.org}",
-            "'smtp.example.org' is no mail server with its port: write smtp.example.org:587",
+            "invalid mail server 'smtp.example.org': use host:port, such as smtp.example.org:587",
         ),
     ],
 )

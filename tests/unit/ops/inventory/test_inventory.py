@@ -1,4 +1,4 @@
-"""A correct inventory becomes a typed cluster; each mistake is refused with file, line and what was meant."""
+"""Loading an inventory: defaults, derived values, and errors with file, line and a suggestion."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_a_private_cluster_of_two_hosts_is_refused(inventory: Inventory) -> None
     inventory.settings(**PRIVATE)
     assert inventory.problems == [
         (
-            "group_vars/all.yml:2: service_backend: supervisor runs a private cluster on one host, not on"
+            "group_vars/all.yml:2: service_backend: supervisor supports only one host, but hosts.yml has"
             " h1, h2: use systemd"
         )
     ]
@@ -178,7 +178,7 @@ def test_later_files_replace_whole_keys_as_ansible_does(inventory: Inventory) ->
     assert inventory.load().queues["cpu"].delivery_limit == 3
     inventory.write("queues: {default: {}, io: {}, cpu: {delivery_limit: 0}}\n", "group_vars/all/20.yml")
     assert inventory.problems == [
-        "group_vars/all/20.yml:1: queues.cpu.delivery_limit: must be at least 1, is 0"
+        "group_vars/all/20.yml:1: queues.cpu.delivery_limit: must be at least 1, got 0"
     ]
 
 
@@ -297,15 +297,15 @@ def test_a_cluster_that_is_not_there_is_named_with_the_likely_one(inventory: Inv
 
 def test_the_cluster_is_named_after_its_directory(inventory: Inventory) -> None:
     renamed = inventory.directory.rename(inventory.directory.parent / "My Cluster")
-    with pytest.raises(InventoryError, match="the directory's name is the cluster's"):
+    with pytest.raises(InventoryError, match="invalid cluster name: rename the directory"):
         load(renamed, inventory.root)
 
 
 # Mistakes in group_vars
 
 
-def why_there_is_no_30_february() -> str:
-    """Return what this Python says; each version has its own words."""
+def invalid_date_message() -> str:
+    """Return the error message for an invalid date, which differs between Python versions."""
     with pytest.raises(ValueError) as caught:
         date(2025, 2, 30)
     return str(caught.value)
@@ -327,6 +327,13 @@ MISTAKES = {
             " drills, celery_settings"
         ),
     ),
+    "an unknown profile": (
+        {"queues": "queues: {default: {profile: troughput}, cpu: {}, io: {}}"},
+        (
+            "3: queues.default.profile: must be one of default, throughput, long-tasks; got 'troughput'."
+            " Did you mean 'throughput'?"
+        ),
+    ),
     "a misspelt key of a queue": (
         {"queues": "queues:\n  default: {}\n  cpu: {delivery_limt: 3}\n  io: {}"},
         "5: queues.cpu.delivery_limt: unknown key. Did you mean 'delivery_limit'?",
@@ -337,31 +344,31 @@ MISTAKES = {
     ),
     "the wrong type": (
         {"stop_timeout": "stop_timeout: soon"},
-        "7: stop_timeout: must be a whole number, not the text 'soon'",
+        "7: stop_timeout: must be an integer, not the string 'soon'",
     ),
     "a number in quotes": (
         {"stop_timeout": 'stop_timeout: "60"'},
-        "7: stop_timeout: must be a whole number, not the text '60': write 60",
+        "7: stop_timeout: must be an integer, not the string '60': write 60",
     ),
     "a number that YAML takes for text": (
         {"stop_timeout": "stop_timeout: 08"},
-        "7: stop_timeout: must be a whole number, not the text '08': write 8",
+        "7: stop_timeout: must be an integer, not the string '08': write 8",
     ),
     "a time for a number of seconds": (
         {"stop_timeout": "stop_timeout: 12:30"},
-        "7: stop_timeout: 12:30 is 750 for YAML (base 60): write 750, or '12:30' if text is meant",
+        "7: stop_timeout: YAML reads 12:30 as 750 (base 60): write 750, or '12:30' for a string",
     ),
     "a number that begins with 0": (
         {"port_base": "port_base: 036000"},
-        "7: port_base: 036000 is 15360 for YAML (base 8): write 36000, or '036000' if text is meant",
+        "7: port_base: YAML reads 036000 as 15360 (base 8): write 36000, or '036000' for a string",
     ),
     "true for a number": (
         {"stop_timeout": "stop_timeout: yes"},
-        "7: stop_timeout: must be a whole number, not true",
+        "7: stop_timeout: must be an integer, not true",
     ),
     "nothing for a number": (
         {"result_expires": "result_expires:"},
-        "7: result_expires: must be a whole number, not empty",
+        "7: result_expires: must be an integer, not empty",
     ),
     "a list for a mapping": (
         {"queues": "queues: [default]"},
@@ -369,79 +376,79 @@ MISTAKES = {
     ),
     "a number for text": (
         {"default_queue": "default_queue: 5"},
-        "7: default_queue: must be text, not the number 5",
+        "7: default_queue: must be a string, not the number 5",
     ),
     "too small a number": (
         {"result_expires": "result_expires: 0"},
-        "7: result_expires: must be at least 1, is 0",
+        "7: result_expires: must be at least 1, got 0",
     ),
-    "a port base that leaves no room": (
+    "a port base that is too high": (
         {"port_base": "port_base: 65000"},
-        "7: port_base: must be at most 64861, is 65000",
+        "7: port_base: must be at most 64861, got 65000",
     ),
     "a port out of range": (
         {"ports": "ports: {flower: 70000}"},
-        "7: ports.flower: must be at most 65535, is 70000",
+        "7: ports.flower: must be at most 65535, got 70000",
     ),
     "a port that another service has": (
         {"ports": "ports: {flower: 5671}"},
-        "7: ports.flower: 5671 is the port of amqp too",
+        "7: ports.flower: port 5671 is also used by amqp",
     ),
     "an app by its file": (
         {"celery_app": "celery_app: tasks/app.py"},
-        "1: celery_app: 'tasks/app.py' names no app. Did you mean 'tasks.app'?",
+        "1: celery_app: invalid app name 'tasks/app.py'. Did you mean 'tasks.app'?",
     ),
     "an app that is no name": (
         {"celery_app": "celery_app: my-company"},
-        "1: celery_app: 'my-company' names no app. Write it as after celery -A",
+        "1: celery_app: invalid app name 'my-company'. Use the value you pass to celery -A",
     ),
     "an outbox that is nowhere": (
         {"celery_app": "celery_app: tasks.app\noutbox: Django"},
-        "2: outbox: 'Django' names no database. Did you mean 'django'?",
+        "2: outbox: invalid outbox database 'Django'. Did you mean 'django'?",
     ),
     "a collector without its scheme": (
         {"celery_app": "celery_app: tasks.app\ntraces: collector:4318"},
-        "2: traces: 'collector:4318' is no URL of a collector: write it as http://collector:4318",
+        "2: traces: invalid collector URL 'collector:4318': use the form http://collector:4318",
     ),
     "logs of a cluster without a journal": (
         {"service_backend": "service_backend: compose\nlogs: http://collector:4318"},
-        "3: logs: only works with service_backend: systemd; no other has a journal to send",
+        "3: logs: only works with service_backend: systemd; other backends have no journal to export",
     ),
     "a collector with a password": (
         {"celery_app": "celery_app: tasks.app\ntraces: https://me:secret@collector"},
-        "2: traces: has a name or password: give the header as OTEL_EXPORTER_OTLP_HEADERS in `secrets`",
+        "2: traces: must not contain credentials: set OTEL_EXPORTER_OTLP_HEADERS in `secrets` instead",
     ),
     "an app that is not there": (
         {"app_source": "app_source: nowhere"},
-        "7: app_source: 'nowhere': there is no {root}/nowhere",
+        "7: app_source: 'nowhere' not found: {root}/nowhere does not exist",
     ),
     "packages of the operator's own that are not there": (
         {"x": "rabbitmq_packages: debs"},
-        "7: rabbitmq_packages: there is no rabbitmq-server_*.deb in {root}/debs",
+        "7: rabbitmq_packages: no rabbitmq-server_*.deb found in {root}/debs",
     ),
     "a file that is no wheel": (
         {"app_source": "app_source: deploy/clusters/test/hosts.yml"},
-        "7: app_source: 'deploy/clusters/test/hosts.yml' is a file but no wheel (.whl)",
+        "7: app_source: 'deploy/clusters/test/hosts.yml' must be a project directory or a wheel (.whl)",
     ),
     "a URL that is not git's": (
         {"app_source": "app_source: https://git.example/app"},
         (
-            "7: app_source: 'https://git.example/app' is no git URL: write git+https://server/project@tag"
+            "7: app_source: invalid git URL 'https://git.example/app': use git+https://server/project@tag"
             " (or git+ssh)"
         ),
     ),
     "git's address for SSH": (
         {"app_source": "app_source: git@git.example:company/app.git"},
         (
-            "7: app_source: 'git@git.example:company/app.git' is no path."
+            "7: app_source: 'git@git.example:company/app.git' is not a path or URL."
             " Did you mean 'git+ssh://git@git.example/company/app.git'?"
         ),
     ),
     "a URL with a password": (
         {"app_source": "app_source: git+https://me:secret@git.example/app"},
         (
-            "7: app_source: has a name or password, which would get into records and onto hosts:"
-            " leave it out. git has it from its credential helper or ~/.netrc"
+            "7: app_source: must not contain credentials, because the URL is recorded and copied to hosts."
+            " Use a git credential helper or ~/.netrc"
         ),
     ),
     "a misspelt part of a git URL": (
@@ -454,15 +461,15 @@ MISTAKES = {
     "a misspelt back end": (
         {"service_backend": "service_backend: systmd"},
         (
-            "2: service_backend: must be one of systemd, supervisor, compose; is 'systmd'."
+            "2: service_backend: must be one of systemd, supervisor, compose; got 'systmd'."
             " Did you mean 'systemd'?"
         ),
     ),
     "an address range that is none": (
         {"client_networks": "client_networks: [10.0.0.1/8]"},
         (
-            "7: client_networks[0]: 10.0.0.1/8 has host bits set: write an address range such as 10.0.0.0/24,"
-            " or one address"
+            "7: client_networks[0]: 10.0.0.1/8 has host bits set: specify a network such as 10.0.0.0/24,"
+            " or a single address"
         ),
     ),
     "a listening address under systemd": (
@@ -474,15 +481,18 @@ MISTAKES = {
     ),
     "a home under systemd": (
         {"service_backend": "service_backend: systemd", "home": "home: here"},
-        "7: home: only works with service_backend: supervisor; elsewhere everything has its usual place",
+        "7: home: only works with service_backend: supervisor; other backends use fixed paths",
     ),
     "a log level in small letters": (
         {"log_level": "log_level: info"},
-        "7: log_level: must be one of DEBUG, INFO, WARNING, ERROR, CRITICAL; is 'info'. Did you mean 'INFO'?",
+        (
+            "7: log_level: must be one of DEBUG, INFO, WARNING, ERROR, CRITICAL; got 'info'."
+            " Did you mean 'INFO'?"
+        ),
     ),
     "no IP address": (
         {"bind_address": "bind_address: everywhere"},
-        "7: bind_address: 'everywhere' is no IP address",
+        "7: bind_address: 'everywhere' is not an IP address",
     ),
     "an unknown default queue": (
         {"default_queue": "default_queue: defualt"},
@@ -490,33 +500,30 @@ MISTAKES = {
     ),
     "a queue that nobody consumes": (
         {"queues": "queues: {default: {}, cpu: {}, io: {}, spare: {}}"},
-        (
-            "3: queues.spare: no worker node takes tasks from this queue."
-            " Add it to the `queues` of one, or remove it"
-        ),
+        ("3: queues.spare: no worker node consumes this queue. Add it to a node's `queues`, or remove it"),
     ),
     "a template": (
         {"log_level": 'log_level: "{{ level }}"'},
-        "7: log_level: is a template; the kit's settings are read as they stand, write the value itself",
+        "7: log_level: Jinja templates are not supported in clusterkit settings: use a literal value",
     ),
     "an encrypted value": (
         {"log_level": "log_level: !vault secret"},
         (
             "7: log_level: must be one of DEBUG, INFO, WARNING, ERROR, CRITICAL;"
-            " is a value tagged !vault (it is not read here)"
+            " got a value tagged !vault (tags are not supported here)"
         ),
     ),
     "a key twice": (
         {"log_level": "log_level: INFO\nlog_level: DEBUG"},
-        "8: log_level: is there twice; the first is on line 7",
+        "8: log_level: duplicate key, first defined on line 7",
     ),
     "a key that is no text": (
         {"x": "on: 5"},
-        "7: the key on is not text; put it in quotes",
+        "7: the key on is not a string: put it in quotes",
     ),
     "a date that is none": (
         {"log_level": "log_level: 2025-02-30"},
-        f"7: log_level: cannot be read as timestamp: {why_there_is_no_30_february()}",
+        f"7: log_level: cannot be read as timestamp: {invalid_date_message()}",
     ),
 }
 
@@ -528,7 +535,7 @@ def test_a_mistake_in_the_settings(inventory: Inventory, replaced: dict[str, str
 
 
 NO_SOURCE = (
-    "has no source. The inventory never holds the value itself: write where it comes from, such as"
+    "must name the source of the secret, not its value. Use"
     " {file: secrets.yml}, {variable: NAME} or {command: pass show NAME}"
 )
 
@@ -538,22 +545,28 @@ NO_SOURCE = (
     [
         (
             "environment: {a-b: x}",
-            "environment.a-b: 'a-b' is no variable's name: letters, digits and _, not beginning with a digit",
+            (
+                "environment.a-b: invalid variable name 'a-b': use letters, digits and _,"
+                " not starting with a digit"
+            ),
         ),
         (
             "environment: {PATH: x}",
-            "environment.PATH: PATH is what the kit gives its services: take another name",
+            "environment.PATH: PATH is reserved by clusterkit: choose another name",
         ),
         (
             "secrets: {CLUSTERKIT_X: {variable: X}}",
-            "secrets.CLUSTERKIT_X: CLUSTERKIT_X is what the kit gives its services: take another name",
+            "secrets.CLUSTERKIT_X: CLUSTERKIT_X is reserved by clusterkit: choose another name",
         ),
         (
             "environment: {PORT: 8080}",
-            "environment.PORT: must be text, not the number 8080: put it in quotes",
+            "environment.PORT: must be a string, not the number 8080: put it in quotes",
         ),
-        ("environment: {DEBUG: no}", "environment.DEBUG: must be text, not false: put it in quotes"),
-        ('environment: {A: "x\\0"}', "environment.A: holds a NUL, which no environment variable can"),
+        ("environment: {DEBUG: no}", "environment.DEBUG: must be a string, not false: put it in quotes"),
+        (
+            'environment: {A: "x\\0"}',
+            "environment.A: contains a NUL character, which is not allowed in environment variables",
+        ),
         ("secrets: {TOKEN: hunter2}", f"secrets.TOKEN: {NO_SOURCE}"),
         ("secrets: {TOKEN: }", f"secrets.TOKEN: {NO_SOURCE}"),
         ("secrets: {TOKEN: {}}", f"secrets.TOKEN: {NO_SOURCE}"),
@@ -567,7 +580,7 @@ NO_SOURCE = (
         ),
         (
             "secrets: {TOKEN: {variable: A}}\nenvironment: {TOKEN: x}",
-            "environment.TOKEN: is among the secrets too: keep one of the two",
+            "environment.TOKEN: is also defined in `secrets`: remove one of the two",
         ),
     ],
 )
@@ -583,11 +596,11 @@ def test_a_mistake_in_the_apps_variables(inventory: Inventory, written: str, pro
         ("before_relase: [a]", "hooks.before_relase: unknown key. Did you mean 'before_release'?"),
         (
             "before_release: [a, ' ']",
-            "hooks.before_release[1]: is empty: write a command, or remove the entry",
+            "hooks.before_release[1]: is empty: specify a command, or remove the entry",
         ),
-        ("on_failure: python -m x", "hooks.on_failure: must be a list, not the text 'python -m x'"),
-        ("notify: [yes]", "hooks.notify[0]: must be text, not true"),
-        ("time_limit: 0", "hooks.time_limit: must be at least 1, is 0"),
+        ("on_failure: python -m x", "hooks.on_failure: must be a list, not the string 'python -m x'"),
+        ("notify: [yes]", "hooks.notify[0]: must be a string, not true"),
+        ("time_limit: 0", "hooks.time_limit: must be at least 1, got 0"),
     ],
 )
 def test_a_mistake_in_the_hooks(inventory: Inventory, written: str, problem: str) -> None:
@@ -616,8 +629,8 @@ def test_the_apps_variables_and_hooks_may_look_like_templates_and_are_not_handed
     assert "{{" not in json.dumps(cluster.to_ansible())
 
 
-NO_PATH = "is no absolute path of letters, digits and ./+@,=~-_: write one such as /srv/reports"
-THE_SYSTEMS = "is the system's: name a directory of the app, such as /srv/reports"
+NO_PATH = "must be an absolute path of letters, digits and ./+@,=~-_, such as /srv/reports"
+SYSTEM_DIRECTORY = "is a system directory: use a dedicated one, such as /srv/reports"
 
 
 @pytest.mark.parametrize(
@@ -625,13 +638,13 @@ THE_SYSTEMS = "is the system's: name a directory of the app, such as /srv/report
     [
         ("writable: [reports]", f"writable[0]: 'reports' {NO_PATH}"),
         ("writable: [/srv/../etc]", f"writable[0]: '/srv/../etc' {NO_PATH}"),
-        ("writable: [/srv/reports, /]", f"writable[1]: '/' {THE_SYSTEMS}"),
-        ("writable: [/etc/ssl]", f"writable[0]: '/etc/ssl' {THE_SYSTEMS}"),
-        ("writable: [/srv/]", f"writable[0]: '/srv/' {THE_SYSTEMS}"),
+        ("writable: [/srv/reports, /]", f"writable[1]: '/' {SYSTEM_DIRECTORY}"),
+        ("writable: [/etc/ssl]", f"writable[0]: '/etc/ssl' {SYSTEM_DIRECTORY}"),
+        ("writable: [/srv/]", f"writable[0]: '/srv/' {SYSTEM_DIRECTORY}"),
         (
             "system_packages: [libpq5=15.1]",
             (
-                "system_packages[0]: 'libpq5=15.1' is no package's name: write it as apt has it,"
+                "system_packages[0]: invalid package name 'libpq5=15.1': use the apt package name,"
                 " without a version"
             ),
         ),
@@ -661,23 +674,26 @@ def test_a_node_may_write_to_its_own_directories_and_to_those_of_all(inventory: 
 def test_a_bad_queue_name(inventory: Inventory, name: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{}}, io: {{}}, '{name}': {{}}}}")
     assert inventory.problems[0] == (
-        f"group_vars/all.yml:3: queues.{name}: {name!r} is no name: at most 40 lower-case letters,"
-        " digits, - and _, beginning with a letter"
+        f"group_vars/all.yml:3: queues.{name}: invalid name {name!r}: use up to 40 of a-z, 0-9, - and _,"
+        " starting with a letter"
     )
 
 
 @pytest.mark.parametrize("name", ["celeryev", "celery_delayed_3", "celery_delayed_delivery"])
 def test_a_queue_name_that_celery_uses_itself(inventory: Inventory, name: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{}}, io: {{}}, {name}: {{}}}}")
-    assert f"group_vars/all.yml:3: queues.{name}: {name!r} is a name Celery uses itself" in inventory.problems
+    assert (
+        f"group_vars/all.yml:3: queues.{name}: {name!r} is reserved by Celery: choose another name"
+        in inventory.problems
+    )
 
 
 def test_what_is_required_is_named(inventory: Inventory) -> None:
     inventory.write("stop_timeout: 5\n")
     assert inventory.problems == [
-        "group_vars/all.yml: celery_app: is required and missing",
-        "group_vars/all.yml: queues: is required and missing",
-        "group_vars/all.yml: worker_nodes: is required and missing",
+        "group_vars/all.yml: celery_app: is required but missing",
+        "group_vars/all.yml: queues: is required but missing",
+        "group_vars/all.yml: worker_nodes: is required but missing",
     ]
 
 
@@ -685,7 +701,7 @@ def test_a_default_queue_that_is_only_implied_is_checked_too(inventory: Inventor
     inventory.write("celery_app: a:b\nqueues: {cpu: {}}\nworker_nodes: [{name: n, queues: [cpu]}]\n")
     assert inventory.problems == [
         (
-            "group_vars/all.yml:2: queues: default_queue is 'default' unless set, and there is no such queue."
+            "group_vars/all.yml:2: queues: has no queue 'default': add it, or set default_queue to another."
             " Queues: cpu"
         )
     ]
@@ -695,7 +711,7 @@ def test_a_default_queue_that_is_only_implied_is_checked_too(inventory: Inventor
 
 
 NODE = "queues: [cpu, io, default]"
-NO_CONCURRENCY = "must be auto, a whole number of at least 1, or bounds such as {min: 2, max: 16}"
+NO_CONCURRENCY = "must be auto, an integer of at least 1, or bounds such as {min: 2, max: 16}"
 NODE_MISTAKES = {
     "a misspelt key": (
         f"name: n, {NODE}, concurrncy: 5",
@@ -707,7 +723,7 @@ NODE_MISTAKES = {
     ),
     "a concurrency that is neither": (
         f"name: n, {NODE}, concurrency: all",
-        f"concurrency: {NO_CONCURRENCY}, not the text 'all'",
+        f"concurrency: {NO_CONCURRENCY}, not the string 'all'",
     ),
     "an unknown queue": (
         "name: n, queues: [cpuu, io, default]",
@@ -719,27 +735,27 @@ NODE_MISTAKES = {
     ),
     "a queue twice": (
         "name: n, queues: [cpu, io, default, io]",
-        "queues[3]: 'io' is there twice",
+        "queues[3]: 'io' is listed twice",
     ),
     "a misspelt pool": (
         f"name: n, {NODE}, pool: geven",
-        "pool: must be one of prefork, threads, gevent, eventlet, solo; is 'geven'. Did you mean 'gevent'?",
+        "pool: must be one of prefork, threads, gevent, eventlet, solo; got 'geven'. Did you mean 'gevent'?",
     ),
     "a pool that Celery does not have": (
         f"name: n, {NODE}, pool: xyz",
-        "pool: must be one of prefork, threads, gevent, eventlet, solo; is 'xyz'",
+        "pool: must be one of prefork, threads, gevent, eventlet, solo; got 'xyz'",
     ),
     "a bad name": (
         f"name: my node, {NODE}",
-        "name: 'my node' is no name: at most 40 lower-case letters, digits, - and _, beginning with a letter",
+        "name: invalid name 'my node': use up to 40 of a-z, 0-9, - and _, starting with a letter",
     ),
-    "a name that is a number": (f"name: 5, {NODE}", "name: must be text, not the number 5"),
+    "a name that is a number": (f"name: 5, {NODE}", "name: must be a string, not the number 5"),
     "an unknown host": (
         f"name: n, {NODE}, hosts: [h3]",
         "hosts[0]: unknown host 'h3'. Hosts in workers: h1, h2",
     ),
-    "a host twice": (f"name: n, {NODE}, hosts: [h1, h1]", "hosts[1]: 'h1' is there twice"),
-    "no hosts": (f"name: n, {NODE}, hosts: []", "hosts: is empty; it needs at least one entry"),
+    "a host twice": (f"name: n, {NODE}, hosts: [h1, h1]", "hosts[1]: 'h1' is listed twice"),
+    "no hosts": (f"name: n, {NODE}, hosts: []", "hosts: is empty; add at least one entry"),
     "a soft limit above the hard one": (
         f"name: n, {NODE}, time_limit: 60, soft_time_limit: 60",
         "soft_time_limit: 60 s must be below time_limit (60 s)",
@@ -750,27 +766,27 @@ NODE_MISTAKES = {
     ),
     "a number of seconds with a unit": (
         f"name: n, {NODE}, time_limit: 1h",
-        "time_limit: must be a whole number, not the text '1h'",
+        "time_limit: must be an integer, not the string '1h'",
     ),
     "a part of a second with a unit": (
-        f"name: n, {NODE}, most_wait: 100ms",
-        "most_wait: must be a number, not the text '100ms'",
+        f"name: n, {NODE}, max_wait: 100ms",
+        "max_wait: must be a number, not the string '100ms'",
     ),
     "an option of prefork for threads": (
         f"name: n, {NODE}, pool: threads, max_tasks_per_child: 10",
-        "max_tasks_per_child: only works with the pool prefork, and this node's is threads",
+        "max_tasks_per_child: requires the prefork pool, but this node uses threads",
     ),
     "another option of prefork for gevent": (
         f"name: n, {NODE}, pool: gevent, max_memory_per_child: 10M",
-        "max_memory_per_child: only works with the pool prefork, and this node's is gevent",
+        "max_memory_per_child: requires the prefork pool, but this node uses gevent",
     ),
     "a concurrency for solo": (
         f"name: n, {NODE}, pool: solo, concurrency: 2",
-        "concurrency: the pool solo runs one task at a time: 1 or auto",
+        "concurrency: must be 1 or auto: the solo pool runs one task at a time",
     ),
     "bounds without a largest size": (
         f"name: n, {NODE}, concurrency: {{min: 2}}",
-        "concurrency.max: is required and missing",
+        "concurrency.max: is required but missing",
     ),
     "a misspelt bound": (
         f"name: n, {NODE}, concurrency: {{max: 4, target_wat: 5}}",
@@ -778,15 +794,15 @@ NODE_MISTAKES = {
     ),
     "bounds in the wrong order": (
         f"name: n, {NODE}, concurrency: {{min: 5, max: 4}}",
-        "concurrency: min (5) is above max (4)",
+        "concurrency: min (5) must not exceed max (4)",
     ),
     "bounds for threads": (
         f"name: n, {NODE}, pool: threads, concurrency: {{max: 4}}",
-        "concurrency: the pool threads has a fixed size: write a number, or auto",
+        "concurrency: the threads pool cannot be resized: use a number or auto",
     ),
     "no prefetching at all": (
         f"name: n, {NODE}, prefetch_multiplier: 0",
-        "prefetch_multiplier: must be at least 1, is 0",
+        "prefetch_multiplier: must be at least 1, got 0",
     ),
 }
 
@@ -800,8 +816,8 @@ def test_a_mistake_in_a_worker_node(inventory: Inventory, node: str, problem: st
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ("service_backend: compose", "a container has a fixed size"),
-        ("celery_settings: stock\ndrills: true", "no node sizes itself with celery_settings: stock"),
+        ("service_backend: compose", "nodes cannot be resized with Compose"),
+        ("celery_settings: stock\ndrills: true", "nodes cannot be resized with celery_settings: stock"),
     ],
 )
 def test_bounds_are_refused_where_nothing_would_size_the_node(
@@ -810,7 +826,7 @@ def test_bounds_are_refused_where_nothing_would_size_the_node(
     inventory.nodes(f"name: n, {NODE}, concurrency: {{max: 4}}")
     text = (inventory.directory / "group_vars/all.yml").read_text()
     inventory.write(text.replace("service_backend: systemd", settings))
-    assert any(f"worker_nodes[0].concurrency: {problem}" in said for said in inventory.problems)
+    assert any(f"worker_nodes[0].concurrency: {problem}" in line for line in inventory.problems)
 
 
 def test_a_node_gives_nothing_back_to_a_queue_whose_messages_would_die_of_it(inventory: Inventory) -> None:
@@ -826,15 +842,16 @@ def test_a_node_gets_what_the_profile_of_its_queues_says(inventory: Inventory) -
     found = [
         (cluster.profile_of(node), node.prefetch_multiplier, node.time_limit) for node in cluster.worker_nodes
     ]
-    assert found == [("throughput", 60, 60), ("long-tasks", 1, 86_400), ("latency", 1, 3_600)]
-    assert [node["profile"] for node in cluster.to_ansible()["worker_nodes"]] == [name for name, *_ in found]
+    assert found == [("throughput", 60, 60), ("long-tasks", 1, 86_400), ("default", 1, 3_600)]
+    rendered = [node["profile"] for node in cluster.to_ansible()["worker_nodes"]]
+    assert rendered == ["throughput", "long-tasks", "latency"], "older releases reject the name `default`"
 
 
 def test_what_the_inventory_says_of_a_node_is_more_than_its_profile(inventory: Inventory) -> None:
     inventory.profiled(
         "name: a, queues: [cpu], prefetch_multiplier: 8, time_limit: 7", "name: b, queues: [io, default]"
     )
-    assert "worker_nodes[1].queues: have different profiles (long-tasks, latency)" in inventory.problems[0]
+    assert "worker_nodes[1].queues: have different profiles (long-tasks, default)" in inventory.problems[0]
 
 
 @pytest.mark.parametrize(
@@ -843,17 +860,20 @@ def test_what_the_inventory_says_of_a_node_is_more_than_its_profile(inventory: I
         (
             "queues: [cpu, default]",
             "queues: [io]",
-            "queues: have different profiles (throughput, latency): give each a node of its own",
+            "queues: have different profiles (throughput, default): use a separate node for each profile",
         ),
         (
             "queues: [cpu]",
             "queues: [io], prefetch_multiplier: 2",
-            "prefetch_multiplier: 2 lets tasks wait behind long ones; the profile long-tasks takes just 1",
+            (
+                "prefetch_multiplier: must be 1 with the long-tasks profile, got 2:"
+                " tasks would wait behind long ones"
+            ),
         ),
         (
             "queues: [cpu]",
-            "queues: [io], most_wait: 0.5",
-            "most_wait: has no effect: the profile long-tasks takes nothing in advance",
+            "queues: [io], max_wait: 0.5",
+            "max_wait: has no effect with the long-tasks profile: remove it",
         ),
         (
             "queues: [cpu], soft_time_limit: 60",
@@ -872,19 +892,22 @@ def test_what_contradicts_a_profile_is_refused(inventory: Inventory, cpu: str, i
     ("producer", "problem"),
     [
         ("name: web, queues: [cqu]", "producers[0].queues[0]: unknown queue 'cqu'. Did you mean 'cpu'?"),
-        ("name: web, queues: [cpu, cpu]", "producers[0].queues[1]: 'cpu' is there twice"),
+        ("name: web, queues: [cpu, cpu]", "producers[0].queues[1]: 'cpu' is listed twice"),
         ("name: web, revok: true", "producers[0].revok: unknown key. Did you mean 'revoke'?"),
-        ("name: web, results: maybe", "producers[0].results: must be true or false, not the text 'maybe'"),
+        ("name: web, results: maybe", "producers[0].results: must be true or false, not the string 'maybe'"),
         (
             "name: Web App",
             (
-                "producers[0].name: 'Web App' is no name: at most 40 lower-case letters, digits, - and _,"
-                " beginning with a letter"
+                "producers[0].name: invalid name 'Web App': use up to 40 of a-z, 0-9, - and _,"
+                " starting with a letter"
             ),
         ),
         (
             "name: client",
-            "producers[0].name: 'client' is taken by client.json, which each cluster has; each needs its own",
+            (
+                "producers[0].name: 'client' is already used by the built-in producer of client.json:"
+                " choose a unique name"
+            ),
         ),
     ],
     ids=["unknown queue", "a queue twice", "misspelt key", "no yes or no", "bad name", "a name of the kit's"],
@@ -897,14 +920,17 @@ def test_a_mistake_in_a_producer(inventory: Inventory, producer: str, problem: s
 def test_two_producers_of_one_name(inventory: Inventory) -> None:
     inventory.settings(producers="producers:\n  - {name: web}\n  - {name: web, revoke: true}")
     assert inventory.problems == [
-        "group_vars/all.yml:9: producers[1].name: 'web' is taken by producers[0]; each needs its own"
+        "group_vars/all.yml:9: producers[1].name: 'web' is already used by producers[0]: choose a unique name"
     ]
 
 
 def test_two_nodes_of_one_name(inventory: Inventory) -> None:
     inventory.nodes(f"name: n, {NODE}", "name: n, queues: [io]")
     assert inventory.problems == [
-        "group_vars/all.yml:6: worker_nodes[1].name: 'n' is taken by worker_nodes[0]; each needs its own"
+        (
+            "group_vars/all.yml:6: worker_nodes[1].name: 'n' is already used by worker_nodes[0]:"
+            " choose a unique name"
+        )
     ]
 
 
@@ -927,7 +953,7 @@ def test_a_host_that_is_no_worker(inventory: Inventory) -> None:
 
 def test_a_cluster_without_worker_nodes(inventory: Inventory) -> None:
     inventory.write("celery_app: a:b\nqueues: {default: {}}\nworker_nodes: []\n")
-    assert inventory.problems == ["group_vars/all.yml:3: worker_nodes: is empty; it needs at least one entry"]
+    assert inventory.problems == ["group_vars/all.yml:3: worker_nodes: is empty; add at least one entry"]
 
 
 def test_worker_nodes_that_are_no_list(inventory: Inventory) -> None:
@@ -938,15 +964,15 @@ def test_worker_nodes_that_are_no_list(inventory: Inventory) -> None:
 def test_a_node_without_queues(inventory: Inventory) -> None:
     inventory.nodes(f"name: a, {NODE}", "name: b, queues: []", "name: c")
     assert inventory.problems == [
-        "group_vars/all.yml:6: worker_nodes[1].queues: is empty; it needs at least one entry",
-        "group_vars/all.yml:7: worker_nodes[2].queues: is required and missing",
+        "group_vars/all.yml:6: worker_nodes[1].queues: is empty; add at least one entry",
+        "group_vars/all.yml:7: worker_nodes[2].queues: is required but missing",
     ]
 
 
 def test_a_node_that_is_no_mapping_is_told_once(inventory: Inventory) -> None:
     inventory.write("celery_app: a:b\nqueues: {default: {}}\nworker_nodes:\n  - cpu\n")
     assert inventory.problems == [
-        "group_vars/all.yml:4: worker_nodes[0]: must be a mapping, not the text 'cpu'"
+        "group_vars/all.yml:4: worker_nodes[0]: must be a mapping, not the string 'cpu'"
     ]
 
 
@@ -961,7 +987,7 @@ def test_all_problems_of_all_files_are_told_at_once(inventory: Inventory) -> Non
         ["group_vars/all.yml:6", "worker_nodes[1].name"],
         [
             "hosts.yml",
-            "the group workers is missing; a cluster has brokers, results, workers, schedulers, monitors",
+            "the group workers is missing; a cluster needs brokers, results, workers, schedulers, monitors",
         ],
         ["hosts.yml:3", "worker"],
     ]
@@ -1025,7 +1051,7 @@ def test_the_pool_eventlet_is_taken_with_a_warning_that_names_its_successor(inve
 # Mistakes in hosts.yml and around it
 
 
-NO_WORKERS = "the group workers is missing; a cluster has brokers, results, workers, schedulers, monitors"
+NO_WORKERS = "the group workers is missing; a cluster needs brokers, results, workers, schedulers, monitors"
 HOSTS_MISTAKES = {
     "a misspelt group": (
         ("workers:", "wrokers:"),
@@ -1044,12 +1070,7 @@ HOSTS_MISTAKES = {
     ),
     "a list of hosts": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: [h1]}"),
-        [
-            (
-                "hosts.yml:5: monitors.hosts: must be a mapping:"
-                " each of the hosts is a key (`name:`, without a dash)"
-            )
-        ],
+        [("hosts.yml:5: monitors.hosts: must be a mapping: write each entry as `name:`, without a dash")],
     ),
     "a misspelt section": (
         ("monitors: {hosts:", "monitors: {host:"),
@@ -1061,36 +1082,31 @@ HOSTS_MISTAKES = {
     ),
     "an even number of brokers": (
         ("brokers: {hosts: {h1: }}", "brokers: {hosts: {h1: , h2: }}"),
-        ["hosts.yml:1: brokers: has 2 hosts (h1, h2), must have 1 or 3 or 5 or 7: they decide by majority"],
+        ["hosts.yml:1: brokers: has 2 hosts (h1, h2), but a quorum needs 1 or 3 or 5 or 7"],
     ),
     "an even number of result stores": (
         ("results: {hosts: {h1: }}", "results: {hosts: {'h[1:2]': }}"),
-        ["hosts.yml:2: results: has 2 hosts (h1, h2), must have 1 or 3 or 5: they decide by majority"],
+        ["hosts.yml:2: results: has 2 hosts (h1, h2), but a quorum needs 1 or 3 or 5"],
     ),
     "a bad host name": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: {'h1:22': }}"),
         [
             (
-                "hosts.yml:5: monitors.hosts.h1:22: is no host name: letters, digits, dots, - and _"
-                " (a range is written h[1:3])"
+                "hosts.yml:5: monitors.hosts.h1:22: invalid host name: use letters, digits, dots, - and _,"
+                " or a range such as h[1:3]"
             )
         ],
     ),
     "a range backwards": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: {'h[3:1]': }}"),
-        [
-            (
-                "hosts.yml:5: monitors.hosts.h[3:1]: stands for 0 hosts; a range is written h[1:3],"
-                " the lower end first"
-            )
-        ],
+        [("hosts.yml:5: monitors.hosts.h[3:1]: expands to 0 hosts: use an ascending range such as h[1:3]")],
     ),
     "a range of letters": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: {'h[a:c]': }}"),
         [
             (
-                "hosts.yml:5: monitors.hosts.h[a:c]: is no host name: letters, digits, dots, - and _"
-                " (a range is written h[1:3])"
+                "hosts.yml:5: monitors.hosts.h[a:c]: invalid host name: use letters, digits, dots, - and _,"
+                " or a range such as h[1:3]"
             )
         ],
     ),
@@ -1098,8 +1114,8 @@ HOSTS_MISTAKES = {
         ("h2: {ansible_host: 192.0.2.2}", "h2: {concurrency: 5}"),
         [
             (
-                "hosts.yml:3: workers.hosts.h2.concurrency: has no effect in hosts.yml: the kit's settings"
-                " belong in group_vars/all.yml, only ansible_* variables may stand here"
+                "hosts.yml:3: workers.hosts.h2.concurrency: has no effect in hosts.yml: only ansible_*"
+                " variables are allowed here. Move it to group_vars/all.yml"
             )
         ],
     ),
@@ -1107,8 +1123,8 @@ HOSTS_MISTAKES = {
         ("h2: {ansible_host: 192.0.2.2}", "h2: {ansible_host: 192.0.2.2, ansible_password: 0123}"),
         [
             (
-                "hosts.yml:3: workers.hosts.h2.ansible_password: 0123 is 83 for YAML (base 8):"
-                " write 123, or '0123' if text is meant"
+                "hosts.yml:3: workers.hosts.h2.ansible_password: YAML reads 0123 as 83 (base 8):"
+                " write 123, or '0123' for a string"
             )
         ],
     ),
@@ -1142,7 +1158,7 @@ def test_a_mistake_in_the_hosts(inventory: Inventory, change: tuple[str, str], p
 
 def test_an_inventory_without_hosts(inventory: Inventory) -> None:
     inventory.hosts("")
-    assert inventory.problems == ["hosts.yml: names no groups"]
+    assert inventory.problems == ["hosts.yml: defines no groups"]
     inventory.hosts("- a\n")
     assert inventory.problems == ["hosts.yml: must be a mapping of groups"]
     (inventory.directory / "hosts.yml").unlink()
@@ -1151,7 +1167,7 @@ def test_an_inventory_without_hosts(inventory: Inventory) -> None:
 
 def test_an_inventory_without_settings(inventory: Inventory) -> None:
     (inventory.directory / "group_vars" / "all.yml").unlink()
-    assert inventory.problems == ["group_vars/all.yml: there is no such file"]
+    assert inventory.problems == ["group_vars/all.yml: file not found: create it with the cluster's settings"]
     inventory.write("- a\n")
     assert inventory.problems == ["group_vars/all.yml: must be a mapping: `key: value` lines"]
 
@@ -1170,8 +1186,7 @@ def test_settings_in_a_place_the_kit_does_not_read(inventory: Inventory) -> None
     inventory.write("ansible_user: admin\nstop_timeout: 5\n", "group_vars/workers.yml")
     inventory.write("port_base: 5000\n", "host_vars/h1/main.yml")
     effect = (
-        "has no effect in this file: the kit's settings belong in group_vars/all.yml,"
-        " only ansible_* variables may stand here"
+        "has no effect in this file: only ansible_* variables are allowed here. Move it to group_vars/all.yml"
     )
     assert inventory.problems == [
         f"group_vars/workers.yml:2: stop_timeout: {effect}",
@@ -1185,16 +1200,13 @@ def test_a_second_inventory_file_that_only_ansible_would_read(inventory: Invento
     assert inventory.load()
     inventory.write("workers: {}\n", "more.yml")
     assert inventory.problems == [
-        "more.yml: Ansible would read this as part of the inventory, the kit reads only hosts.yml"
+        "more.yml: Ansible would read this file, but clusterkit reads only hosts.yml: move it away"
     ]
 
 
 def test_settings_of_which_ansible_would_read_only_half(inventory: Inventory) -> None:
     inventory.write("log_level: DEBUG\n", "group_vars/all/main.yml")
-    assert (
-        "group_vars/all.yml: Ansible reads only all of the two: move the settings together"
-        in inventory.problems
-    )
+    assert "group_vars/all.yml: is ignored because group_vars/all exists: merge the two" in inventory.problems
 
 
 def test_a_vault_is_passed_over_with_a_warning(inventory: Inventory) -> None:
@@ -1204,8 +1216,8 @@ def test_a_vault_is_passed_over_with_a_warning(inventory: Inventory) -> None:
     inventory.write("$ANSIBLE_VAULT;1.1;AES256\n6162\n", "group_vars/all/vault.yml")
     assert inventory.load().warnings == (
         (
-            "deploy/clusters/test/group_vars/all/vault.yml: is encrypted and not read;"
-            " the kit's settings must not be in it"
+            "deploy/clusters/test/group_vars/all/vault.yml: is encrypted and was skipped;"
+            " keep clusterkit settings out of it"
         ),
     )
 
@@ -1237,8 +1249,8 @@ def test_what_an_operator_types_names_the_cluster_unless_it_is_the_usual_one(
     assert lab.make("submit", TASK="t", ARGS="[1, 2]") == "make submit CLUSTER=example TASK=t ARGS='[1, 2]'"
     elsewhere = inventory.load()
     assert elsewhere.make("cluster-up") == f"make cluster-up CLUSTER={elsewhere.typed}"
-    advice = "mend it; make cluster-logs SERVICE=rabbitmq, then make cluster-up CLUSTER=example"
+    advice = "fix it; make cluster-logs SERVICE=rabbitmq, then make cluster-up CLUSTER=example"
     assert lab.named(advice) == (
-        "mend it; make cluster-logs CLUSTER=example SERVICE=rabbitmq, then make cluster-up CLUSTER=example"
+        "fix it; make cluster-logs CLUSTER=example SERVICE=rabbitmq, then make cluster-up CLUSTER=example"
     )
     assert load("local", ROOT).named(advice) == advice

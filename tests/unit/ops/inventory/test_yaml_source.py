@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from clusterkit.ops.inventory.yaml_source import Position, Tagged, read, spell
+from clusterkit.ops.inventory.yaml_source import Position, Tagged, format_path, read
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -56,12 +56,12 @@ def test_values_have_the_types_ansible_gives_them(file: Path) -> None:
             3,
             "not valid YAML: did not find expected ',' or ']' (while parsing a flow sequence)",
         ),
-        ("a: 1\na: 2\n", 2, "is there twice; the first is on line 1"),
+        ("a: 1\na: 2\n", 2, "duplicate key, first defined on line 1"),
         ("a: *nowhere\n", 1, "not valid YAML: found undefined alias"),
-        ("a: &a [*a]\n", 1, "refers to itself"),
+        ("a: &a [*a]\n", 1, "contains an alias of itself"),
         ("a: {<<: 5}\n", 1, "cannot be merged: expected a mapping or list of mappings for merging"),
-        ("5: x\n", 1, "the key 5 is not text; put it in quotes"),
-        ("[a]: x\n", 1, "the key this is not text; put it in quotes"),
+        ("5: x\n", 1, "the key 5 is not a string: put it in quotes"),
+        ("[a]: x\n", 1, "a key is not a string: put it in quotes"),
         ("a: 1\n---\nb: 2\n", 2, "not valid YAML: but found another document"),
     ],
 )
@@ -90,5 +90,5 @@ def test_an_encrypted_file_says_so(file: Path) -> None:
 
 
 def test_a_path_is_written_as_people_write_it() -> None:
-    assert spell(("worker_nodes", 1, "queues", 0)) == "worker_nodes[1].queues[0]"
-    assert spell(()) == ""
+    assert format_path(("worker_nodes", 1, "queues", 0)) == "worker_nodes[1].queues[0]"
+    assert format_path(()) == ""

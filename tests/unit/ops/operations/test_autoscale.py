@@ -82,7 +82,7 @@ def test_nothing_else_in_the_inventory_may_name_an_added_host(inventory: Invento
     inventory.nodes("name: cpu, queues: [cpu, io, default], hosts: [auto1]")
     of_node, of_host = inventory.problems
     assert of_node.startswith("group_vars/all.yml:5: worker_nodes[0].hosts")
-    assert of_host.startswith("scaled-hosts.yml:4: workers.hosts.h2: may be removed at any time")
+    assert of_host.startswith("scaled-hosts.yml:4: workers.hosts.h2: an autoscaled host must be only in")
 
 
 def test_a_misspelt_key_and_hosts_without_work_are_refused(inventory: Inventory) -> None:

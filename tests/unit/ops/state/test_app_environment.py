@@ -101,7 +101,7 @@ def test_all_that_is_missing_is_told_at_once_with_its_place(
         ("OTHER: hunter2", "secrets.yml has no value for it: add it there"),
         ("hunter2", "has no `NAME: value` lines in YAML"),
         ("hunter2: [", "has no `NAME: value` lines in YAML"),
-        ("DATABASE: hunter2\\0", "holds a NUL"),
+        ("DATABASE: hunter2\\0", "contains a NUL"),
         (f"DATABASE: {'hunter2' * 20_000}", "the variables of worker-io are too long together"),
     ],
 )

@@ -1,0 +1,191 @@
+"""A validated cluster: settings, hosts and the values derived from them."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from shlex import quote
+from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+
+from pydantic import Field
+
+from clusterkit.ops.inventory.app_variables import (
+    APP_VARIABLES,
+)
+from clusterkit.ops.inventory.model.app import AppSource, app_source
+from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
+from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS, Settings
+from clusterkit.ops.inventory.strict import Model
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime._config.profiles import LEAST_DELIVERY_LIMIT
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model.workers import WorkerNode
+
+Group = Literal["brokers", "results", "workers", "schedulers", "monitors"]
+GROUPS: Final[tuple[Group, ...]] = get_args(Group)
+
+#: Matches a make command that has no CLUSTER= argument, inside a sentence.
+_MAKE_WITHOUT_CLUSTER: Final = re.compile(
+    r"\bmake ((?:cluster|broker|queue|dlq)-[a-z]+)\b(?![^;,()]*\bCLUSTER=)"
+)
+
+#: Default `stop_timeout` without systemd, in seconds. Short, because a user waits at the terminal.
+LOCAL_STOP_TIMEOUT: Final = 60
+#: Seconds added to a node's `time_limit` to get its default `stop_timeout`.
+STOP_MARGIN: Final = 30
+#: Top-level domain of cluster-internal names, reserved for private use (ICANN, 2024).
+INTERNAL_DOMAIN: Final = "internal"
+
+
+class Host(Model):
+    """One machine of the inventory."""
+
+    name: str
+    """Host name in the inventory."""
+    groups: tuple[Group, ...]
+    """Groups the host belongs to."""
+    address: str
+    """Address for other hosts and clients: `cluster_address`, else `ansible_host`, else the host name."""
+
+
+class Cluster(Settings):
+    """A validated cluster: its settings with defaults applied, its hosts, and derived values."""
+
+    name: str
+    """Cluster name, which is the name of the inventory directory."""
+    directory: Path
+    """The inventory directory."""
+    root: Path
+    """Root directory of the clusterkit checkout."""
+    members: dict[Group, tuple[str, ...]]
+    """Names of the hosts in each group."""
+    hosts: dict[str, Host]
+    """Every host by name."""
+    scaled_hosts: tuple[str, ...] = ()
+    """Hosts added by `cluster-autoscale`, oldest first."""
+    nodes_everywhere: tuple[str, ...] = ()
+    """Names of the worker nodes without a `hosts` key, which also run on newly added hosts."""
+    ports_place: str = ""
+    """Location (`file:line`) of the port settings in the inventory."""
+    secret_places: dict[str, str] = Field(default={})
+    """Location (`file:line`) of each secret, by key path, such as `worker_nodes[0].secrets.TOKEN`."""
+    warnings: tuple[str, ...] = ()
+    """Warnings about deprecated, ineffective or unsafe settings, each with its file and line."""
+
+    @property
+    def all_producers(self) -> tuple[Producer, ...]:
+        """The built-in and configured producers, each with an explicit list of queues."""
+        return tuple(
+            one.model_copy(update={"queues": one.queues or tuple(self.queues)})
+            for one in (*BUILTIN_PRODUCERS, *self.producers)
+        )
+
+    @property
+    def state_dir(self) -> Path:
+        """Directory on the control machine with the cluster's secrets and client file."""
+        return self.root / ".cluster" / self.name
+
+    @property
+    def typed(self) -> str:
+        """The `CLUSTER=` value for this cluster: its name, or its path if outside `deploy/clusters/`."""
+        in_checkout = self.directory.parent == self.root / "deploy" / "clusters"
+        return self.name if in_checkout else str(self.directory)
+
+    def make(self, target: str, **variables: object) -> str:
+        """Return a make command for this cluster, such as `make cluster-drain CLUSTER=lab HOST=h4`."""
+        is_default = self.typed == os.environ.get("CLUSTER", DEFAULT_CLUSTER) == DEFAULT_CLUSTER
+        words = variables if is_default else {"CLUSTER": self.typed, **variables}
+        return " ".join(["make", target, *(f"{name}={quote(str(value))}" for name, value in words.items())])
+
+    def named(self, advice: str) -> str:
+        """Return ``advice`` with `CLUSTER=` added to each make command that lacks it."""
+        return _MAKE_WITHOUT_CLUSTER.sub(lambda found: self.make(found[1]), advice)
+
+    def log_command(self, service: str, container: str) -> str:
+        """Return the command that shows the log of ``service`` (of ``container`` with Compose)."""
+        if self.service_backend == "compose":
+            return f"docker compose --env-file {self.state_dir}/compose.env logs {container}"
+        return self.make("cluster-logs", SERVICE=service)
+
+    @property
+    def app(self) -> AppSource:
+        """The parsed `app_source`."""
+        return app_source(self.app_source, self.root)
+
+    @property
+    def tls(self) -> bool:
+        """Whether network traffic is encrypted, which is the case only with systemd."""
+        return self.service_backend == "systemd"
+
+    @property
+    def stock(self) -> bool:
+        """Whether the app runs with Celery's defaults (`celery_settings: stock`), which lose tasks."""
+        return self.celery_settings == "stock"
+
+    @property
+    def sentinel(self) -> bool:
+        """Whether the result store is replicated, with Sentinel for failover."""
+        return len(self.group("results")) > 1
+
+    def internal_name(self, name: str) -> str:
+        """Return the cluster-internal DNS name of a host or of a group, such as `brokers`."""
+        return f"{name}.{self.name.replace('_', '-')}.{INTERNAL_DOMAIN}"
+
+    def listen_address(self, host: str) -> str:
+        """Return the IP address on which the services of ``host`` listen."""
+        return self.bind_address if self.service_backend == "supervisor" else self.hosts[host].address
+
+    def group(self, name: Group) -> tuple[str, ...]:
+        """Return the names of the hosts in the group ``name``."""
+        return self.members[name]
+
+    def stop_timeout_of(self, node: WorkerNode) -> int:
+        """Return the graceful shutdown timeout of ``node``, in seconds."""
+        return self.stop_timeout or (node.time_limit + STOP_MARGIN if self.tls else LOCAL_STOP_TIMEOUT)
+
+    def writable_by(self, node: WorkerNode) -> list[str]:
+        """Return the cluster-wide and per-node `writable` directories of ``node``."""
+        return sorted({*self.writable, *node.writable})
+
+    def nodes_on(self, host: str) -> tuple[WorkerNode, ...]:
+        """Return the worker nodes that run on ``host``."""
+        return tuple(node for node in self.worker_nodes if host in node.hosts)
+
+    def expected_nodes(self) -> list[tuple[str, WorkerNode]]:
+        """Return (`node@host`, node) for every Celery worker that should be running."""
+        return [(f"{node.name}@{host}", node) for node in self.worker_nodes for host in node.hosts]
+
+    def to_ansible(self) -> dict[str, Any]:
+        """Return the model and its derived values as JSON-compatible Ansible variables.
+
+        The app's variables and commands are omitted, because Ansible would treat `{{` in them as a template.
+        """
+        excluded = {"warnings", "members", "ports_place", "secret_places", *UNTEMPLATED_KEYS}
+        return {
+            **self.model_dump(mode="json", exclude=excluded),
+            "state_dir": str(self.state_dir),
+            "app": self.app.model_dump(mode="json"),
+            "tls": self.tls,
+            "sentinel": self.sentinel,
+            "addresses": {name: self.listen_address(name) for name in self.hosts},
+            "internal_names": {name: self.internal_name(name) for name in (*self.hosts, *GROUPS)},
+            "groups": {name: list(hosts) for name, hosts in self.members.items()},
+            "worker_nodes": [
+                {
+                    **node.model_dump(mode="json", exclude=set(APP_VARIABLES)),
+                    "auto_concurrency": node.auto_concurrency.model_dump(),
+                    "most_cores": node.most_cores,
+                    # Releases built by clusterkit 0.2 know the default profile only as `latency`.
+                    "profile": {"default": "latency"}.get(self.profile_of(node), self.profile_of(node)),
+                    "prefetch_fixed": any(
+                        self.queues[queue].delivery_limit < LEAST_DELIVERY_LIMIT for queue in node.queues
+                    ),
+                    "stop_timeout": self.stop_timeout_of(node),
+                    "writable": self.writable_by(node),
+                }
+                for node in self.worker_nodes
+            ],
+            "expected_nodes": [name for name, _ in self.expected_nodes()],
+        }

@@ -1,0 +1,126 @@
+"""Validated field types shared by the inventory models."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from typing import Annotated, Any
+from urllib.parse import urlsplit
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from clusterkit.ops.inventory import app_requirements
+from clusterkit.ops.inventory.yaml_source import describe_value
+
+_NAME = re.compile(r"[a-z][a-z0-9_-]{0,39}")
+_APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*(:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*)?")
+#: Signal-specific suffix of an OTLP URL.
+_SIGNAL = re.compile(r"/v1/(traces|logs)$")
+#: `django`, `django:DATABASE_ALIAS` or `module:engine`.
+_OUTBOX = re.compile(r"django|[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
+_SIZE = re.compile(r"[1-9]\d*[KMG]")
+_PERCENT = re.compile(r"[1-9]\d*%")
+_MAIL_SERVER = re.compile(r"[\w.-]+:\d{1,5}")
+_CPU_LIST = re.compile(r"\d+(-\d+)?(,\d+(-\d+)?)*")
+#: Names that Celery uses for its own queues and exchanges.
+_RESERVED_QUEUES = re.compile(r"celeryev|celery_delayed_.*")
+
+
+def _plain_name(value: str) -> str:
+    if not _NAME.fullmatch(value):
+        raise ValueError(f"invalid name {value!r}: use up to 40 of a-z, 0-9, - and _, starting with a letter")
+    return value
+
+
+def _queue_name(value: str) -> str:
+    # A dot would let the delayed-delivery binding `#.name` of one queue match another's messages.
+    _plain_name(value)
+    if _RESERVED_QUEUES.fullmatch(value):
+        raise ValueError(f"{value!r} is reserved by Celery: choose another name")
+    return value
+
+
+def _app_name(value: str) -> str:
+    if not _APP.fullmatch(value):
+        guess = value.removesuffix(".py").strip("./").replace("/", ".")
+        hint = f"Did you mean {guess!r}?" if _APP.fullmatch(guess) else "Use the value you pass to celery -A"
+        raise ValueError(f"invalid app name {value!r}. {hint}")
+    return value
+
+
+def _outbox(value: str) -> str:
+    if value and not _OUTBOX.fullmatch(value):
+        hint = "Did you mean 'django'?" if value.lower() == "django" else "Use django or module:engine"
+        raise ValueError(f"invalid outbox database {value!r}. {hint}")
+    return value
+
+
+def _collector(value: str) -> str:
+    url = urlsplit(value)
+    if value and (url.scheme not in {"http", "https"} or not url.hostname or url.query or url.fragment):
+        raise ValueError(f"invalid collector URL {value!r}: use the form http://collector:4318")
+    if "@" in url.netloc:
+        raise ValueError("must not contain credentials: set OTEL_EXPORTER_OTLP_HEADERS in `secrets` instead")
+    return _SIGNAL.sub("", value.rstrip("/"))
+
+
+def _ip_address(value: str) -> str:
+    try:
+        ipaddress.ip_address(value)
+    except ValueError:
+        raise ValueError(f"{value!r} is not an IP address") from None
+    return value
+
+
+def _network(value: str) -> str:
+    try:
+        ipaddress.ip_network(value)
+    except ValueError as error:
+        raise ValueError(f"{error}: specify a network such as 10.0.0.0/24, or a single address") from None
+    return value
+
+
+def _size(value: Any) -> Any:
+    if not isinstance(value, str) or not _SIZE.fullmatch(value):
+        raise ValueError(
+            f"must be a size with the suffix K, M or G, such as 512M, not {describe_value(value)}"
+        )
+    return value
+
+
+def _cpu_quota(value: str) -> str:
+    if not _PERCENT.fullmatch(value):
+        raise ValueError(f"invalid CPU quota {value!r}: use a percentage, such as 200% for two cores")
+    return value
+
+
+def _cpu_list(value: str) -> str:
+    if not _CPU_LIST.fullmatch(value):
+        raise ValueError(f"invalid list of CPU cores {value!r}: use the form 0-3 or 0,2")
+    return value
+
+
+def _mail_server(value: str) -> str:
+    if value and not _MAIL_SERVER.fullmatch(value):
+        raise ValueError(f"invalid mail server {value!r}: use host:port, such as smtp.example.org:587")
+    return value
+
+
+Name = Annotated[str, AfterValidator(_plain_name)]
+QueueName = Annotated[str, AfterValidator(_queue_name)]
+Names = Annotated[tuple[str, ...], Field(strict=False)]
+Size = Annotated[str, BeforeValidator(_size)]
+Packages = Annotated[
+    tuple[Annotated[str, AfterValidator(app_requirements.package)], ...], Field(strict=False)
+]
+Directories = Annotated[
+    tuple[Annotated[str, AfterValidator(app_requirements.directory)], ...], Field(strict=False)
+]
+AppName = Annotated[str, AfterValidator(_app_name)]
+Outbox = Annotated[str, AfterValidator(_outbox)]
+CollectorUrl = Annotated[str, AfterValidator(_collector)]
+IpAddress = Annotated[str, AfterValidator(_ip_address)]
+Networks = Annotated[tuple[Annotated[str, AfterValidator(_network)], ...], Field(strict=False)]
+CpuQuota = Annotated[str, AfterValidator(_cpu_quota)]
+CpuList = Annotated[str, AfterValidator(_cpu_list)]
+MailServer = Annotated[str, AfterValidator(_mail_server)]

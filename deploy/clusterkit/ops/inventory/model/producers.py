@@ -1,0 +1,45 @@
+"""Producers and their permissions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pydantic import Field
+
+from clusterkit.ops.inventory.model.fields import Name, Names
+from clusterkit.ops.inventory.strict import Model
+from clusterkit.runtime._config.cluster_file import user_of
+
+
+class Producer(Model):
+    """An entry of `producers`: an application that submits tasks, with its own credentials."""
+
+    name: Name
+    """Producer name. `make producer-export NAME=...` writes its connection files."""
+
+    queues: Names = Field(default=(), min_length=1)
+    """Queues the producer may publish to. Each must be defined in the top-level `queues`. Default: all."""
+
+    results: bool = True
+    """Allow reading task results, including those of other producers."""
+
+    forget: bool = False
+    """Allow deleting results with `forget()`, including those of other producers."""
+
+    chords: bool = False
+    """Allow sending chords even with `results: false`. This grants write access to the result store."""
+
+    revoke: bool = False
+    """Allow revoking and aborting tasks, including those of other producers."""
+
+    @property
+    def user(self) -> str:
+        """The producer's user name on the broker and the result store."""
+        return user_of(self.name)
+
+
+#: The producers behind `client.json` and `revoker.json` on the control machine.
+BUILTIN_PRODUCERS: Final = (
+    Producer(name="client", forget=True),
+    Producer(name="revoker", forget=True, revoke=True),
+)

@@ -1,0 +1,191 @@
+"""The top-level settings of an inventory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal
+
+from pydantic import BeforeValidator, Field, model_validator
+
+from clusterkit.ops.inventory.app_variables import (
+    APP_VARIABLES,
+    Environment,
+    SecretSources,
+)
+from clusterkit.ops.inventory.autoscale import Autoscale
+from clusterkit.ops.inventory.hooks import Hooks
+from clusterkit.ops.inventory.model.alerts import Alerts
+from clusterkit.ops.inventory.model.app import AppLocation
+from clusterkit.ops.inventory.model.fields import (
+    AppName,
+    CollectorUrl,
+    Directories,
+    IpAddress,
+    Networks,
+    Outbox,
+    Packages,
+    QueueName,
+)
+from clusterkit.ops.inventory.model.ports import HIGHEST_PORT_BASE, LOWEST_PORT_BASE, Ports, default_ports
+from clusterkit.ops.inventory.model.producers import Producer
+from clusterkit.ops.inventory.model.workers import ProfileName, QueueSettings, WorkerNode, profile_defaults
+from clusterkit.ops.inventory.strict import Model, none_as_empty
+
+Backend = Literal["systemd", "supervisor", "compose"]
+CelerySettings = Literal["no-loss", "stock"]
+LogFormat = Literal["text", "json"]
+LogLevel = Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"]
+
+#: Installation directory with systemd. With supervisor, `home` sets it.
+SYSTEM_HOME: Final = Path("/opt/clusterkit")
+
+#: Keys that are never passed to Ansible, so their values may contain Jinja syntax.
+UNTEMPLATED_KEYS: Final = (*APP_VARIABLES, "hooks", "autoscale")
+
+
+class Settings(Model):
+    """The keys of `group_vars/all.yml`."""
+
+    celery_app: AppName
+    """The Celery app to run, as passed to `celery -A`: `mysite`, `mysite.celery` or
+    `mycompany.worker:app`."""
+
+    app_source: AppLocation = "."
+    """Location of the app: a path (relative to the checkout), a wheel file, or a git URL
+    (`git+https://server/project@tag#subdirectory=worker`). Append extras as for pip:
+    `../mycompany[worker]`."""
+
+    environment: Environment = Field(default={})
+    """Environment variables for the app, as `NAME: value`. They are set for worker nodes, the scheduler and
+    the test of a new release. Values must be strings and are not templated."""
+
+    secrets: SecretSources = Field(default={})
+    """Secret environment variables for the app, as `NAME: source`, such as `TOKEN: {file: secrets.yml}`."""
+
+    system_packages: Packages = ()
+    """apt packages that the app needs, such as `libpq5` or `ffmpeg`. They are installed on every host that
+    receives a release."""
+
+    writable: Directories = ()
+    """Directories that all worker nodes may write to, such as `/srv/reports`. Missing directories are
+    created; existing ones keep their owner and mode. With systemd, other paths are read-only."""
+
+    hooks: Annotated[Hooks, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
+    """Commands to run with each release, such as a database migration."""
+
+    autoscale: Autoscale | None = None
+    """Settings for `make cluster-autoscale`, which adds and removes worker hosts. Requires systemd."""
+
+    service_backend: Backend = "systemd"
+    """Process manager: `systemd` for servers, `supervisor` for a private single-user cluster on one machine,
+    or `compose` for containers (`make compose-up`)."""
+
+    home: Path = Field(default=SYSTEM_HOME, strict=False)
+    """Directory for all of the cluster's files, relative to the checkout. Requires supervisor. Default:
+    `.cluster/NAME`, where NAME is the cluster's name."""
+
+    bind_address: IpAddress = "127.0.0.1"
+    """IP address that the services listen on. Requires supervisor; with systemd, each host listens on its own
+    address."""
+
+    port_base: int | None = Field(default=None, ge=LOWEST_PORT_BASE, le=HIGHEST_PORT_BASE)
+    """Base number for all ports: each port is this value plus a fixed offset. Change it to run a second
+    cluster on the same machine. Default: 24000, except with systemd, which uses the standard ports."""
+
+    ports: Annotated[Ports, BeforeValidator(none_as_empty)]
+    """Overrides for individual ports."""
+
+    default_queue: str = "default"
+    """Queue for tasks that have no route. It must be defined in `queues`."""
+
+    queues: dict[QueueName, Annotated[QueueSettings, BeforeValidator(none_as_empty)]] = Field(min_length=1)
+    """All queues, by name. They are declared at deployment; publishing never creates a queue."""
+
+    worker_nodes: tuple[WorkerNode, ...] = Field(min_length=1, strict=False)
+    """The Celery workers to run."""
+
+    producers: tuple[Producer, ...] = Field(default=(), strict=False)
+    """Applications on other machines that submit tasks, such as web applications."""
+
+    stop_timeout: int | None = Field(default=None, ge=1)
+    """Seconds that a stopping worker may spend finishing its running tasks. Unfinished tasks are then
+    requeued. Default: the node's `time_limit` plus 30 with systemd, otherwise 60."""
+
+    result_expires: int = Field(default=86_400, ge=1)
+    """Seconds to keep a task result."""
+
+    outbox: Outbox = ""
+    """Database of the transactional outbox: `django`, or the import path of a SQLAlchemy engine, such as
+    `mycompany.database:engine`. The scheduler hosts publish the tasks stored there. If unset, outbox tasks
+    are never published."""
+
+    log_level: LogLevel = "INFO"
+    """Minimum level of the messages that services log."""
+
+    log_format: LogFormat = "text"
+    """Log format of worker nodes and the scheduler. `json` writes one JSON object per line."""
+
+    traces: CollectorUrl = ""
+    """URL of an OpenTelemetry collector (OTLP over HTTP), such as `http://collector:4318`. If set, worker
+    nodes export a trace for each task."""
+
+    logs: CollectorUrl = ""
+    """URL of an OpenTelemetry collector (OTLP over HTTP), such as `https://collector:4318`. If set, hosts
+    export the logs of all cluster services, and worker nodes and the scheduler log as with `log_format:
+    json`. Requires systemd."""
+
+    client_networks: Networks = ()
+    """Networks that the firewall allows to reach the broker, the result store and Flower, such as
+    `10.0.0.0/24`. The control machine is always allowed. Requires systemd."""
+
+    firewall: bool = True
+    """Install nftables rules that restrict access to the cluster's ports. Requires systemd."""
+
+    prometheus: bool = False
+    """Run Prometheus and Alertmanager on the `monitors` hosts. Requires systemd."""
+
+    alerts: Annotated[Alerts, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
+    """Receivers of alerts; requires `prometheus: true`. If unset, alerts appear only in Prometheus."""
+
+    rabbitmq_packages: str = ""
+    """Source of a newer RabbitMQ than the distribution provides: a directory of `.deb` files (relative to the
+    checkout), or an apt source (a `deb` line or the contents of a `.sources` file). Requires systemd."""
+
+    allow_untested: bool = False
+    """Allow a RabbitMQ version newer than any that clusterkit was tested with."""
+
+    drills: bool = False
+    """Allow `make drill` to inject faults: kill processes, stop hosts and cut the network. This also lets
+    every producer kill worker processes. Enabled in labs."""
+
+    celery_settings: CelerySettings = "no-loss"
+    """`no-loss` applies clusterkit's settings. `stock` is for comparison only and loses tasks: it uses
+    Celery's defaults, classic queues and no dead-lettering. `stock` requires `drills: true`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _set_default_ports(cls, data: Any) -> Any:
+        if not isinstance(data, dict):
+            return data
+        ports = data.get("ports")
+        if ports is None or isinstance(ports, dict):
+            data = {**data, "ports": default_ports(data) | (ports or {})}
+        return data
+
+    @model_validator(mode="before")
+    @classmethod
+    def _set_profile_defaults(cls, data: Any) -> Any:
+        nodes = data.get("worker_nodes") if isinstance(data, dict) else None
+        if not isinstance(nodes, list):
+            return data
+        filled = [profile_defaults(data, node) | node if isinstance(node, dict) else node for node in nodes]
+        return {**data, "worker_nodes": filled}
+
+    def profile_of(self, node: WorkerNode) -> ProfileName:
+        """Return the profile of the queues of ``node``."""
+        return self.queues[node.queues[0]].profile
+
+
+def is_apt_source(packages: str) -> bool:
+    """Return whether `rabbitmq_packages` is an apt source (either format of sources.list(5))."""
+    return packages.startswith("deb ") or "URIs:" in packages

@@ -1,0 +1,241 @@
+"""Queues, their profiles and the worker nodes that consume them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal, Self, get_args
+
+from pydantic import BeforeValidator, Discriminator, Field, Tag, model_validator
+
+from clusterkit.ops.inventory.app_variables import (
+    Environment,
+    SecretSources,
+)
+from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Directories, Name, Names, Size
+from clusterkit.ops.inventory.strict import Model
+from clusterkit.ops.inventory.yaml_source import describe_value
+from clusterkit.runtime._config.profiles import PROFILES
+
+Pool = Literal["prefork", "threads", "gevent", "eventlet", "solo"]
+POOLS: Final[tuple[Pool, ...]] = get_args(Pool)
+ProfileName = Literal["default", "throughput", "long-tasks"]
+DEFAULT_PROFILE: Final[ProfileName] = "default"
+
+
+def _concurrency(value: Any) -> Any:
+    if value == "auto" or isinstance(value, dict | Sizes):
+        return value
+    if isinstance(value, bool) or not isinstance(value, int) or value < 1:
+        raise ValueError(
+            "must be auto, an integer of at least 1, or bounds such as {min: 2, max: 16},"
+            f" not {describe_value(value)}"
+        )
+    return value
+
+
+class Sizes(Model):
+    """Limits for a worker node that adjusts its own concurrency, independently on each host."""
+
+    min: int = Field(default=1, ge=1)
+    """Minimum number of concurrent tasks."""
+
+    max: int = Field(ge=1)
+    """Maximum number of concurrent tasks. The node stays below it if the host lacks the capacity."""
+
+    target_wait: int = Field(default=5, ge=1)
+    """Target queue wait, in seconds. The node grows as soon as tasks would wait longer, and shrinks after ten
+    times this period (10 to 300 s)."""
+
+    # Omitted when false, because older releases reject this key in the node file.
+    dry_run: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Stay at `max` and only report the recommended concurrency, in the log and the cluster status."""
+
+    @model_validator(mode="after")
+    def _check_order(self) -> Self:
+        if self.min > self.max:
+            raise ValueError(f"min ({self.min}) must not exceed max ({self.max})")
+        return self
+
+
+Concurrency = Annotated[
+    Annotated[Literal["auto"] | int, Tag("[number]")] | Annotated[Sizes, Tag("[sizes]")],
+    Discriminator(lambda value: "[sizes]" if isinstance(value, dict | Sizes) else "[number]"),
+    BeforeValidator(_concurrency),
+]
+
+
+class QueueSettings(Model):
+    """Profile and limits of a queue.
+
+    The limits are applied as RabbitMQ policies, so they can be changed while the queue holds messages.
+    """
+
+    profile: ProfileName = DEFAULT_PROFILE
+    """Tuning preset for the queue's worker nodes. `default`: run short tasks in batches, and move waiting
+    tasks away from long ones. `throughput`, only for tasks that take milliseconds: prefetch 60 messages per
+    slot and do not log successful tasks. `long-tasks`: no extra prefetch, and a `time_limit` of one day. All
+    queues of a worker node must have the same profile."""
+
+    delivery_limit: int = Field(default=20, ge=1)
+    """Maximum number of redeliveries (after a worker crash or a hard time limit) before a message is
+    dead-lettered. Below 6, worker nodes never prefetch more than `prefetch_multiplier`."""
+
+    max_length: int = Field(default=1_000_000, ge=1)
+    """Maximum number of messages in the queue. Publishing to a full queue raises an error."""
+
+
+class AutoConcurrency(Model):
+    """Formula for `concurrency: auto`: ``per_core`` x cores + ``plus``."""
+
+    per_core: int
+    """Slots per CPU core."""
+    plus: int
+    """Additional slots, independent of the number of cores."""
+
+    def on(self, cores: int) -> int:
+        """Return the concurrency on a host with ``cores`` processor cores."""
+        return self.per_core * cores + self.plus
+
+
+#: Prefork: one process per core. Threads: five per core, the default of ThreadPoolExecutor in Python 3.5
+#: to 3.7. Greenlets are I/O-bound, so their number does not depend on the cores.
+AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
+    "prefork": AutoConcurrency(per_core=1, plus=0),
+    "threads": AutoConcurrency(per_core=5, plus=0),
+    "gevent": AutoConcurrency(per_core=0, plus=100),
+    "eventlet": AutoConcurrency(per_core=0, plus=100),
+    "solo": AutoConcurrency(per_core=0, plus=1),
+}
+
+#: Default `max_tasks_per_child`. At 1,000, a node with short tasks forks several times a second, and
+#: `make bench BENCH=drain` loses 10 to 30 %.
+DEFAULT_TASKS_PER_CHILD: Final = 10_000
+
+
+class WorkerNode(Model):
+    """An entry of `worker_nodes`: a Celery worker that runs on one or more hosts."""
+
+    name: Name
+    """Node name. The Celery node name is `name@host`."""
+
+    pool: Pool = "prefork"
+    """Celery execution pool: `prefork` (processes), `threads`, `gevent` (greenlets), `eventlet` (deprecated)
+    or `solo` (one task at a time, in the main process)."""
+
+    queues: Names = Field(min_length=1)
+    """Queues to consume from. Each must be defined in the top-level `queues`."""
+
+    concurrency: Concurrency = "auto"
+    """Number of concurrent tasks (slots) on each host. `auto` means one per core for prefork, five per core
+    for threads and 100 for gevent and eventlet, regardless of memory. The solo pool always has one. With
+    limits such as `{min: 2, max: 16, target_wait: 5}`, the node adjusts its own concurrency."""
+
+    hosts: Names = Field(default=(), min_length=1)
+    """Hosts to run the node on, from the `workers` group. Default: all of them."""
+
+    prefetch_multiplier: int = Field(default=1, ge=1)
+    """Messages to prefetch per slot, including the running one. Default: 1, or 60 with the `throughput`
+    profile. At 1, a prefork node raises its prefetch automatically while tasks are short, except with the
+    `long-tasks` profile."""
+
+    max_wait: float | None = Field(default=None, ge=0.02, le=1)
+    """Maximum time, in seconds (0.02 to 1), that a prefetched task waits behind a long task before it moves
+    to another process or node. Each process also prefetches this many seconds of work. Lower values are
+    fairer; higher values save broker round trips. Prefork only. Default: 0.1."""
+
+    time_limit: int = Field(default=3_600, ge=1)
+    """Hard time limit per task, in seconds. Only prefork and gevent enforce it. RabbitMQ's `consumer_timeout`
+    is derived from it. Default: 3600, or 60 with the `throughput` profile and 86400 with `long-tasks`."""
+
+    soft_time_limit: int | None = Field(default=None, ge=1)
+    """Seconds after which `SoftTimeLimitExceeded` is raised in a task, so that it can clean up. Must be less
+    than `time_limit`. Only prefork enforces it."""
+
+    task_events: bool = True
+    """Send task events, which Flower and `make cluster-tune` need. Turning them off speeds up short tasks;
+    Flower still lists the node, and metrics still count every task."""
+
+    max_tasks_per_child: int | None = Field(default=None, ge=1)
+    """Replace a pool process after this many tasks. Prefork only. Default: 10000."""
+
+    max_memory_per_child: Size | None = None
+    """Replace a pool process after a task if its resident memory (RSS, including the app) exceeds this size,
+    such as `512M`. Prefork only."""
+
+    cpu_affinity: CpuList | None = None
+    """CPU cores the node may use, such as `0-3` or `0,2`. `concurrency: auto` counts only these cores.
+    Requires systemd."""
+
+    cpu_quota: CpuQuota | None = None
+    """CPU time limit of the node, as a percentage of one core. With `200%`, `concurrency: auto` counts two
+    cores. Requires systemd."""
+
+    memory_max: Size | None = None
+    """Memory limit of the whole node, such as `2G`. Above it, the kernel kills a process, whose task is then
+    redelivered. Requires systemd."""
+
+    environment: Environment = Field(default={})
+    """Environment variables for this node only. They override the top-level `environment`."""
+
+    secrets: SecretSources = Field(default={})
+    """Secret environment variables for this node only. They override the top-level `secrets`."""
+
+    writable: Directories = ()
+    """Directories this node may write to, in addition to the top-level `writable`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _set_defaults(cls, data: Any) -> Any:
+        if isinstance(data, dict) and data.get("pool", "prefork") == "prefork":
+            return {"max_tasks_per_child": DEFAULT_TASKS_PER_CHILD, **data}
+        return data
+
+    @property
+    def auto_concurrency(self) -> AutoConcurrency:
+        """The formula for `concurrency: auto` with this node's pool."""
+        return AUTO_CONCURRENCY[self.pool]
+
+    @property
+    def longest_hold(self) -> int:
+        """The longest time, in seconds, that the node may hold a message unacknowledged.
+
+        Each slot prefetches `prefetch_multiplier` messages per queue, and each may run for `time_limit`.
+        """
+        return len(self.queues) * self.prefetch_multiplier * self.time_limit
+
+    @property
+    def most_cores(self) -> int | None:
+        """The number of CPU cores allowed by `cpu_affinity` and `cpu_quota`, or None if neither is set."""
+        limits = []
+        if self.cpu_affinity:
+            ranges = [part.partition("-") for part in self.cpu_affinity.split(",")]
+            limits.append(
+                len({core for low, _, high in ranges for core in range(int(low), int(high or low) + 1)})
+            )
+        if self.cpu_quota:
+            limits.append(max(int(self.cpu_quota.removesuffix("%")) // 100, 1))
+        return min(limits, default=None)
+
+    def concurrency_on(self, cores: int) -> int:
+        """Return the maximum number of concurrent tasks on a host with ``cores`` CPU cores."""
+        if isinstance(self.concurrency, Sizes):
+            return self.concurrency.max
+        cores = min(cores, self.most_cores or cores)
+        return self.auto_concurrency.on(cores) if self.concurrency == "auto" else self.concurrency
+
+
+def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:
+    """Return the distinct profiles of an unvalidated ``node``'s queues, skipping invalid values."""
+    queues, names = settings.get("queues"), node.get("queues") if isinstance(node, dict) else None
+    if not isinstance(queues, dict) or not isinstance(names, list):
+        return []
+    written = [queues.get(name) or {} for name in names if isinstance(name, str) and name in queues]
+    found = [queue.get("profile", DEFAULT_PROFILE) for queue in written if isinstance(queue, dict)]
+    return [profile for profile in dict.fromkeys(map(str, found)) if profile in get_args(ProfileName)]
+
+
+def profile_defaults(settings: dict[str, Any], node: Any) -> dict[str, Any]:
+    """Return the defaults that an unvalidated ``node`` inherits from its queues' profile."""
+    for name, profile in PROFILES.items():
+        if [name] == profiles_of(settings, node):
+            return {"prefetch_multiplier": profile.prefetch_multiplier, "time_limit": profile.time_limit}
+    return {}
