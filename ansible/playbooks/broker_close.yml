@@ -1,15 +1,14 @@
 ---
-# The first part of an upgrade for which all brokers stop at once: when nothing is in the way, clients are shut out. The
-# command clusterkit runs it with the variables of servers.yml and
-#   broker_version       the version of RabbitMQ's package to come
-#   broker_release       the distribution's release that has it, or empty
-#   broker_gate_timeout  seconds to wait until the cluster is fit for it
+# Step 1 of a full-stop upgrade: check the cluster, then block clients. Variables: those of servers.yml, and
+#   broker_version       the RabbitMQ package version to install
+#   broker_release       the Debian release that provides it, or empty
+#   broker_gate_timeout  seconds to wait until the cluster is healthy
 - name: Packages
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Bring the other version to the host, and see that there is room for a copy of the node's data
+    - name: Download the new version and check disk space
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: provide
@@ -23,7 +22,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Shut them out
+    - name: Block clients
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: close
@@ -33,7 +32,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Count what the queues hold
+    - name: Count the queued messages
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: count

@@ -1,12 +1,12 @@
 ---
-# The third part of an upgrade for which all brokers stop at once (see broker_close.yml). Clients stay shut out. Takes
-#   broker_messages  how many there were in all queues
-- name: Exchange
+# Step 3 of a full-stop upgrade (see broker_close.yml): replace RabbitMQ while clients stay blocked.
+#   broker_messages  the number of messages in all queues before the upgrade
+- name: Upgrade
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Start all nodes with the other version
+    - name: Upgrade and start all nodes
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: exchange
@@ -19,7 +19,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Count what the queues hold
+    - name: Count the queued messages
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: count

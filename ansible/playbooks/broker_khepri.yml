@@ -1,12 +1,11 @@
 ---
-# The second part of an upgrade for which all brokers stop at once (see broker_close.yml): brokers that were stopped with
-# their cluster in Mnesia come up empty with a RabbitMQ that has none.
+# Step 2 of a full-stop upgrade (see broker_close.yml). A RabbitMQ without Mnesia starts empty from Mnesia data.
 - name: Khepri
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Have the cluster kept in Khepri
+    - name: Migrate the metadata to Khepri
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: khepri

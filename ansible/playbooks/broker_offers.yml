@@ -1,14 +1,13 @@
 ---
-# Asks hosts that have no RabbitMQ yet which one they would get. Changes nothing but the lists of packages. The command
-# clusterkit runs it with the variables that all playbooks have and
-#   broker_hosts   those hosts
+# Reports which RabbitMQ version new broker hosts would get. Changes only the package lists.
+#   broker_hosts   the new hosts
 #   broker_bundle  the operator's own packages
-- name: Offers
+- name: Available versions
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Look for the package
+    - name: Query the available package
       ansible.builtin.include_role:
         name: packages
         tasks_from: inspect

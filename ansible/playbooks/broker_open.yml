@@ -1,11 +1,11 @@
 ---
-# The last part of an upgrade for which all brokers stop at once (see broker_close.yml): lets clients in again. Takes
-#   broker_upgraded  whether there is another version now; else some nodes may not run
+# Last step of a full-stop upgrade (see broker_close.yml): accept clients again.
+#   broker_upgraded  false if the upgrade was abandoned; some nodes may then be down
 - name: Clients
   hosts: brokers
   gather_facts: false
   tasks:
-    - name: Let them in
+    - name: Accept clients
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: open
@@ -15,7 +15,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Have users, policies and queues as this version can
+    - name: Apply the users, policies and queues for the new version
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: settle

@@ -1,49 +1,46 @@
 ---
-# Takes a host, which may be dead, out of the brokers' cluster, and removes its node's data. For a host that is to be
-# replaced under its own name, `up` has it join again without data. The command clusterkit runs it with the variables of
-# servers.yml and
-#   broker_host  the host, which may have left the inventory
-- name: See which hosts answer
+# Removes a broker, dead or alive, from the cluster and deletes its data. Variables: those of servers.yml, and
+#   broker_host  the host, which need not be in the inventory any more
+- name: Find the reachable hosts
   hosts: "brokers:{{ broker_host | default('nobody') }}"
   gather_facts: false
   tasks:
-    - name: Ask the host
+    - name: Query the host
       ansible.builtin.ping:
       ignore_unreachable: true
       register: broker_answer
 
-    - name: Tell those that stay from the one that leaves
+    - name: Group the leaving broker and the remaining ones
       ansible.builtin.group_by:
         key: "{{ 'broker_that_leaves' if inventory_hostname == broker_host else 'brokers_that_stay' }}"
       changed_when: false
       when: not broker_answer.unreachable | default(false)
 
-    - name: Check that one stays
+    - name: Check that another broker is reachable
       ansible.builtin.assert:
         quiet: true
         that: groups.brokers_that_stay | default([]) | length > 0
         fail_msg: >-
-          {{ broker_host }} cannot be taken out of the brokers of the cluster {{ cluster.name }}: there is no other one that
-          answers.
+          Cannot remove broker {{ broker_host }} from cluster {{ cluster.name }}: no other broker is reachable.
       run_once: true
 
-- name: Check that the others can do without it
+- name: Check that the broker is safe to remove
   hosts: brokers_that_stay
   gather_facts: false
   any_errors_fatal: true
   vars: &leaving
     rabbitmq_leaving: rabbit-{{ cluster.name }}@{{ cluster.internal_names.brokers | regex_replace('^brokers', broker_host) }}
   tasks:
-    - name: Ask the brokers that stay
+    - name: Query the remaining brokers
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: spare
 
-    - name: Check that there is such a broker
+    - name: Check that the broker exists
       ansible.builtin.assert:
         quiet: true
         that: groups.broker_that_leaves | default([]) | length > 0 or rabbitmq_spared.member or rabbitmq_spared.queues | length > 0
-        fail_msg: There is no broker {{ broker_host }} in the cluster {{ cluster.name }}, and it has no member {{ rabbitmq_leaving }}.
+        fail_msg: Cluster {{ cluster.name }} has no broker {{ broker_host }} and no member {{ rabbitmq_leaving }}.
       when: rabbitmq_speaks
 
 - name: Stop the broker
@@ -62,7 +59,7 @@
   any_errors_fatal: true
   vars: *leaving
   tasks:
-    - name: Take the node out of the cluster
+    - name: Remove the node from the cluster
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: forget
@@ -72,7 +69,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Remove what the node had
+    - name: Delete the node's data and commands
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: clean

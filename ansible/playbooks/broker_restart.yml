@@ -1,18 +1,17 @@
 ---
-# Restarts brokers one after the other, each when the cluster can do without it; with broker_version it upgrades them. The
-# command clusterkit runs it with the variables of servers.yml and
+# Rolling restart of the brokers, or a rolling upgrade with broker_version. Variables: those of servers.yml, and
 #   broker_hosts         the brokers to restart
-#   broker_version       the version of RabbitMQ's package to install meanwhile, or empty
-#   broker_release       the distribution's release that has it, or empty
-#   broker_bundle        the bundle that has it, or empty
-#   broker_gate_timeout  seconds to wait, before each, until the cluster can do without it
-# All of them, before the first one's gate: the members of a drained node's queues do not answer, which would keep it shut.
+#   broker_version       the RabbitMQ package version to install, or empty
+#   broker_release       the Debian release that provides it, or empty
+#   broker_bundle        the bundle that provides it, or empty
+#   broker_gate_timeout  seconds to wait, per broker, until it is safe to stop
+# All drained nodes are revived first: their queue members are offline, so no other node would be safe to stop.
 - name: Drained brokers
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Let a node serve again that an interrupted run drained
+    - name: Revive a node that an interrupted run drained
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: revive
@@ -21,7 +20,7 @@
   hosts: brokers
   gather_facts: false
   serial: 1
-  # One that does not come back is enough.
+  # Stop at the first broker that does not restart.
   any_errors_fatal: true
   tasks:
     - name: Restart the node
@@ -29,7 +28,7 @@
         name: rabbitmq
         tasks_from: restart
       vars:
-        # Another version may bring another Erlang, which epmd is a part of.
+        # An upgrade may include Erlang, and with it epmd.
         rabbitmq_pending: "{{ ['epmd', 'rabbitmq'] if broker_version else ['rabbitmq'] }}"
         rabbitmq_restart_timeout: "{{ broker_gate_timeout }}"
         rabbitmq_package_version: "{{ broker_version }}"
@@ -42,7 +41,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Enable what feature flags are left, and spread the queues' leaders
+    - name: Enable the remaining feature flags and rebalance queue leaders
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: spread

@@ -1,19 +1,18 @@
 ---
-# Asks every broker what it runs, and what the distribution or a bundle has for it. Changes nothing but the lists of
-# packages. The command clusterkit runs it with the variables of servers.yml and
-#   broker_release  the distribution's release to look in, or empty
+# Reports the running and the available RabbitMQ version. Changes only the package lists.
+#   broker_release  the Debian release to search, or empty
 #   broker_bundle   the bundle, or empty
 - name: Versions
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Ask the node
+    - name: Query the node
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: describe
 
-    - name: Look for the package
+    - name: Query the available package
       ansible.builtin.include_role:
         name: packages
         tasks_from: inspect

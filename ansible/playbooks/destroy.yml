@@ -1,5 +1,5 @@
 ---
-# Stops every service and removes all that the kit made on the hosts. The distribution's packages stay.
+# Stops every service and removes everything that the kit created on the hosts. Debian packages stay installed.
 - name: Destroy
   hosts: all
   gather_facts: false
@@ -9,7 +9,7 @@
         name: service
         tasks_from: remove
 
-    - name: Take the cluster's names and firewall rules away
+    - name: Remove the cluster's host names and firewall rules
       ansible.builtin.include_role:
         name: host
         tasks_from: remove
@@ -17,8 +17,8 @@
         host_cluster: "{{ cluster.name }}"
       when: cluster.tls
 
-    # Not with a module: its own code is there, and it needs some of that when it ends.
-    - name: Remove what was kept of Ansible's modules
+    # Raw, because a module would delete its own cached code while it runs.
+    - name: Remove the Ansible module cache
       ansible.builtin.raw: rm -rf /var/cache/clusterkit
       changed_when: true
       when: cluster.tls

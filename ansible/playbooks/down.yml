@@ -1,6 +1,5 @@
 ---
-# Stops every service, those that give work before those that do it. What they have on disk stays.
-# A host keeps that order by itself; across hosts it takes a play for each.
+# Stops every service, producers before consumers. Data stays on disk. Across hosts, that order needs separate plays.
 - name: Stop the schedulers
   hosts: schedulers
   gather_facts: false

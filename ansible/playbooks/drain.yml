@@ -1,17 +1,17 @@
 ---
-# Stops the worker nodes of one host, drained_host, and keeps them from starting again; `up` runs them anew.
+# Stops and disables the worker nodes of drained_host. `up` starts them again.
 - name: Stop the worker nodes
   hosts: "{{ drained_host | default('nobody') }}"
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: See which services there are
+    - name: List the services
       ansible.builtin.include_role:
         name: service
         tasks_from: status
 
-    # The command clusterkit says from this fact what it waits for.
-    - name: Note which have to end
+    # The progress display reads this fact.
+    - name: Record the services to stop
       ansible.builtin.set_fact:
         service_ending: "{{ service_status | selectattr('set', 'equalto', 'workers') | map(attribute='name') }}"
 

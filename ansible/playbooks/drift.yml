@@ -1,5 +1,5 @@
 ---
-# Asks every host all that tells whether `up` has anything to do there; clusterkit.ops.operations.baseline reads the answer.
+# Collects what clusterkit.ops.operations.baseline needs to decide whether `up` has anything to change.
 - name: The services
   ansible.builtin.import_playbook: status.yml
 

@@ -1,6 +1,6 @@
 ---
-# Hurts hosts on purpose, for drills: runs the script in fault_scripts[host] on each host that has one. The scripts
-# are made by clusterkit.ops.drills.host_actions; those of lasting faults first see to it that the host undoes them by itself.
+# Injects a drill's fault: runs fault_scripts[host] (clusterkit.ops.drills.host_actions) on each host that has one.
+# The script of a lasting fault first schedules its own undo on the host.
 - name: Fault
   hosts: "{{ fault_scripts | default({}) | list }}"
   gather_facts: false

@@ -1,11 +1,11 @@
 ---
-# Lists what the kit has on every host, for the next `up` to see whether anything of it was changed since.
-#   cluster_footprint   the command that does (clusterkit.ops.config.footprint)
+# Lists the kit's files on every host, so that the next `up` can detect drift.
+#   cluster_footprint   the shell command that lists them (clusterkit.ops.config.footprint)
 - name: Files
   hosts: all
   gather_facts: false
   tasks:
-    # With a shell, as status.yml does.
-    - name: List what the kit has there
+    # Raw for speed, as in status.yml.
+    - name: List the kit's files
       ansible.builtin.raw: "{{ cluster_footprint }}"
       changed_when: false

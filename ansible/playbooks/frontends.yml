@@ -1,5 +1,5 @@
 ---
-# What runs a release besides the workers: the schedulers, and Flower with the kit's own part of it.
+# Runs the services of a release other than workers: the schedulers, Flower and the metrics exporter.
 - name: Scheduler
   hosts: schedulers
   gather_facts: false

@@ -1,12 +1,12 @@
 ---
-# Runs a hook of the release on one host, where the release is installed. Besides the variables of up.yml it needs:
-#   cluster_hook        the order with the commands (clusterkit.runtime.base.hook)
+# Runs a release hook on one host that has the release. Variables: those of up.yml, and
+#   cluster_hook        the packed commands (clusterkit.runtime._deploy.hook)
 #   cluster_hook_host   the host
 - name: Hook
   hosts: "{{ cluster_hook_host | default('workers[0]') }}"
   gather_facts: false
   tasks:
-    - name: Run it as the worker nodes run
+    - name: Run the hook as the worker user
       ansible.builtin.include_role:
         name: worker
         tasks_from: hook

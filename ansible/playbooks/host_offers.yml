@@ -1,19 +1,16 @@
 ---
-# Asks hosts what it would take to bring them to another release of their distribution. Changes nothing but lists of
-# packages. The command clusterkit runs it with the variables that all playbooks have and
-#   hosts_asked   the hosts
-#   host_release  the release
-- name: Offers
+# Reports what an upgrade of hosts_asked to the Debian release host_release involves. Changes only the package lists.
+- name: Available versions
   hosts: all
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Look for the release
+    - name: Query the Debian release
       ansible.builtin.include_role:
         name: packages
         tasks_from: inspect
       vars:
         packages_upgrade: ""
         packages_release: "{{ host_release }}"
-      # Others stay as they are: what is in their way is in nobody's.
+      # A problem on another host must not block the upgrade.
       when: inventory_hostname in hosts_asked

@@ -1,16 +1,15 @@
 ---
-# Brings one host, whose worker nodes are drained, to another release of its distribution. All its services stay stopped
-# until `up` starts them. The command clusterkit runs it with the variables of servers.yml and
+# Upgrades one drained host to another Debian release. Its services stay stopped until `up`. Safe to rerun after an
+# interruption. Variables: those of servers.yml, and
 #   host_upgraded        the host
-#   host_release         the release
-#   broker_gate_timeout  seconds to wait until the other brokers can do without it
-# After an interruption it goes on: what does not run any more has nothing to hand over.
+#   host_release         the Debian release
+#   broker_gate_timeout  seconds to wait until its broker is safe to stop
 - name: Packages
   hosts: all
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Bring the packages to the host, whose services go on
+    - name: Download the packages while the services still run
       ansible.builtin.include_role:
         name: packages
         tasks_from: fetch
@@ -21,7 +20,7 @@
         packages_lock_timeout: 3600
       when: inventory_hostname == host_upgraded
 
-    - name: See which services there are
+    - name: List the services
       ansible.builtin.include_role:
         name: service
         tasks_from: status
@@ -32,7 +31,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Make another server the master
+    - name: Fail over to another server
       ansible.builtin.include_role:
         name: valkey
         tasks_from: yield
@@ -47,14 +46,14 @@
   vars:
     __runs: "{{ service_status | selectattr('name', 'equalto', 'rabbitmq') | map(attribute='state') | list == ['RUNNING'] }}"
   tasks:
-    # The members of a drained node's queues do not answer, which would keep the gate shut.
-    - name: Let the node serve again if an interrupted run drained it
+    # The queue members of a drained node are offline, so the safety check would never pass.
+    - name: Revive the node if an interrupted run drained it
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: revive
       when: inventory_hostname == host_upgraded and __runs
 
-    - name: Take the node off duty
+    - name: Put the node into maintenance mode
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: drain

@@ -1,5 +1,5 @@
 ---
-# Reads each host's certificate authority, which tells whose host it is; clusterkit.ops.state.identity compares.
+# Reads each host's CA certificate, which identifies its cluster (clusterkit.ops.state.identity).
 - name: Identity
   hosts: all
   gather_facts: false

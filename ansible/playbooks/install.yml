@@ -1,7 +1,7 @@
 ---
-# Installs a release on every host that runs a part of it, and imports the app there. No service is touched.
-#   cluster_release_sent   true: `current` does not point at it yet
-#   cluster_required_tasks task names without which the release is refused
+# Installs a release on every host that runs it, and imports the app there. No service changes.
+#   cluster_release_sent   true: do not switch the `current` link yet
+#   cluster_required_tasks task names that the release must have
 - name: Release
   hosts: workers:schedulers:monitors
   gather_facts: false
@@ -12,7 +12,7 @@
       release_archive: "{{ cluster_release.archives[inventory_hostname] }}"
       release_app: "{{ cluster.celery_app }}"
       release_queues: "{{ cluster.queues | list }}"
-      # A worker's, without passwords. The manifest outlives a change of the default queue, so it has a name for that.
+      # The worker's file without passwords. The default queue gets a placeholder, because the manifest is cached.
       release_cluster_file: >-
         {{ cluster_files.worker | combine({
           'broker_url': cluster_files.worker.broker_url | regex_replace('//[^@;]*@', '//'),
@@ -23,18 +23,18 @@
       release_required_tasks: "{{ cluster_required_tasks | default([]) }}"
       release_outbox: "{{ cluster.outbox }}"
       release_directory: "{{ cluster.home }}/releases"
-      # The app is imported once to see whether it can be: not as root.
+      # Never import the app as root.
       release_user: "{{ 'nobody' if cluster.tls else '' }}"
       release_switch: "{{ not cluster_release_sent | default(false) }}"
   tasks:
-    # Here, where nothing runs the release yet: its processes would be replaced after each task.
-    - name: Compare max_memory_per_child with what the app itself has
+    # Checked before the release runs: with too low a limit, pool processes are replaced after every task.
+    - name: Check that max_memory_per_child exceeds the app's own memory
       ansible.builtin.assert:
         quiet: true
         that: least | int > needed | int
         fail_msg: >-
-          max_memory_per_child is {{ least | int // 1024 }}M for a worker node of this host, and the app alone has
-          {{ needed | int // 1024 + 1 }}M of memory once it is imported: write {{ needed | int // 512 + 1 }}M or more
+          max_memory_per_child is {{ least | int // 1024 }}M for a worker node of this host, but importing the app takes
+          {{ needed | int // 1024 + 1 }}M. Set it to {{ needed | int // 512 + 1 }}M or more.
       when: limits | length > 0
       vars:
         limits: >-

@@ -1,19 +1,19 @@
 ---
-# Has hosts send what their services log to the inventory's collector, or ends that.
-#   cluster_log_environment   OpenTelemetry's variables for it, as JSON in base64
+# Starts or stops shipping service logs to the inventory's collector.
+#   cluster_log_environment   the OpenTelemetry variables, as base64-encoded JSON
 - name: Logs to a collector
   hosts: all
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    # With a shell, as status.yml does: few clusters have a collector.
-    - name: See whether there was one
+    # Raw for speed: few clusters have a collector.
+    - name: Check whether log shipping is installed
       ansible.builtin.raw: test -e /etc/systemd/system/clusterkit-logs.service && echo yes || true
       register: log_shipping_before
       changed_when: false
       when: cluster.tls and not cluster.logs
 
-    - name: Send logs, or send them no more
+    - name: Start or stop log shipping
       ansible.builtin.include_role:
         name: logs
       vars:

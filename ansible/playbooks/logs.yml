@@ -1,10 +1,10 @@
 ---
-# Reads what the services of each host logged; the results of the task "Read the logs" have it (module service_logs).
+# Reads the service logs of each host. The task "Read the logs" returns them.
 - name: Logs
   hosts: all
   gather_facts: false
   tasks:
-    - name: Ask the host
+    - name: Query the host
       ansible.builtin.include_role:
         name: service
         tasks_from: logs

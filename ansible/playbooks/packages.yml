@@ -1,6 +1,6 @@
 ---
-# The distribution's packages: the servers, and what a release is installed with. For the variables see servers.yml.
-#   cluster_package_hosts   the hosts that may lack some; all when it is not given
+# Installs the Debian packages that servers and releases need. Variables: those of servers.yml, and
+#   cluster_package_hosts   the hosts that may lack packages (default: all)
 - name: Packages
   hosts: "{{ cluster_package_hosts | default('all') }}"
   gather_facts: false

@@ -1,6 +1,6 @@
 ---
-# Looks at every host and changes nothing; fails with all problems of all hosts at once.
-#   cluster_preflight_hosts   the hosts to check; all when it is not given
+# Checks hosts without changing them, and reports all problems at once.
+#   cluster_preflight_hosts   the hosts to check (default: all)
 - name: Preflight
   hosts: "{{ cluster_preflight_hosts | default('all') }}"
   gather_facts: false

@@ -1,5 +1,5 @@
 ---
-# Runs Prometheus and Alertmanager, or ends them where the inventory has `prometheus: true` no more.
+# Runs Prometheus and Alertmanager, or stops them if the inventory no longer has `prometheus: true`.
 - name: Prometheus
   hosts: monitors
   gather_facts: false

@@ -1,5 +1,5 @@
 ---
-# What people reach Flower through: TLS, security headers, nothing else of it open. A private cluster has none.
+# Runs the reverse proxy that adds TLS and security headers to Flower. A private cluster has none.
 - name: Proxy
   hosts: monitors
   gather_facts: false

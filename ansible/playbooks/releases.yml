@@ -1,10 +1,10 @@
 ---
-# Lists the releases of each host; the results of the task "List the releases" have them.
+# Lists the releases on each host. The task "List the releases" returns them.
 - name: Releases
   hosts: workers:schedulers:monitors
   gather_facts: false
   tasks:
-    - name: Ask the host
+    - name: Query the host
       ansible.builtin.include_role:
         name: release
         tasks_from: list

@@ -1,6 +1,6 @@
 ---
-# A rolling release after send.yml. A batch that fails ends the run. Besides the variables of up.yml it needs:
-#   cluster_rollout_hosts   the worker hosts, in the order in which they change
+# Rolling release, after send.yml. A failed batch stops the run. Variables: those of up.yml, and
+#   cluster_rollout_hosts   the worker hosts, in rollout order
 #   cluster_rollout_sizes   the number of hosts in each batch
 - name: Worker nodes
   hosts: "{{ cluster_rollout_hosts | default('workers') }}"

@@ -1,5 +1,5 @@
 ---
-# Deploys certificates, the authority that vouches for them, and users: servers take them over while they run.
+# Deploys certificates, the CA and users. The servers reload them without a restart.
 - name: The packages
   ansible.builtin.import_playbook: packages.yml
 

@@ -1,11 +1,11 @@
 ---
-# Gives the worker nodes called cluster_node the size that the inventory has for them; they take it while they run.
+# Applies the inventory's concurrency to the worker nodes named cluster_node, without a restart.
 - name: Sizes
   hosts: workers
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Give the worker nodes their size
+    - name: Resize the worker nodes
       ansible.builtin.include_role:
         name: worker
         tasks_from: scale

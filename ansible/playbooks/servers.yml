@@ -1,21 +1,20 @@
 ---
-# What tasks and results are kept in: names and firewall, result store, broker. The command clusterkit runs it after
-# packages.yml, in up.yml and rotate.yml, with these variables:
-#   cluster              the inventory's model with every default filled in (clusterkit.ops.inventory.model)
-#   cluster_secrets      passwords, generated once
-#   cluster_pki          the certificate authority, and each host's certificate; empty in a private cluster
-#   cluster_definitions  the broker's users, queues, exchanges, bindings, policies, as JSON
-#   cluster_result_users the result store's users and their rights
-#   cluster_broker_members   host, Erlang name and address of each broker
-#   cluster_broker_remedies  the commands that messages about a broker advise
-#   cluster_broker_packages  the archive with the brokers' own packages, or empty
+# Sets up host names, firewall, result store and broker. Runs after packages.yml, in up.yml and rotate.yml. Variables:
+#   cluster              the inventory model with all defaults (clusterkit.ops.inventory.model)
+#   cluster_secrets      the generated passwords
+#   cluster_pki          the CA and each host's certificate; empty in a private cluster
+#   cluster_definitions  the broker's users, queues, exchanges, bindings and policies, as JSON
+#   cluster_result_users the result store's users and their permissions
+#   cluster_broker_members   host, Erlang node name and address of each broker
+#   cluster_broker_remedies  the commands that broker errors suggest
+#   cluster_broker_packages  the archive of the operator's own broker packages, or empty
 #   cluster_names, cluster_openings, cluster_packages, cluster_control_addresses   per host
 - name: Network
   hosts: all
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Name the cluster's hosts, and guard their ports
+    - name: Configure host names and the firewall
       ansible.builtin.include_role:
         name: host
       vars:
@@ -54,7 +53,7 @@
   any_errors_fatal: true
   serial: 1
   tasks:
-    - name: Restart replicas that wait for it, one after the other
+    - name: Restart replicas with pending changes, one at a time
       ansible.builtin.include_role:
         name: valkey
         tasks_from: restart
@@ -68,7 +67,7 @@
   any_errors_fatal: true
   serial: 1
   tasks:
-    - name: Restart what was the master
+    - name: Restart the former master
       ansible.builtin.include_role:
         name: valkey
         tasks_from: restart
@@ -91,7 +90,7 @@
   any_errors_fatal: true
   serial: 1
   tasks:
-    - name: Restart the nodes that wait for it, one after the other
+    - name: Restart nodes with pending changes, one at a time
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: restart

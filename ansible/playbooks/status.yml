@@ -1,14 +1,13 @@
 ---
-# Asks every host how the kit's units are, what keeps its logs from a collector, how full its disks are, and what time it is;
-# clusterkit.ops.remote.services reads the answer.
-# With a shell, which costs a host nothing, and not with a module: people ask for the status all the time.
+# Reports each host's units, log shipping errors, disk usage and clock (parsed by clusterkit.ops.remote.services).
+# Raw instead of a module, because status runs often and must be cheap.
 - name: Status
   hosts: "{{ status_hosts | default('all') }}"
   gather_facts: false
   tasks:
-    - name: Ask how the units are
-      # On one line, for a user whose login shell is csh. The time comes last, so that an answer without it is known to
-      # be cut off: a busy sshd can lose what comes right before the end (ansible #13876), hence `sleep`.
+    - name: Query the systemd units
+      # One line, in case the login shell is csh. The time comes last, to detect truncated output: a busy sshd can lose
+      # the final bytes (ansible #13876), hence `sleep`.
       ansible.builtin.raw: >-
         cd /etc/systemd/system; set -- clusterkit-*.service;
         if test -e "$1"; then

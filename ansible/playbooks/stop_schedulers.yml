@@ -1,5 +1,5 @@
 ---
-# Stops the schedulers and the relays of the outbox. A host that boots does not start them again; `up` does.
+# Stops and disables the schedulers and outbox relays. `up` starts them again.
 - name: Schedulers
   hosts: schedulers
   gather_facts: false

@@ -1,5 +1,5 @@
 ---
-# The end of a rolling release: what gives work follows who does it, and `current` points at the release.
+# Last step of a rolling release: switch the schedulers, Flower and the `current` link to the release.
 - name: Scheduler and Flower
   ansible.builtin.import_playbook: frontends.yml
   vars:
@@ -9,7 +9,7 @@
   hosts: workers:schedulers:monitors
   gather_facts: false
   tasks:
-    - name: Point at the release
+    - name: Switch to the release
       ansible.builtin.import_role:
         name: release
         tasks_from: switch

@@ -1,8 +1,8 @@
 ---
-# Makes the hosts what the inventory says. Besides those of servers.yml the command clusterkit gives these variables:
-#   cluster_files        per role: its cluster file (clusterkit.runtime._config.cluster_file)
-#   cluster_release      id of the release to run, and per host the archive for its Python
-#   cluster_handover     the command that waits until new worker nodes serve (role worker)
+# Deploys or updates the cluster. Variables: those of servers.yml, and
+#   cluster_files        the cluster file of each role (clusterkit.runtime._config.cluster_file)
+#   cluster_release      the release id, and for each host the archive for its Python
+#   cluster_handover     the command that waits until new worker nodes are ready (role worker)
 #   cluster_cold_start   true: no service runs on any host, so worker nodes, schedulers and Flower start side by side
 #   cluster_footprint    for footprint.yml
 #   cluster_log_environment   for log_shipping.yml
@@ -24,11 +24,11 @@
       vars:
         rabbitmq_wait: false
 
-# Before any other service changes, so that a refused release has changed nothing.
+# Before any other service changes, so that a refused release changes nothing.
 - name: The release
   ansible.builtin.import_playbook: install.yml
 
-# Before they start: what they say then is sent, too.
+# Before the services start, so that their start-up logs are shipped too.
 - name: Logs to a collector
   ansible.builtin.import_playbook: log_shipping.yml
 
@@ -44,7 +44,7 @@
 - name: The proxy
   ansible.builtin.import_playbook: proxy.yml
 
-# After the proxy, whose certificate Alertmanagers show each other.
+# After the proxy, whose certificate the Alertmanagers use with each other.
 - name: Prometheus
   ansible.builtin.import_playbook: prometheus.yml
 
@@ -59,5 +59,5 @@
         tasks_from: wait
       when: cluster_cold_start | default(false)
 
-- name: What there is now
+- name: Footprint
   ansible.builtin.import_playbook: footprint.yml

@@ -1,5 +1,5 @@
 ---
-# Makes the worker nodes of all hosts what the inventory says, with the release that is there.
+# Deploys the inventory's worker nodes with the installed release.
 - name: Worker nodes
   hosts: workers
   gather_facts: false

@@ -28,9 +28,21 @@ TO_FORKY = ("TO=forky", "YES=yes")
 #: Tasks for tomorrow: they wait in the brokers all the while.
 DELAYED = 50
 #: The steps after which Ctrl-C is pressed, in their order.
-BEFORE_BROKERS_STOP = ("Fetch the package", "Shut its port for clients", "Have the cluster kept in Khepri")
-WHILE_CLIENTS_WAIT = ("Stop them", "Copy its data", "Replace the package", "cluster is whole", "Open it")
-OF_A_HOST = ("Fetch the package", "Drain the node", "Stop them", "Replace the package", "Install the release")
+BEFORE_BROKERS_STOP = ("Download the package", "Stop the AMQP listener", "Migrate the metadata to Khepri")
+WHILE_CLIENTS_WAIT = (
+    "Stop the services",
+    "Copy the node's data",
+    "Replace the package",
+    "all nodes have joined",
+    "Start the AMQP listener",
+)
+OF_A_HOST = (
+    "Download the package",
+    "Drain the node",
+    "Stop the services",
+    "Replace the package",
+    "Install the release",
+)
 
 
 @pytest.fixture

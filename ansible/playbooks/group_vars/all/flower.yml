@@ -1,5 +1,5 @@
 ---
-# What the role flower is told, made of what the command clusterkit passes (see up.yml).
+# Role variables, derived from the extra variables that up.yml lists.
 flower_release: "{{ cluster_release.id }}"
 flower_release_directory: "{{ cluster.home }}/releases"
 flower_home: "{{ cluster.home }}"

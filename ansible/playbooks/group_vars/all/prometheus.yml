@@ -1,5 +1,5 @@
 ---
-# What the role prometheus is told, made of what the command clusterkit passes (see up.yml).
+# Role variables, derived from the extra variables that up.yml lists.
 prometheus_home: "{{ cluster.home }}"
 prometheus_files: "{{ cluster_prometheus }}"
 prometheus_address: "{{ cluster.addresses[inventory_hostname] }}"

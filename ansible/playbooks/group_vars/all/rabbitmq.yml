@@ -1,5 +1,5 @@
 ---
-# What the role rabbitmq is told in each playbook, made of what the command clusterkit passes (see servers.yml).
+# Role variables, derived from the extra variables that servers.yml lists.
 rabbitmq_home: "{{ cluster.home }}"
 rabbitmq_log_directory: "{{ service_log_directory }}"
 rabbitmq_name: "{{ cluster.name }}"

@@ -1,5 +1,5 @@
 ---
-# What the role scheduler is told, made of what the command clusterkit passes (see up.yml).
+# Role variables, derived from the extra variables that up.yml lists.
 scheduler_app: "{{ cluster.celery_app }}"
 scheduler_release: "{{ cluster_release.id }}"
 scheduler_release_directory: "{{ cluster.home }}/releases"

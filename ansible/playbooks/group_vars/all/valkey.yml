@@ -1,5 +1,5 @@
 ---
-# What the role valkey is told in each play, made of what the command clusterkit passes (see servers.yml).
+# Role variables, derived from the extra variables that servers.yml lists.
 valkey_server: "{{ packages_result.programs['valkey-server'] }}"
 valkey_home: "{{ cluster.home }}"
 valkey_log_directory: "{{ service_log_directory }}"

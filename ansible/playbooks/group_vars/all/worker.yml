@@ -1,5 +1,5 @@
 ---
-# What the role worker is told when nodes are made, from what the command clusterkit passes (see up.yml).
+# Role variables, derived from the extra variables that up.yml lists.
 worker_nodes: "{{ cluster.worker_nodes | selectattr('hosts', 'contains', inventory_hostname) }}"
 worker_app: "{{ cluster.celery_app }}"
 worker_release: "{{ cluster_release.id }}"

@@ -1,12 +1,11 @@
 ---
 argument_specs:
   main:
-    short_description: Flower, to look at workers, tasks and queues
+    short_description: Run Flower and the metrics exporter
     description:
-      - Runs one Flower or several, such as one to look at and one to act with, each with a bare app of its own, so that
-        a broken release of the user's app does not take the monitoring with it. Beside it runs what tells Prometheus
-        the cluster's metrics.
-      - Secrets are in their configuration files (0600), not in arguments.
+      - Runs one or more Flower instances, such as a read-only and an admin one, and the Prometheus exporter. They use a bare
+        Celery app, so that a broken release cannot take down the monitoring.
+      - Secrets are in configuration files (0600), not in arguments.
     options:
       flower_release:
         type: str
@@ -54,19 +53,19 @@ argument_specs:
             type: dict
             required: true
             no_log: true
-            description: Who may log in, name -> password.
+            description: Logins, as name -> password.
           read_only:
             type: bool
             default: false
-            description: Whether it only shows, and refuses every action on workers and tasks.
+            description: Whether to refuse every action on workers and tasks.
           url_prefix:
             type: str
             default: ""
-            description: Path below which a proxy shows it, without slashes; empty for the root.
+            description: URL prefix behind a proxy, without slashes; empty for the root.
       flower_metrics:
         type: dict
         required: true
-        description: The service that has the cluster's metrics for Prometheus.
+        description: The Prometheus exporter.
         options:
           port:
             type: int
@@ -76,8 +75,8 @@ argument_specs:
             type: dict
             required: true
             no_log: true
-            description: Who may read them, name -> password.
+            description: Logins for the metrics, as name -> password.
       flower_max_tasks:
         type: int
         default: 10000
-        description: Tasks each keeps in memory, about 4.6 KB each; the oldest go first.
+        description: Number of tasks that each Flower keeps in memory, about 4.6 KB each; the oldest are dropped first.

@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: flower
   author: clusterkit
-  description: Flower, to look at workers, tasks and queues
+  description: Run Flower and the metrics exporter
   license: Apache-2.0
   min_ansible_version: "2.19"
   platforms:

@@ -20,7 +20,7 @@
   changed_when: false
   failed_when: false
 
-- name: Fill in the options of each Flower
+- name: Render the options of each Flower
   ansible.builtin.import_tasks: configure.yml
 
 - name: Run Flower

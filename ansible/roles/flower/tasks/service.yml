@@ -13,8 +13,8 @@
       - path: "{{ __flower_state }}"
     service_files: "{{ [__flower_cluster] + __flower_made | map(attribute='file') }}"
 
-# A handler would come at the end of the play, too late for whoever reads its result.
-- name: Wait until Flower answers # noqa: no-handler
+# Not a handler, which would run only at the end of the play.
+- name: Wait until Flower responds # noqa: no-handler
   ansible.builtin.uri:
     url: "http://{{ flower_address }}:{{ item.port }}{{ '/' ~ item.url_prefix if item.url_prefix | default('') else '' }}/healthcheck"
     return_content: false

@@ -1,5 +1,5 @@
 ---
-# What a container gets that runs this role's service: clusterkit.ops.compose.plan reads `flower_container`.
+# The container's services and files, read by clusterkit.ops.compose.plan.
 flower_container:
   services: "{{ __flower_made | map(attribute='service') }}"
   files: "{{ [__flower_cluster] + __flower_made | map(attribute='file') }}"

@@ -1,11 +1,11 @@
 ---
 argument_specs:
   main:
-    short_description: The cluster's names on a host, and the firewall for its ports
+    short_description: Configure the cluster's host names and firewall
     description:
-      - Makes hosts find each other by their internal names (a block in /etc/hosts), and guards the ports that the
-        cluster listens on (a table of nftables); other names, rules and ports of the host are left alone.
-      - Needs the package nftables where there are openings.
+      - Writes the cluster's internal names to a block in /etc/hosts, and restricts its ports with an nftables table. Other
+        names, rules and ports are not changed.
+      - Requires the package nftables if O(host_openings) is not empty.
     options:
       host_cluster: &host_cluster
         type: str
@@ -14,11 +14,11 @@ argument_specs:
       host_home: &host_home
         type: path
         required: true
-        description: The cluster's home, which holds the name of the cluster and the certificate authority.
+        description: The cluster's home, which holds the cluster's name and CA certificate.
       host_ca: &host_ca
         type: str
         required: true
-        description: Certificates of the authorities to trust, as PEM text.
+        description: The trusted CA certificates, in PEM.
       host_names:
         type: list
         elements: dict
@@ -32,7 +32,7 @@ argument_specs:
           name:
             type: str
             required: true
-            description: The name that is there; a name with several addresses has a line for each.
+            description: The host name; a name with several addresses has one line for each.
       host_openings:
         type: list
         elements: dict
@@ -42,7 +42,7 @@ argument_specs:
           name:
             type: str
             required: true
-            description: What listens there, for whoever reads the rules.
+            description: The service on the port, as a comment in the rules.
           port:
             type: int
             required: true
@@ -61,12 +61,12 @@ argument_specs:
         default: ""
         description: Address of the machine that runs Ansible, as this host sees it; empty when it is that machine.
   home:
-    short_description: Only the home, with the certificate authority
+    short_description: Create only the home and its CA certificate
     options:
       host_cluster: *host_cluster
       host_home: *host_home
       host_ca: *host_ca
   remove:
-    short_description: Take the cluster's names and firewall away
+    short_description: Remove the cluster's host names and firewall rules
     options:
       host_cluster: *host_cluster

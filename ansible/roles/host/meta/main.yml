@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: host
   author: clusterkit
-  description: The cluster's names on a host, and the firewall for its ports
+  description: Configure the cluster's host names and firewall
   license: Apache-2.0
   min_ansible_version: "2.19"
   platforms:

@@ -1,5 +1,5 @@
 ---
-- name: Name the cluster's hosts, and open its ports to whom they are for
+- name: Write the host names and firewall rules
   host_network:
     cluster: "{{ host_cluster }}"
     names: "{{ host_names }}"

@@ -1,6 +1,6 @@
 ---
-# Everybody may read whom to trust: it is no secret. The other file keeps a second cluster off the host.
-- name: Make the cluster's home, with its name and its certificate authority
+# The CA certificate is public. The file `cluster` keeps a second cluster off the host.
+- name: Create the cluster's home with its name and CA certificate
   file_set:
     owner: root
     directories:

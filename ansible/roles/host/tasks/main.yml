@@ -1,6 +1,6 @@
 ---
-- name: Make the home
+- name: Create the home directory
   ansible.builtin.import_tasks: home.yml
 
-- name: Name the cluster's hosts, and guard the ports
+- name: Configure host names and the firewall
   ansible.builtin.import_tasks: configure.yml

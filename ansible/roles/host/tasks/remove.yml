@@ -1,4 +1,4 @@
 ---
-- name: Take the cluster's names and rules away
+- name: Remove the host names and firewall rules
   host_network:
     cluster: "{{ host_cluster }}"

@@ -2,19 +2,17 @@
 argument_specs:
   main:
     short_description: Send logs to a collector
-    description:
-      - Sends what the services of the kit log on a host to a collector that speaks OpenTelemetry's protocol (OTLP) over HTTP.
-      - What it has yet to send is in the journal, which is its buffer.
+    description: Ships the logs of the kit's services to an OpenTelemetry collector (OTLP over HTTP). The journal is the buffer
+      for entries that have not been sent yet.
     options:
       logs_collector:
         type: str
         required: true
-        description: >-
-          URL of the collector, to which C(/v1/logs) is added. When empty, what runs is stopped and removed.
+        description: URL of the collector, without C(/v1/logs). If empty, the shipper is stopped and removed.
       logs_cluster:
         type: str
         required: true
-        description: Name of the cluster, which each entry has as its C(service.namespace).
+        description: Name of the cluster, sent as C(service.namespace).
       logs_home:
         type: path
         required: true
@@ -22,7 +20,7 @@ argument_specs:
       logs_user:
         type: str
         default: clusterkit-logs
-        description: System user it runs as, who can read the journal.
+        description: System user of the shipper; it may read the journal.
       logs_environment:
         type: dict
         default: {}

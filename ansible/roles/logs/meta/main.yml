@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: logs
   author: clusterkit
-  description: Sends what the cluster's services log to a collector
+  description: Send logs to a collector
   license: Apache-2.0
   min_ansible_version: "2.19"
   platforms:

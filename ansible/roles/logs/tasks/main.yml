@@ -1,5 +1,5 @@
 ---
-- name: Run what sends logs
+- name: Run the log shipper
   ansible.builtin.include_role:
     name: service
     rolespec_validate: false

@@ -1,11 +1,11 @@
 ---
 __logs_directory: "{{ logs_home }}/logs"
-# The program is root's: who runs it cannot change it.
+# Owned by root, so that the service user cannot change the program.
 __logs_directories:
   - path: "{{ __logs_directory }}"
     owner: root
     mode: "0755"
-  # How far it has come. It outlives the service: what was logged meanwhile is sent when there is a collector again.
+  # The journal cursor. It outlives the service, so that shipping resumes where it stopped.
   - path: "{{ __logs_directory }}/state"
 __logs_files:
   - path: "{{ __logs_directory }}/ship.py"
@@ -21,6 +21,6 @@ __logs_services:
     secret_environment: "{{ logs_environment }}"
     working_directory: "{{ __logs_directory }}/state"
     groups: systemd-journal
-    # Before all others, and after them.
+    # Starts first and stops last.
     priority: 50
     fingerprint: "{{ __logs_files[0].content | hash('sha256') }}"

@@ -1,36 +1,31 @@
 ---
 argument_specs:
   main:
-    short_description: Have the distribution's packages, without their services
+    short_description: Install distribution packages without starting their services
     description:
-      - Installs what is missing of O(packages_list) in one transaction, starts nothing of it, and keeps the services that
-        come along from starting with the machine. Nothing is done where all programs are there. The packages are not held,
-        so that the host's security updates reach them.
-      - Afterwards C(packages_result.programs) has the path of each program, by the first name of its package, and
-        C(packages_result.installed) the packages that were chosen and installed.
+      - Installs the missing packages of O(packages_list) in one transaction, and keeps their own services from starting, now or
+        at boot. Packages are not held, so they get security updates.
+      - Sets C(packages_result.programs), the path of each program by its first package name, and C(packages_result.installed).
     options:
       packages_list:
-        description: Programs that have to be there; the same list that role C(preflight) gets.
+        description: The required programs; the role C(preflight) takes the same list.
         type: list
         elements: dict
         required: true
         options:
           names:
-            description: Packages of the distribution, any of which will do; the first that it has is installed.
+            description: Alternative package names; the first available one is installed.
             type: list
             elements: str
             required: true
           provides:
-            description:
-              - Absolute paths; the package counts as installed when one of them is there. With none the package itself counts.
+            description: Absolute paths; the package counts as installed if one of them exists. If empty, dpkg's status decides.
             type: list
             elements: path
             default: []
       packages_bundle:
-        description:
-          - Path on the control machine of a bundle of packages, as C(make bundle) makes it. Packages are then taken from
-            it alone, and the host needs no way to a registry. Empty for the host's own sources, which are left as they are.
-          - Or of an archive with packages of the operator's own, or the name of their source; it counts beside the host's.
+        description: Path of a bundle from C(make bundle) on the control machine, then the only package source. Or an archive or
+          source of the operator's own packages, used in addition to the host's sources. Empty for the host's sources alone.
         type: path
         default: ""
       packages_cache_valid_time:
@@ -42,26 +37,22 @@ argument_specs:
         type: int
         default: 300
   inspect:
-    short_description: See what an upgrade of one package would do
-    description:
-      - Fetches the lists of packages and changes nothing else. The results of the task "Look for another version of the
-        package" have what module C(distribution_packages) returns.
+    short_description: Report what an upgrade would do
+    description: Updates only the package lists. The task C(Query the package's available versions) returns the result of the
+      module C(distribution_packages).
     options: &inspect
       packages_upgrade:
-        description: The package; it has to be installed. Empty for the whole host, which is brought to O(packages_release).
+        description: An installed package. Empty to upgrade the whole host to O(packages_release).
         type: str
         required: true
       packages_bundle:
-        description:
-          - Path on the control machine of a bundle of packages, as C(make bundle) makes it. Packages are then taken from
-            it alone, and the host needs no way to a registry. Empty for the host's own sources, which are left as they are.
-          - Or of an archive with packages of the operator's own, or the name of their source; it counts beside the host's.
+        description: Path of a bundle from C(make bundle) on the control machine, then the only package source. Or an archive or
+          source of the operator's own packages, used in addition to the host's sources. Empty for the host's sources alone.
         type: path
         default: ""
       packages_release:
-        description:
-          - Another release of the distribution, such as C(forky), to take the package from instead of the host's own sources,
-            which are left as they are, unless the whole host gets it. Empty for those.
+        description: Another Debian release to take the package from, such as C(forky). The host's sources change only when the
+          whole host is upgraded. Empty for the host's sources.
         type: str
         default: ""
       packages_lock_timeout:
@@ -69,9 +60,8 @@ argument_specs:
         type: int
         default: 300
   fetch:
-    short_description: Bring another version of one package to the host, and what it needs
-    description:
-      - Installs nothing, so that C(upgrade) takes no longer than it has to.
+    short_description: Download another version of a package and its dependencies
+    description: Installs nothing. Run it first to keep C(upgrade) short.
     options: &upgrade
       packages_version:
         description: The version to install; empty for the whole host.
@@ -79,7 +69,6 @@ argument_specs:
         required: true
       <<: *inspect
   upgrade:
-    short_description: Install what C(fetch) brought
-    description:
-      - Starts nothing of it. Nothing is done where that version is installed.
+    short_description: Install what C(fetch) downloaded
+    description: Starts no service. Does nothing if the version is already installed.
     options: *upgrade

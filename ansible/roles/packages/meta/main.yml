@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: packages
   author: clusterkit
-  description: The distribution's packages, without their services, from its registry or from a bundle
+  description: Install distribution packages without starting their services
   license: Apache-2.0
   min_ansible_version: "2.19"
   platforms:

@@ -1,11 +1,11 @@
 ---
-- name: Bring another version of {{ packages_upgrade or 'all packages' }}
+- name: Download another version of {{ packages_upgrade or 'all packages' }}
   become: true
   block:
-    - name: Bring the bundle
+    - name: Upload the bundle
       ansible.builtin.import_tasks: unpack.yml
 
-    - name: Fetch the package, and what it needs
+    - name: Download the package and its dependencies
       distribution_packages:
         state: fetched
         upgrade: "{{ packages_upgrade }}"

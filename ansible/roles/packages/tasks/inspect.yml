@@ -1,11 +1,11 @@
 ---
-- name: Ask for versions of {{ packages_upgrade or 'all packages' }}
+- name: Query versions of {{ packages_upgrade or 'all packages' }}
   become: true
   block:
-    - name: Bring the bundle
+    - name: Upload the bundle
       ansible.builtin.import_tasks: unpack.yml
 
-    - name: Look for another version of the package
+    - name: Query the package's available versions
       distribution_packages:
         state: inspected
         upgrade: "{{ packages_upgrade }}"

@@ -2,10 +2,10 @@
 - name: Install the packages
   become: true
   block:
-    - name: Bring the bundle
+    - name: Upload the bundle
       ansible.builtin.import_tasks: unpack.yml
 
-    - name: Install the distribution's packages, all at once, and keep their services from running
+    - name: Install the packages without starting their services
       distribution_packages:
         packages: "{{ packages_list }}"
         services: "{{ __packages_services }}"

@@ -1,6 +1,6 @@
 ---
-# As whoever runs the services, who need not be able to become root when all is there.
-- name: Look for the programs
+# Without become: a user who cannot become root can deploy if nothing is missing.
+- name: Find the installed programs
   distribution_packages:
     packages: "{{ packages_list }}"
   check_mode: true

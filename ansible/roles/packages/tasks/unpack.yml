@@ -1,6 +1,6 @@
 ---
-# Gone again when the role ends: no change that anybody should be told of.
-- name: Make the bundle's directory
+# Not reported as a change, because the directory is removed at the end of the role.
+- name: Create the bundle's directory
   ansible.builtin.file:
     path: "{{ __packages_directory }}"
     state: directory

@@ -2,7 +2,7 @@
 - name: Install another version of {{ packages_upgrade or 'all packages' }}
   become: true
   block:
-    - name: Replace the package, and keep its services from running
+    - name: Replace the package without starting its services
       distribution_packages:
         state: upgraded
         upgrade: "{{ packages_upgrade }}"

@@ -1,9 +1,9 @@
 ---
 __packages_directory: /var/cache/clusterkit-bundle
-# What the packages would run by themselves; the kit runs services of its own from the same programs.
+# The packages' own services, which must not start: the kit defines its own.
 __packages_services:
   - rabbitmq-server.service
-  # Erlang's, which a broker brings along.
+  # From Erlang, a dependency of RabbitMQ.
   - epmd.service
   - epmd.socket
   - valkey-server.service

@@ -1,19 +1,18 @@
 ---
 argument_specs:
   main:
-    short_description: Find everything that would keep a cluster from coming up
+    short_description: Check that a host can run the cluster
     description:
-      - Looks at the host, changes nothing, and fails once with a numbered list of all problems, each with the way out.
-      - Afterwards C(preflight_result) holds C(problems), C(running) (whether the cluster runs) and
-        C(packages) (those that have to be installed) and C(programs) (for each of O(preflight_packages), by the first
-        of its names, the path that is there, or an empty text).
+      - Changes nothing. Fails once with a numbered list of all problems and their fixes.
+      - Sets C(preflight_result) with C(problems), C(running) (whether the cluster runs), C(packages) (those to install) and
+        C(programs) (the installed path of each entry of O(preflight_packages), by its first name, or an empty string).
     options:
       preflight_home:
         description: Absolute path of the cluster's home.
         type: path
         required: true
       preflight_ports:
-        description: Ports the cluster will listen on. One that a process of this cluster holds is no problem.
+        description: Ports that must be free, or held by this cluster.
         type: list
         elements: dict
         default: []
@@ -27,7 +26,7 @@ argument_specs:
             type: str
             required: true
           service:
-            description: What listens there, for the message.
+            description: The service on the port, for the message.
             type: str
             required: true
           variable:
@@ -35,29 +34,28 @@ argument_specs:
             type: str
             required: true
       preflight_packages:
-        description: Programs that have to be there, or that can be installed.
+        description: Programs that must be installed or installable.
         type: list
         elements: dict
         default: []
         options:
           names:
-            description: Packages of the distribution, any of which will do; the first that it has is meant.
+            description: Alternative package names; the first available one counts.
             type: list
             elements: str
             required: true
           provides:
-            description:
-              - Absolute paths; the package counts as installed when one of them is there. With none the package itself counts.
+            description: Absolute paths; the package counts as installed if one of them exists. If empty, dpkg's status decides.
             type: list
             elements: path
             default: []
       preflight_writable:
-        description: Directories that worker nodes shall write to. Those that are missing will be made.
+        description: Directories that worker nodes must be able to write to. Missing ones are created later.
         type: list
         elements: path
         default: []
       preflight_writable_user:
-        description: User who shall write there; empty for the one that Ansible is.
+        description: The user who needs write access; empty for Ansible's user.
         type: str
         default: ""
       preflight_variables_file:
@@ -77,7 +75,7 @@ argument_specs:
         type: int
         default: 1024
       preflight_processes_free:
-        description: How many processes and threads may still have to be started, unless the cluster runs already.
+        description: Number of processes and threads that the host must still be able to start, unless the cluster already runs.
         type: int
         default: 300
       preflight_port_base_variable:
@@ -85,7 +83,7 @@ argument_specs:
         type: str
         default: port_base
       preflight_service_backend:
-        description: What runs the services. A supervisor can die and leave them behind; systemd cannot.
+        description: The service manager. Only a supervisor can exit and leave its services running.
         type: str
         choices: [supervisor, systemd]
         default: supervisor
@@ -102,11 +100,11 @@ argument_specs:
         type: str
         default: bind_address
       preflight_clock_tolerance:
-        description: Seconds the clock may differ from that of the machine that runs Ansible; V(0) leaves it alone.
+        description: Allowed clock difference to the control machine in seconds; V(0) skips the check.
         type: int
         default: 0
       preflight_cluster:
-        description: Name of the cluster; with systemd a host of another one is refused.
+        description: Name of the cluster. With systemd, a host of another cluster is refused.
         type: str
         default: ""
       preflight_firewall:

@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: preflight
   author: clusterkit
-  description: Finds everything that would keep a cluster from coming up, before anything is changed
+  description: Check that a host can run the cluster
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

@@ -1,3 +1,3 @@
 ---
-- name: Look at the host
+- name: Check the host
   ansible.builtin.import_tasks: preflight.yml

@@ -3,18 +3,16 @@ argument_specs:
   main:
     short_description: Prometheus and Alertmanager for one cluster
     description:
-      - Runs the distribution's Prometheus and Alertmanager on loopback, each as a service of the kit with a directory of
-        its own, beside whatever else runs of them on the host. The role C(proxy) shows Prometheus to people.
-      - Alertmanagers of several hosts tell each other what was sent, so that nobody gets a message twice. They connect
-        with TLS, and take only who has a certificate of the cluster's authority.
+      - Runs the distribution's Prometheus and Alertmanager on loopback, with their own directories, beside any other instance
+        on the host. The role C(proxy) exposes Prometheus.
+      - Alertmanagers on several hosts deduplicate notifications over mutual TLS with the cluster's CA.
     options:
       prometheus_files:
         type: dict
         required: true
         no_log: true
-        description: >-
-          Contents of C(prometheus.yml), C(rules.yml) and C(alertmanager.yml) in base64, by name. Without any, what runs is
-          stopped and removed, with its configurations; its data stay.
+        description: Base64 contents of C(prometheus.yml), C(rules.yml) and C(alertmanager.yml), by name. If empty, the services
+          and their configuration are removed; the data stays.
       prometheus_home:
         type: path
         required: true
@@ -26,13 +24,11 @@ argument_specs:
       prometheus_proxy_user:
         type: str
         default: clusterkit-proxy
-        description: >-
-          System user of the role C(proxy), as which Alertmanager runs: both show the host's certificate, and a new one is
-          there for both at once.
+        description: System user of the role C(proxy). Alertmanager runs as this user to share the host's certificate.
       prometheus_page:
         type: str
         required: true
-        description: URL at which people find Prometheus; messages about alerts have links to it.
+        description: External URL of Prometheus, for the links in notifications.
       prometheus_port:
         type: int
         required: true
@@ -61,4 +57,4 @@ argument_specs:
       prometheus_retention_size:
         type: str
         default: 2GB
-        description: How much disk they may take; the oldest go first.
+        description: Disk limit for metrics; the oldest are deleted first.

@@ -1,5 +1,5 @@
 ---
-- name: Write what Prometheus and Alertmanager go by, and run them
+- name: Configure and run Prometheus and Alertmanager
   ansible.builtin.include_role:
     name: service
     rolespec_validate: false
@@ -10,14 +10,14 @@
     service_directories: "{{ __prometheus_directories if prometheus_files else [] }}"
     service_files: "{{ __prometheus_written if prometheus_files else [] }}"
 
-# With a shell, as the playbook status.yml does: most clusters never had any.
-- name: Remove their configurations, which have passwords, where they run no more
+# Raw for speed: most clusters never had these files.
+- name: Remove unused configuration files, which contain passwords
   ansible.builtin.raw: rm -fv {{ __prometheus_directory | quote }}/*.yml {{ __prometheus_alertmanager | quote }}/*.yml
   register: __prometheus_left
   changed_when: __prometheus_left.stdout | length > 0
   when: prometheus_files | length == 0
 
-- name: Wait until they answer # noqa: no-handler
+- name: Wait until Prometheus and Alertmanager respond # noqa: no-handler
   ansible.builtin.uri:
     url: "{{ item.value }}/-/ready"
   loop: "{{ __prometheus_places | dict2items }}"
@@ -29,8 +29,8 @@
     - prometheus_files | length > 0
     - service_result is changed
 
-# Not by HTTP: Prometheus would then let any user of the host end it, too.
-- name: Take over what changed # noqa: no-handler
+# A signal, because enabling the HTTP reload endpoint would let any local user stop Prometheus.
+- name: Reload the configuration # noqa: no-handler
   ansible.builtin.command:
     argv: [systemctl, kill, --signal=HUP, "clusterkit-{{ item.key }}.service"]
   loop: "{{ __prometheus_places | dict2items }}"

@@ -9,8 +9,7 @@ __prometheus_directories:
     owner: "{{ prometheus_proxy_user }}"
   - path: "{{ __prometheus_alertmanager }}/data"
     owner: "{{ prometheus_proxy_user }}"
-# Both read them at their start and when asked to, so none of them is a reason to restart one: that would have alerts that
-# are about to fire begin anew.
+# These files are reloaded. A restart would reset pending alerts.
 __prometheus_written:
   - path: "{{ __prometheus_directory }}/rules.yml"
     content: "{{ prometheus_files['rules.yml'] | b64decode }}"
@@ -55,14 +54,13 @@ __prometheus_services:
     working_directory: "{{ __prometheus_alertmanager }}"
     user: "{{ prometheus_proxy_user }}"
     priority: 505
-# Each waits so long for the one before it to tell of an alert. With the usual 15 s it now and then sends once more what it
-# had found before that.
+# Each Alertmanager waits peer-timeout for its predecessor to notify. The default, 15 s, sometimes repeats a stale alert.
 __prometheus_peering: >-
   {{ prometheus_address }}:{{ prometheus_peer_port }} --cluster.peer-timeout=5s
   --cluster.tls-config={{ __prometheus_alertmanager }}/tls.yml
   {{ prometheus_peers | map('regex_replace', '^', '--cluster.peer=') | map('regex_replace', '$', ':' ~ prometheus_peer_port)
      | join(' ') }}
-# Service -> where it is on loopback.
+# Service -> loopback URL.
 __prometheus_places:
   prometheus: "http://127.0.0.1:{{ prometheus_port }}/prometheus"
   alertmanager: "http://127.0.0.1:{{ prometheus_alertmanager_port }}"

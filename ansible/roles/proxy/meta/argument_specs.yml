@@ -3,10 +3,9 @@ argument_specs:
   main:
     short_description: nginx with TLS in front of Flower
     description:
-      - Runs an nginx of the kit's own, with its own user and directory, beside whatever the distribution's unit does. It
-        speaks TLS 1.2 and 1.3, adds the security headers that Flower lacks, and keeps its metrics and health check to
-        the host itself, where they are asked for on Flower's own port. The kit's metrics have a password of their own.
-      - Changes of its configuration and its certificate are taken over without a restart; connections stay.
+      - Runs a separate nginx instance with its own user and directory. It serves TLS 1.2 and 1.3, adds the security headers
+        that Flower lacks, and blocks Flower's own metrics and health check. The kit's metrics have their own password.
+      - Configuration and certificate changes are reloaded without closing connections.
     options:
       proxy_home:
         type: path
@@ -19,7 +18,7 @@ argument_specs:
       proxy_nginx:
         type: path
         default: /usr/sbin/nginx
-        description: The program.
+        description: Path of the nginx program.
       proxy_address:
         type: str
         required: true
@@ -45,12 +44,12 @@ argument_specs:
         type: list
         elements: dict
         required: true
-        description: What is behind it, on loopback.
+        description: The Flower instances on loopback.
         options:
           url_prefix:
             type: str
             default: ""
-            description: Path below which it is shown, without slashes; empty for the root.
+            description: URL prefix, without slashes; empty for the root.
           port:
             type: int
             required: true
@@ -58,7 +57,7 @@ argument_specs:
           read_only:
             type: bool
             default: false
-            description: Whether the proxy, too, lets no action through to it.
+            description: Whether the proxy also blocks all actions.
       proxy_metrics_port:
         type: int
         required: true
@@ -71,14 +70,13 @@ argument_specs:
         type: dict
         default: {}
         no_log: true
-        description: Who may look at Prometheus, name -> password. Flower asks by itself.
+        description: Logins for Prometheus, as name -> password. Flower has its own.
       proxy_brokers:
         type: list
         elements: str
         default: []
-        description: >-
-          Addresses with ports of the brokers' HTTP API. Flower gets from the first that answers what it shows of the queues,
-          at O(proxy_port) on loopback, without TLS.
+        description: Addresses and ports of the brokers' HTTP API. The proxy offers the first reachable one to Flower on
+          loopback, at O(proxy_port), without TLS.
       proxy_broker_name:
         type: str
         default: ""

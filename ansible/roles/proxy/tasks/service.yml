@@ -1,6 +1,6 @@
 ---
-# As a fact, so that the template is looked for here and not in the role that writes the file.
-- name: Fill in nginx's configuration
+# A fact, so that the template is resolved in this role and not in the role `service`.
+- name: Render the nginx configuration
   ansible.builtin.set_fact:
     __proxy_config_text: "{{ lookup('ansible.builtin.template', 'nginx.conf.j2') }}"
 
@@ -15,8 +15,8 @@
     service_directories: "{{ __proxy_directories }}"
     service_files: "{{ __proxy_files }}"
 
-# nginx's workers go on with the connections they have, and new ones get the new files.
-- name: Take over what changed # noqa: no-handler
+# Open connections are unaffected; new ones use the new files.
+- name: Reload the configuration # noqa: no-handler
   ansible.builtin.command:
     argv: "{{ __proxy_command + ['-s', 'reload', '-g', __proxy_pid_directive] }}"
   when:
@@ -24,7 +24,7 @@
     - "'proxy' not in service_result.started + service_result.restarted"
   changed_when: true
 
-- name: Wait until the proxy answers # noqa: no-handler
+- name: Wait until the proxy responds # noqa: no-handler
   ansible.builtin.uri:
     url: "https://{{ __proxy_listen }}/healthcheck"
     ca_path: "{{ __proxy_tls }}/ca.pem"

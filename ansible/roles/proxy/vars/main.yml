@@ -3,7 +3,7 @@ __proxy_directory: "{{ proxy_home }}/proxy"
 __proxy_config: "{{ __proxy_directory }}/nginx.conf"
 __proxy_pid: "{{ __proxy_directory }}/run/nginx.pid"
 __proxy_tls: "{{ __proxy_directory }}/tls"
-# nginx puts what it buffers there; all five, or it makes them where it was built for.
+# nginx's buffer directories. All five must be set, or nginx uses its compiled-in paths.
 __proxy_temporary: [client_body, proxy, fastcgi, uwsgi, scgi]
 __proxy_users: "{{ __proxy_directory }}/users"
 __proxy_listen: "{{ '[' ~ proxy_address ~ ']' if ':' in proxy_address else proxy_address }}:{{ proxy_port }}"
@@ -24,7 +24,7 @@ __proxy_temporary_directories: >-
   | dict2items(key_name='path', value_name='owner') }}
 __proxy_command: ["{{ proxy_nginx }}", -e, stderr, -c, "{{ __proxy_config }}"]
 __proxy_pid_directive: pid {{ __proxy_pid }};
-# Read by nginx at its start and again at a reload, so none of them is a reason to restart it.
+# A reload is enough for these files.
 __proxy_files:
   - path: "{{ __proxy_tls }}/ca.pem"
     content: "{{ proxy_ca }}"
@@ -36,14 +36,14 @@ __proxy_files:
     content: "{{ proxy_users | dictsort | map('join', ':{PLAIN}') | join('\n') }}\n"
   - path: "{{ __proxy_config }}"
     content: "{{ __proxy_config_text }}"
-    # As root, which may bind the port; without its own pid file, which nginx would make even for a check.
+    # As root, to bind the port. Without the pid file, which nginx creates even for a check.
     validate: "{{ proxy_nginx }} -e stderr -t -c %s -g 'user {{ proxy_user }}; pid /dev/null;'"
 __proxy_services:
   - name: proxy
     command: "{{ __proxy_command | join(' ') }} -g 'daemon off; {{ __proxy_pid_directive }}'"
     working_directory: "{{ __proxy_directory }}"
     capabilities: [CAP_NET_BIND_SERVICE]
-    # The distribution's way to stop it: requests that are under way are answered.
+    # Graceful shutdown: requests in progress finish.
     stop_signal: QUIT
     stop_timeout: 15
     priority: 600

@@ -3,15 +3,14 @@ argument_specs:
   main:
     short_description: Run one node of a RabbitMQ cluster
     description:
-      - Runs a private node of the distribution's RabbitMQ, which has to be there, all of whose files are below
-        O(rabbitmq_home). Role C(service) runs it, and takes C(service_backend) and what belongs to it from the play.
-      - The play has to have all hosts of O(rabbitmq_members). Nodes without data form one cluster, or join the one that is
-        there. A node that belongs to another cluster is refused, and none is ever reset.
-      - Afterwards the node accepts clients, has the operator and the other users, and is in its cluster; only then may the
-        others follow. A running node whose configuration changed goes on with the old one until C(restart), when it has
-        others beside it; C(rabbitmq_pending) then names its services.
-      - The commands C(rabbitmqctl), C(rabbitmq-diagnostics), C(rabbitmq-queues) and C(rabbitmq-upgrade) in C(bin) of the
-        home speak to this node.
+      - Runs a node of an installed RabbitMQ, with all its files below O(rabbitmq_home). The role C(service) runs the process
+        and reads its variables from the play.
+      - The play must include all O(rabbitmq_members). Nodes without data form or join the cluster. A node of another cluster is
+        refused; no node is ever reset.
+      - In a cluster of several nodes, a configuration change takes effect only with C(restart); C(rabbitmq_pending) names the
+        services to restart.
+      - C(bin) in the home gets C(rabbitmqctl), C(rabbitmq-diagnostics), C(rabbitmq-queues) and C(rabbitmq-upgrade) for this
+        node.
     options: &options
       rabbitmq_home:
         description: Absolute path of the cluster's home.
@@ -36,9 +35,8 @@ argument_specs:
             type: str
             required: true
           node:
-            description:
-              - Erlang name of the node, such as C(rabbit-demo@h1.demo.internal). All members resolve what follows the C(@),
-                and the certificate has it. C(localhost) will do for the only member.
+            description: Erlang node name, such as C(rabbit-demo@h1.demo.internal). Its host part must resolve on all members
+              and be in the certificate. A single node may use C(localhost).
             type: str
             required: true
           address:
@@ -54,13 +52,12 @@ argument_specs:
         type: str
         default: ""
       rabbitmq_user:
-        description: User of the system the node runs as, and who owns its files. Only with systemd.
+        description: System user that runs the node and owns its files. Only with systemd.
         type: str
         default: ""
       rabbitmq_tls:
-        description:
-          - Whether AMQP, management and what nodes and commands say to each other go over TLS, and nothing goes without.
-            Clients show passwords; nodes and commands show the certificate.
+        description: Whether AMQP, the HTTP API and Erlang distribution require TLS. Clients authenticate with passwords, nodes
+          and CLI tools with the certificate.
         type: bool
         default: false
       rabbitmq_ca:
@@ -68,9 +65,8 @@ argument_specs:
         type: str
         default: ""
       rabbitmq_certificate:
-        description:
-          - The host's certificate, PEM, for the host part of its node's name and its address. Another one is taken over
-            by the running node.
+        description: The host's certificate in PEM, valid for its node's host name and address. A new one is loaded without a
+          restart.
         type: str
         default: ""
       rabbitmq_key:
@@ -87,11 +83,11 @@ argument_specs:
         type: int
         required: true
       rabbitmq_distribution_port:
-        description: Port for other Erlang nodes; the command line tools are some.
+        description: Erlang distribution port, for other nodes and the CLI tools.
         type: int
         required: true
       rabbitmq_epmd_port:
-        description: Port of the node's own epmd, which tells Erlang nodes where the others are; the same on all hosts.
+        description: Port of the node's own epmd; the same on all hosts.
         type: int
         required: true
       rabbitmq_cookie:
@@ -109,7 +105,7 @@ argument_specs:
         required: true
         no_log: true
       rabbitmq_monitor_user:
-        description: The user by which the node is watched. It has to be among O(rabbitmq_definitions), and may only look.
+        description: The read-only user of the partition healer. It must be in O(rabbitmq_definitions).
         type: str
         default: monitor
       rabbitmq_monitor_password:
@@ -128,11 +124,11 @@ argument_specs:
         type: int
         default: 7200000
       rabbitmq_memory_high_watermark:
-        description: Memory above which publishers are held back, such as C(2GB); 40 % of the host's when empty.
+        description: Memory use above which publishers are blocked, such as C(2GB); empty for 40 % of the host's memory.
         type: str
         default: ""
       rabbitmq_disk_free_limit:
-        description: Free space on the disk below which publishers are held back.
+        description: Free disk space below which publishers are blocked.
         type: str
         default: 512MB
       rabbitmq_max_message_size:
@@ -144,7 +140,7 @@ argument_specs:
         type: int
         default: 20
       rabbitmq_log_level:
-        description: Least important messages that are logged.
+        description: Minimum log level.
         type: str
         choices: [debug, info, warning, error]
         default: info
@@ -154,23 +150,22 @@ argument_specs:
         elements: str
         default: [rabbitmq_management]
       rabbitmq_remedies:
-        description:
-          - What messages advise against a problem of a node, such as commands of the caller. C({host}) stands for its host and
-            C({node}) for its Erlang name. What is not given here is advised in general words.
+        description: Commands that error messages suggest, with the placeholders C({host}) and C({node}). A missing entry gives
+          generic advice.
         type: dict
         default: {}
         options:
           start:
-            description: Brings a node back that does not run or has not joined.
+            description: Starts a node that is down or has not joined.
             type: str
           restart:
             description: Restarts a node on which members of quorum queues are down.
             type: str
           remove:
-            description: Has the cluster forget a node whose host left it.
+            description: Removes a node from the cluster.
             type: str
           replace:
-            description: Has the cluster forget a node, which then joins again without data.
+            description: Removes a node, which then rejoins without data.
             type: str
       rabbitmq_start_timeout:
         description: Seconds the node may need to be up; much data or a busy host takes longer.
@@ -181,7 +176,7 @@ argument_specs:
         type: int
         default: 60
       rabbitmq_restart_timeout:
-        description: Seconds to wait until the cluster can do without the node, before it is restarted.
+        description: Seconds to wait until the node is safe to stop.
         type: int
         default: 120
       rabbitmq_package:
@@ -210,96 +205,87 @@ argument_specs:
         default: true
   join:
     short_description: Wait until the node accepts clients and is in its cluster
-    description: The end of C(main), for when that ran without O(rabbitmq_wait).
+    description: The last part of C(main), for runs without O(rabbitmq_wait).
     options: *options
   restart:
-    short_description: Restart the node, or upgrade it, when the cluster can do without it
+    short_description: Restart or upgrade the node when it is safe to stop
     description:
-      - In a play with C(serial) 1 over all members. Does nothing where C(rabbitmq_pending), the services to restart, is empty.
-        C(main) leaves there what runs on with an earlier configuration.
-      - Waits until all members run, none has an alarm, no queue would lose its quorum, and no queue has a member that is
-        behind; drains the node, restarts it, and waits until it is back and its queues' members have caught up. A broker of
-        one node is not drained, and its clients wait.
-      - With O(rabbitmq_package_version) the node is stopped meanwhile, and its package replaced. When that fails it is started
-        with what is there.
-      - C(rabbitmq_restarted) has the node's version C(before) and C(after), and for how many C(seconds) it took no clients.
+      - Use in a play over all members with C(serial) 1. Restarts the services in C(rabbitmq_pending), if any.
+      - Waits until all members run without alarms, and no queue would lose its quorum or has a lagging member. Then drains and
+        restarts the node, and waits until its queue members have caught up. A single node is not drained; its clients wait.
+      - With O(rabbitmq_package_version), the package is replaced while the node is stopped. If that fails, the installed
+        version starts again.
+      - Sets C(rabbitmq_restarted) with the versions C(before) and C(after), and the downtime in C(seconds).
     options: *options
   drain:
-    short_description: Take a running node off duty, when the cluster can do without it
-    description:
-      - What C(restart) begins with. The node hands its queues' leaders over and closes its clients' connections. It serves
-        again when it has been restarted.
+    short_description: Put a node into maintenance mode when it is safe to stop
+    description: The first step of C(restart). The node transfers queue leadership and closes client connections until it
+      restarts.
     options: *options
   provide:
-    short_description: See that all nodes can be stopped for another version
+    short_description: Prepare a full-stop upgrade
     description:
-      - For a version that cannot run beside the earlier one. C(close), C(count), C(khepri), C(exchange), C(count) and C(open)
-        follow, each in a play over all members; C(count) on one.
-      - Brings the package to the host. Fails when the disk has no room for a copy of the node's data, when a node does not run
-        or has an alarm, and when a queue's members are not in step.
+      - For a version that cannot run beside the current one. Follow with C(close), C(count), C(khepri), C(exchange), C(count)
+        and C(open), each in a play over all members (C(count) on one).
+      - Downloads the package. Fails if the disk has no space for a copy of the data, a node is down or in alarm, or a queue
+        member lags.
     options: *options
   close:
-    short_description: Shut clients out, also after a restart of the node
-    description: Only with O(rabbitmq_tls). The HTTP API goes on answering.
+    short_description: Block clients, also across restarts
+    description: Requires O(rabbitmq_tls). The HTTP API stays available.
     options: *options
   count:
     short_description: Count the messages of each queue
-    description: The results of the task of that name have a line for each durable queue, its messages and its name.
+    description: The task of that name prints the message count and name of each durable queue.
     options: *options
   khepri:
-    short_description: Have the cluster kept in Khepri, not in Mnesia
-    description: From 4.0 on, with all nodes up. There is no way back to Mnesia.
+    short_description: Migrate the metadata from Mnesia to Khepri
+    description: Requires RabbitMQ 4.0 or later and all nodes up. It cannot be undone.
     options: *options
   exchange:
     short_description: Stop all nodes, replace the package, and start them
-    description:
-      - Keeps a copy of the data in C(data-before-upgrade), beside it. Afterwards the cluster is whole, and clients are still
-        shut out.
+    description: Copies the data to C(data-before-upgrade) first. Afterwards all nodes have joined, and clients are still
+      blocked.
     options: *options
   open:
-    short_description: Let clients in again, and remove the copy of the data
+    short_description: Accept clients again and remove the copy of the data
     options: *options
   revive:
-    short_description: Let a node serve again that an interrupted restart drained
-    description: Does nothing to a node that is not drained, or does not run. For before C(restart), on all members.
+    short_description: Revive a node that an interrupted restart drained
+    description: Run on all members before C(restart). Does nothing if the node is stopped or not drained.
     options: *options
   describe:
-    short_description: Ask a running node for its versions and the feature flags that are left
+    short_description: Query a running node's versions and disabled feature flags
     options: *options
   spread:
     short_description: Enable feature flags, and give each queue a member on every node
-    description:
-      - On one member, when all run; spreads the queues' leaders, too, when they are not.
+    description: Run on one member while all are up. Also rebalances the queue leaders if necessary.
     options: *options
   settle:
-    short_description: Make the cluster as a whole what it shall be
-    description:
-      - For after C(main) and C(restart), on one member. Applies the definitions, enables feature flags, gives each quorum
-        queue a member on every node, and spreads their leaders when they are not.
-      - C(rabbitmq_result) tells what was changed of the definitions.
+    short_description: Apply the cluster-wide definitions
+    description: Run on one member after C(main) and C(restart). Applies the definitions, then does what C(spread) does.
+      C(rabbitmq_result) lists the changed definitions.
     options: *options
   spare:
-    short_description: Check that the cluster can do without a node
+    short_description: Check that a node is safe to remove
     description:
-      - For before C(leave), in a play over all members but that one. Fails when the others would be no majority, or a queue
-        would lose its quorum or messages.
-      - Afterwards C(rabbitmq_speaks) tells on each host whether it was the one that was asked. There C(rabbitmq_spared) has
-        what C(rabbitmq_gate) returns, such as C(member), whether the node is a member at all.
+      - Run on all other members before C(leave). Fails if they are no majority, or a queue would lose its quorum or messages.
+      - C(rabbitmq_speaks) is true on the host that was queried. There, C(rabbitmq_spared) is the result of C(rabbitmq_gate).
     options: &leaving
       rabbitmq_leaving:
-        description: Erlang name of the node to be taken out.
+        description: Erlang name of the node to remove.
         type: str
         required: true
       <<: *options
   leave:
     short_description: Stop a node that leaves the cluster
-    description: On its host. It is drained if it runs, stopped, and not started any more with the host. Its data stays.
+    description: Drains, stops and disables the node. Its data stays.
     options: *options
   forget:
-    short_description: Make the cluster forget a node
-    description: For after C(spare) in the same play. Takes the queues' members off the node, and it out of the cluster.
+    short_description: Remove a node from the cluster
+    description: Run after C(spare). Removes the node's queue members, then the node.
     options: *leaving
   clean:
     short_description: Remove the files of a node
-    description: On its host, when the cluster has forgotten it. The data goes, too.
+    description: Run after C(forget). Deletes the data too.
     options: *options

@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: rabbitmq
   author: clusterkit
-  description: A private RabbitMQ node with its users, policies and topology
+  description: Run one node of a RabbitMQ cluster
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

@@ -1,6 +1,6 @@
 ---
-# While it runs: with Khepri nothing else tells.
-- name: See whom it knows
+# Before stopping it: with Khepri, only a running node can list its peers.
+- name: List the node's peers
   rabbitmq_node:
     state: inspected
     port: "{{ rabbitmq_port }}"
@@ -9,8 +9,8 @@
   args: "{{ __rabbitmq_member_arguments }}"
   register: __rabbitmq_left
 
-# What is published to a node apart from its cluster is lost with it.
-- name: Stop it
+# Messages published to a node outside its cluster would be lost.
+- name: Stop the node
   ansible.builtin.include_role:
     name: service
     tasks_from: stop
@@ -18,8 +18,8 @@
     service_home: "{{ rabbitmq_home }}"
     service_set: rabbitmq
 
-# It would be refused from now on, as one that belongs to no cluster. Kept, although no client has known the node yet.
-- name: Put the data aside unless the node is in a cluster with others
+# Standalone data would make every later start fail. Moved rather than deleted, although no client has used the node.
+- name: Move the data aside if the node joined no cluster
   ansible.builtin.command:
     argv: [mv, "{{ __rabbitmq_directory }}/data", "{{ __rabbitmq_directory }}/apart-{{ now(fmt='%Y%m%dT%H%M%S') }}"]
   changed_when: true

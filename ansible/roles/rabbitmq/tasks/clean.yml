@@ -4,7 +4,7 @@
     path: "{{ __rabbitmq_directory }}"
     state: absent
 
-- name: Remove its commands
+- name: Remove the node's commands
   ansible.builtin.file:
     path: "{{ item.path }}"
     state: absent

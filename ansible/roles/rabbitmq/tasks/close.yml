@@ -1,12 +1,12 @@
 ---
-# In a file, so that the node stays shut whenever and with whatever version it starts.
-- name: Have the node start without a port for clients
+# In a file, so that clients stay blocked across restarts and versions.
+- name: Disable the AMQP listener in the configuration
   ansible.builtin.copy:
     dest: "{{ __rabbitmq_closed_file }}"
     content: "listeners.ssl = none\n"
     mode: "0644"
 
-- name: Shut its port for clients, and close their connections
+- name: Stop the AMQP listener and close client connections
   ansible.builtin.command:
     argv:
       - "{{ rabbitmq_home }}/bin/rabbitmqctl"
@@ -17,7 +17,7 @@
         rabbit_networking:close_connections(rabbit_networking:local_connections(), "upgrade").
   changed_when: true
   register: __rabbitmq_closed
-  # On a busy host a command may lose its node for a moment; it does no harm twice.
+  # On a busy host the command may briefly lose its node. It is idempotent.
   until: __rabbitmq_closed is success
   retries: 3
   delay: 5

@@ -1,7 +1,6 @@
 ---
-# Of the queues themselves: the HTTP API's figures are seconds old. Looks again for a minute while there are too few: a
-# queue may have no leader yet, and a message with a delay may just be on its way from one queue to the next.
-# Not of queues that expire, which are those of control commands: their messages are gone after five minutes anyway.
+# Queries the queues directly, because the HTTP API is seconds behind. Retries for a minute while the count is low: a
+# queue may have no leader yet, or a delayed message may be between two queues. Skips control queues, which expire.
 - name: Count the messages of each queue
   ansible.builtin.command:
     argv:

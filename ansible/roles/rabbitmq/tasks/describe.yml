@@ -1,5 +1,5 @@
 ---
-- name: Ask the node what it runs
+- name: Query the node's version and feature flags
   rabbitmq_node:
     state: described
     log_file: "{{ __rabbitmq_log }}"

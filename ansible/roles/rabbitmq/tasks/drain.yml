@@ -1,5 +1,5 @@
 ---
-- name: Wait until the cluster can do without the node
+- name: Wait until the node is safe to stop
   rabbitmq_gate:
     state: restartable
     commands: "{{ rabbitmq_home }}/bin"
@@ -8,16 +8,16 @@
   args: "{{ __rabbitmq_member_arguments }}"
   register: __rabbitmq_before
 
-- name: Note when clients lose the node
+- name: Record the start of the downtime
   ansible.builtin.set_fact:
     __rabbitmq_left: "{{ now().timestamp() }}"
 
-# Hands its queues' leaders over, and closes its clients' connections: they go to another node.
+# Transfers queue leadership and closes client connections; clients reconnect to another node.
 - name: Drain the node
   ansible.builtin.command:
     argv: ["{{ rabbitmq_home }}/bin/rabbitmq-upgrade", --quiet, drain]
   changed_when: true
   register: __rabbitmq_drained
-  # 69: an earlier, interrupted run drained it.
+  # 69: already drained by an interrupted run.
   failed_when: __rabbitmq_drained.rc not in [0, 69]
   when: rabbitmq_members | length > 1 and __rabbitmq_before.serves

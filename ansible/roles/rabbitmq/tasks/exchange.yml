@@ -1,5 +1,5 @@
 ---
-# Each step on all nodes before the next one: no node starts while another has the earlier version.
+# Each step finishes on all nodes before the next, so that no node starts while another has the old version.
 - name: Stop the node
   ansible.builtin.include_role:
     name: service
@@ -8,8 +8,8 @@
     service_home: "{{ rabbitmq_home }}"
     service_names: [rabbitmq]
 
-# The only way back, as long as no client has been let in. An interrupted copy is made anew.
-- name: Copy its data
+# The only rollback, valid until clients are accepted again. An interrupted copy is redone.
+- name: Copy the node's data
   ansible.builtin.shell:
     cmd: >-
       rm -rf {{ __rabbitmq_copy }}.part
@@ -17,7 +17,7 @@
       && mv {{ __rabbitmq_copy }}.part {{ __rabbitmq_copy }}
     creates: "{{ __rabbitmq_copy }}"
 
-- name: Install the other version, and what it needs
+- name: Install the new version and its dependencies
   ansible.builtin.include_role:
     name: packages
     tasks_from: upgrade
@@ -34,12 +34,12 @@
     service_home: "{{ rabbitmq_home }}"
     service_names: [epmd, rabbitmq]
 
-- name: Wait until the cluster is whole
+- name: Wait until all nodes have joined
   rabbitmq_node:
     state: joined
-    # The one for clients is shut.
+    # The AMQP port is blocked.
     port: "{{ rabbitmq_management_port }}"
-    # It has all data to read, and nobody to take its place.
+    # The node must read all its data, and no other node serves meanwhile.
     timeout: "{{ 5 * rabbitmq_start_timeout }}"
     log_file: "{{ __rabbitmq_log }}"
   args: "{{ __rabbitmq_member_arguments }}"

@@ -1,21 +1,21 @@
 ---
-- name: Take out of the cluster {{ rabbitmq_leaving }}
+- name: Remove the node {{ rabbitmq_leaving }}
   when: rabbitmq_speaks and (rabbitmq_spared.member or rabbitmq_spared.queues | length > 0)
   block:
-    - name: Take the queues' members off it
+    - name: Remove the node's queue members
       ansible.builtin.command:
         argv: ["{{ rabbitmq_home }}/bin/rabbitmq-queues", --quiet, shrink, "{{ rabbitmq_leaving }}"]
       changed_when: true
       when: rabbitmq_spared.shrink
 
-    - name: Make the cluster forget it
+    - name: Run forget_cluster_node
       ansible.builtin.command:
         argv: ["{{ rabbitmq_home }}/bin/rabbitmqctl", --quiet, forget_cluster_node, "{{ rabbitmq_leaving }}"]
       changed_when: true
       when: rabbitmq_spared.member
 
-    # Shrinking succeeds, too, when it could not take a member off. What is asked here is some seconds old.
-    - name: Wait until nothing of it is left
+    # `shrink` succeeds even if it could not remove a member, and the HTTP API is seconds behind.
+    - name: Wait until the node and its queue members are gone
       rabbitmq_gate:
         state: removable
         leaving: "{{ rabbitmq_leaving }}"

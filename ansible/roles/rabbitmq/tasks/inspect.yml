@@ -1,5 +1,5 @@
 ---
-- name: Look at the node's data, and ask it
+- name: Inspect the node and its data
   rabbitmq_node:
     state: inspected
     port: "{{ rabbitmq_port }}"
@@ -8,7 +8,7 @@
   args: "{{ __rabbitmq_member_arguments }}"
   register: __rabbitmq_found
 
-# Of what the other hosts found, too: a node that lost its data must not come up apart from its cluster.
+# Uses the other hosts' results too: a node that lost its data must not start outside its cluster.
 - name: Check that the node would start in this cluster
   rabbitmq_node:
     state: startable

@@ -10,16 +10,16 @@
     service_set: rabbitmq
   when: __rabbitmq_unchecked and not ansible_check_mode
 
-# One that runs and does not answer may have been drained by a restart that was interrupted.
-- name: Let a drained node serve again
+# A running node that does not respond may have been drained by an interrupted restart.
+- name: Revive a drained node
   ansible.builtin.include_tasks: revive.yml
   when: not ansible_check_mode and not __rabbitmq_started and not __rabbitmq_found.ready
 
-# In check mode a node that would have to be started or restarted first cannot be asked.
-- name: Bring the node into its cluster
+# In check mode the node may not be running.
+- name: Join the cluster
   when: not ansible_check_mode and (__rabbitmq_started or not __rabbitmq_found.ready)
   block:
-    - name: Wait until the node accepts clients, and the cluster is whole
+    - name: Wait until the node accepts clients and all nodes have joined
       rabbitmq_node:
         state: joined
         port: "{{ rabbitmq_port }}"
@@ -27,13 +27,13 @@
         log_file: "{{ __rabbitmq_log }}"
       args: "{{ __rabbitmq_member_arguments }}"
       register: __rabbitmq_joined
-  # Another host's failure brings a node here as well that has joined.
+  # Another host's failure also sends a node that has joined here.
   rescue:
     - name: Stop a new node that is not in its cluster
       ansible.builtin.include_tasks: apart.yml
       when: __rabbitmq_joined is failed and not __rabbitmq_found.data and rabbitmq_members | length > 1
 
-    - name: Say why
+    - name: Report the failure
       ansible.builtin.fail:
         msg: "{{ __rabbitmq_joined.msg }}"
       when: __rabbitmq_joined is failed

@@ -1,12 +1,12 @@
 ---
-# With all nodes up: one that is away would start without what the others have.
-- name: Have the cluster kept in Khepri
+# All nodes must be up: an absent node would miss the migration.
+- name: Migrate the metadata to Khepri
   ansible.builtin.command:
     argv: ["{{ rabbitmq_home }}/bin/rabbitmqctl", --quiet, enable_feature_flag, --experimental, khepri_db]
   changed_when: true
   run_once: true # noqa: run-once[task]
 
-- name: Check that it is, on every node
+- name: Check that every node uses Khepri
   ansible.builtin.command:
     argv:
       - "{{ rabbitmq_home }}/bin/rabbitmqctl"

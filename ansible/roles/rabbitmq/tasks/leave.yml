@@ -1,5 +1,5 @@
 ---
-# Hands its queues' leaders over, and closes its clients' connections. A node that does not run has neither.
+# Transfers queue leadership and closes client connections. Fails harmlessly on a stopped node.
 - name: Drain the node
   ansible.builtin.command:
     argv: ["{{ rabbitmq_home }}/bin/rabbitmq-upgrade", --quiet, drain]
@@ -7,7 +7,7 @@
   changed_when: true
   failed_when: false
 
-- name: Stop the node, and keep it from starting again
+- name: Stop and disable the node
   ansible.builtin.include_role:
     name: service
   vars:

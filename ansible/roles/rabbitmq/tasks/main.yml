@@ -2,7 +2,7 @@
 - name: Check the variables
   ansible.builtin.import_tasks: preflight.yml
 
-- name: Look at the node, and whether it belongs to this cluster
+- name: Check that the node belongs to this cluster
   ansible.builtin.import_tasks: inspect.yml
 
 - name: Configure and run the node

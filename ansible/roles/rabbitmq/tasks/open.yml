@@ -1,10 +1,10 @@
 ---
-- name: Have the node start with its port for clients
+- name: Enable the AMQP listener in the configuration
   ansible.builtin.file:
     path: "{{ __rabbitmq_closed_file }}"
     state: absent
 
-- name: Open it
+- name: Start the AMQP listener
   ansible.builtin.command:
     argv:
       - "{{ rabbitmq_home }}/bin/rabbitmqctl"
@@ -20,7 +20,7 @@
   retries: 3
   delay: 5
 
-- name: Remove the copy of its data
+- name: Remove the copy of the node's data
   ansible.builtin.file:
     path: "{{ __rabbitmq_copy }}"
     state: absent

@@ -1,9 +1,9 @@
 ---
-- name: Restart the node, when the cluster can do without it
+- name: Restart the node when it is safe to stop
   when: rabbitmq_pending | default([]) | length > 0 and not ansible_check_mode
   block:
-    # Before it is needed: the node is away only as long as dpkg takes.
-    - name: Bring the other version to the host
+    # In advance, so that the node is down only while dpkg runs.
+    - name: Download the new version
       ansible.builtin.include_role:
         name: packages
         tasks_from: fetch
@@ -14,10 +14,10 @@
         packages_release: "{{ rabbitmq_package_release }}"
       when: rabbitmq_package_version | length > 0
 
-    - name: Take the node off duty
+    - name: Put the node into maintenance mode
       ansible.builtin.import_tasks: drain.yml
 
-    - name: Put another version in its place
+    - name: Upgrade the package
       ansible.builtin.include_tasks: upgrade.yml
       when: rabbitmq_package_version | length > 0
 
@@ -27,10 +27,10 @@
         tasks_from: restart
       vars:
         service_home: "{{ rabbitmq_home }}"
-        # A restarted epmd knows no nodes, so the node follows it.
+        # A restarted epmd forgets its nodes, so the node restarts too.
         service_names: "{{ rabbitmq_pending | union(['rabbitmq']) }}"
 
-    - name: Wait until the node is back, and the cluster is whole
+    - name: Wait until the node has rejoined
       rabbitmq_node:
         state: joined
         port: "{{ rabbitmq_port }}"
@@ -39,7 +39,7 @@
       args: "{{ __rabbitmq_member_arguments }}"
       register: __rabbitmq_after
 
-    - name: Keep how the restart went
+    - name: Record the restart's versions and duration
       ansible.builtin.set_fact:
         rabbitmq_pending: []
         rabbitmq_restarted:
@@ -47,7 +47,7 @@
           after: "{{ __rabbitmq_after.version }}"
           seconds: "{{ now().timestamp() - __rabbitmq_left | float }}"
 
-    - name: Wait until its queues' members have caught up
+    - name: Wait until the node's queue members have caught up
       rabbitmq_gate:
         state: synced
         commands: "{{ rabbitmq_home }}/bin"

@@ -1,6 +1,6 @@
 ---
-# A drained node keeps clients and its queues' members away until it is restarted or revived.
-- name: Ask whether the node is drained
+# A drained node refuses clients and keeps its queue members offline until it is restarted or revived.
+- name: Check whether the node is drained
   ansible.builtin.command:
     argv:
       - "{{ rabbitmq_home }}/bin/rabbitmqctl"
@@ -10,11 +10,11 @@
       - eval
       - rabbit_maintenance:is_being_drained_local_read(node()).
   changed_when: false
-  # One that does not run is not.
+  # A stopped node is not drained.
   failed_when: false
   register: __rabbitmq_asked
 
-- name: Let it serve again
+- name: Revive the node
   ansible.builtin.command:
     argv: ["{{ rabbitmq_home }}/bin/rabbitmq-upgrade", --quiet, revive]
   changed_when: true

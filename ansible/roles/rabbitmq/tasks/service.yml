@@ -1,6 +1,6 @@
 ---
-# Once, not for each time that one of them is looked at: they are what takes Ansible the longest.
-- name: Work out the files and the services
+# Rendered once: these templates are the slowest part of the role.
+- name: Render the files and service definitions
   ansible.builtin.set_fact:
     __rabbitmq_rendered:
       files: "{{ __rabbitmq_files }}"
@@ -23,7 +23,7 @@
     # The nodes of a cluster are restarted one by one, by restart.yml.
     service_restart: "{{ rabbitmq_members | length == 1 }}"
 
-- name: Keep what was done and what has to be restarted
+- name: Record changes and pending restarts
   ansible.builtin.set_fact:
     __rabbitmq_changed: "{{ service_result is changed }}"
     __rabbitmq_started: "{{ 'rabbitmq' in service_result.started + service_result.restarted }}"
@@ -32,8 +32,8 @@
     __rabbitmq_heal_pending: "{{ 'rabbitmq-heal' in service_result.pending }}"
     __rabbitmq_changed_paths: "{{ service_result.changed_paths }}"
 
-# It is no reason to restart the node.
-- name: Restart what watches the node
+# The healer restarts independently of the node.
+- name: Restart the partition healer
   ansible.builtin.include_role:
     name: service
     tasks_from: restart
@@ -42,8 +42,8 @@
     service_names: [rabbitmq-heal]
   when: __rabbitmq_heal_pending and not ansible_check_mode
 
-# Connections that are open keep theirs; a worker node with another time limit makes a new one.
-- name: Take over how long a consumer may hold a message
+# Applies to new connections only. A worker node whose time limit changed reconnects anyway.
+- name: Apply the consumer timeout
   ansible.builtin.command:
     argv:
       - "{{ rabbitmq_home }}/bin/rabbitmqctl"
@@ -55,11 +55,10 @@
     - not __rabbitmq_started
     - __rabbitmq_consumer_timeout_file in __rabbitmq_changed_paths
 
-# The node caches what it read of these files, once for clients and once for other nodes; Erlang has no function for the
-# latter. Connections that are open keep theirs.
-- name: Take over the new certificate
+# Open connections keep the old certificate.
+- name: Reload the certificate
   ansible.builtin.command:
-    # What nodes say to each other goes through a cache of its own, which the first call leaves alone (OTP 25 to 27).
+    # Distribution has its own PEM cache, which ssl:clear_pem_cache() does not clear (OTP 25 to 27).
     argv:
       - "{{ rabbitmq_home }}/bin/rabbitmqctl"
       - --quiet
@@ -69,7 +68,7 @@
         gen_server:call(ssl_pem_cache_dist, {unconditionally_clear_pem_cache, self()}).
   changed_when: true
   register: __rabbitmq_taken_over
-  # A node whose certificate has ended is refused by the command. It reads changed files by itself within two minutes.
+  # rabbitmqctl refuses a node with an expired certificate. The node rereads changed files within two minutes.
   until: __rabbitmq_taken_over is success
   retries: 16
   delay: 10

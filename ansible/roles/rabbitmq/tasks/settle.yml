@@ -1,6 +1,6 @@
 ---
-# In check mode a node that would have to be started or restarted first cannot be asked.
-- name: Apply what is missing of users, policies and queues
+# In check mode the node may not be running.
+- name: Apply the users, policies and queues
   rabbitmq_definitions:
     url: "{{ __rabbitmq_url }}"
     username: "{{ rabbitmq_operator_user }}"

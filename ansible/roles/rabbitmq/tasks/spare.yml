@@ -1,5 +1,5 @@
 ---
-- name: Look at the node's data, and ask it
+- name: Inspect the node and its data
   rabbitmq_node:
     state: inspected
     port: "{{ rabbitmq_port }}"
@@ -8,7 +8,7 @@
   args: "{{ __rabbitmq_member_arguments }}"
   register: __rabbitmq_found
 
-- name: Choose the member that speaks for the others
+- name: Choose a running node to query
   ansible.builtin.set_fact:
     rabbitmq_speaks: "{{ inventory_hostname == (__rabbitmq_that_run | first | default('')) }}"
   vars:
@@ -16,14 +16,14 @@
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('__rabbitmq_found.listed', 'defined')
          | selectattr('__rabbitmq_found.listed') | map(attribute='inventory_hostname') }}
 
-- name: Check that one does
+- name: Check that a node is running
   ansible.builtin.fail:
     msg: >-
-      No other broker of the cluster {{ rabbitmq_name }} runs, so nothing can be taken out of it. Bring it up first
-      ({{ rabbitmq_remedies.start | default('start the nodes that stay') }}).
+      Cannot remove a broker: no other broker of cluster {{ rabbitmq_name }} is running. Start one first
+      ({{ rabbitmq_remedies.start | default('start the remaining nodes') }}).
   when: ansible_play_hosts | map('extract', hostvars, 'rabbitmq_speaks') | select | length == 0
 
-- name: Check that the cluster can do without {{ rabbitmq_leaving }}
+- name: Check that it is safe to remove {{ rabbitmq_leaving }}
   rabbitmq_gate:
     state: removable
     leaving: "{{ rabbitmq_leaving }}"

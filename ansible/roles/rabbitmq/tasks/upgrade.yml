@@ -9,7 +9,7 @@
         service_home: "{{ rabbitmq_home }}"
         service_names: [rabbitmq]
 
-    - name: Install the package, and what it needs
+    - name: Install the package and its dependencies
       ansible.builtin.include_role:
         name: packages
         tasks_from: upgrade
@@ -19,8 +19,8 @@
         packages_bundle: "{{ rabbitmq_package_bundle }}"
         packages_release: "{{ rabbitmq_package_release }}"
   rescue:
-    # A node that is gone counts more than one that is old.
-    - name: Start the node again with what is there
+    # An old node is better than none.
+    - name: Start the node with the installed version
       ansible.builtin.include_role:
         name: service
         tasks_from: restart
@@ -28,8 +28,8 @@
         service_home: "{{ rabbitmq_home }}"
         service_names: [epmd, rabbitmq]
 
-    - name: Say why
+    - name: Report the failure
       ansible.builtin.fail:
         msg: >-
           {{ rabbitmq_package }} {{ rabbitmq_package_version }} could not be installed, and the node was started again with
-          what is there: {{ ansible_failed_result.msg | default('') }} {{ ansible_failed_result.stderr | default('') }}
+          the installed version: {{ ansible_failed_result.msg | default('') }} {{ ansible_failed_result.stderr | default('') }}

@@ -1,8 +1,8 @@
 ---
-# What a container gets that runs this role's service: clusterkit.ops.compose.plan reads `rabbitmq_container`.
+# The container's services and files, read by clusterkit.ops.compose.plan.
 rabbitmq_container:
-  # What looks for partitions is for hosts: on one machine's own network there are none.
+  # Without the partition healer: one machine's network has no partitions.
   services: "{{ __rabbitmq_node_services }}"
   files: "{{ __rabbitmq_files | difference(__rabbitmq_heal_files) }}"
-# Everywhere is where epmd listens when nothing is said; told so, it fails on loopback, which it adds.
+# epmd listens on all addresses by default. Given 0.0.0.0 explicitly, it fails on loopback, which it always adds.
 __rabbitmq_epmd_address: ""

@@ -1,15 +1,13 @@
 ---
 argument_specs:
   main:
-    short_description: A built version of the app, installed without any package index
+    short_description: Install a release of the app without a package index
     description:
-      - Installs a release archive (a tar of wheels, built on the control machine for the host's Python) into a
-        virtual environment of its own below O(release_directory), imports the app once and notes its task names,
-        which C(release_result.manifest) holds afterwards. Of the host it needs C(python3) with its standard library, no more.
-      - An app that cannot be imported, or that has tasks for a queue that is not there, fails here, before any service
-        is touched.
-      - Everybody can read and run a release; only who installs it can change it. C(current) in
-        O(release_directory) points at the one installed last. That is for people; services name their release.
+      - Installs a release archive (a tar of wheels) into a virtual environment below O(release_directory), imports the app, and
+        sets C(release_result.manifest). The host needs only C(python3).
+      - Fails before any service changes if the app cannot be imported or routes a task to an unknown queue.
+      - A release is world-readable, and writable only by the installing user. The link C(current) is for operators; services
+        name their release.
     options:
       release_id: &release_id
         type: str
@@ -18,9 +16,8 @@ argument_specs:
       release_archive:
         type: path
         required: true
-        description:
-          - Archive of the release on the control machine, for this host's Python. Its name tells which Python that
-            is; a host whose Python is another since the release was installed gets it again.
+        description: Path of the archive on the control machine, built for this host's Python. The release is installed again if
+          the host's Python has changed.
       release_app:
         type: str
         required: true
@@ -37,9 +34,7 @@ argument_specs:
       release_app_environment:
         type: str
         default: ""
-        description: >-
-          The app's environment variables with which it is imported, all in one text as
-          C(clusterkit.runtime.base.environment) unpacks it.
+        description: The app's environment variables for the import, packed for C(clusterkit.runtime.base.environment).
       release_outbox:
         type: str
         default: ""
@@ -56,28 +51,26 @@ argument_specs:
       release_user:
         type: str
         default: ""
-        description: User by whom the app is imported for a try; whoever installs the release when empty.
+        description: The user who imports the app; empty for the installing user.
       release_keep:
         type: int
         default: 5
-        description: >-
-          How many releases stay on the host for going back, the newest first. The one before this always does, and one of which
-          a process still runs.
+        description: Number of releases to keep for rollbacks. The previous release, and any with running processes, are always
+          kept.
       release_switch:
         type: bool
         default: true
         description: Whether C(current) is to point at the release.
   switch:
-    short_description: Point at a release that is installed
+    short_description: Switch to an installed release
     description:
       - Makes C(current) point at the release.
     options:
       release_id: *release_id
       release_directory: *release_directory
   list:
-    short_description: Tell which releases there are
-    description:
-      - The result of the task C(List the releases) has a line for each, with its id, C(yes) for the current one, and how many
-        processes run it.
+    short_description: List the installed releases
+    description: The task C(List the releases) prints one line per release with its id, C(yes) if it is current, and its number
+      of processes.
     options:
       release_directory: *release_directory

@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: release
   author: clusterkit
-  description: A built version of the app, installed without any package index
+  description: Install a release of the app without a package index
   license: Apache-2.0
   min_ansible_version: "2.19"
   platforms:

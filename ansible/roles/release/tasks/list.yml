@@ -1,5 +1,5 @@
 ---
-# A line for each release that was installed to its end: id, whether `current` points at it, and its processes.
+# One line per completely installed release: id, whether it is current, and its number of processes.
 - name: List the releases
   ansible.builtin.shell:
     executable: /bin/bash

@@ -13,12 +13,12 @@
     keep: "{{ release_keep }}"
   register: release_result
 
-# Nobody could submit such a task. The command clusterkit says which tasks they are.
-- name: Check that the queues of its tasks are there
+# Such a task could not be submitted. clusterkit lists the affected tasks.
+- name: Check that the queues of the release's tasks exist
   ansible.builtin.assert:
     quiet: true
     that: __release_lacks | length == 0
-    fail_msg: "The release has tasks for queues that are not there: {{ __release_lacks | join(', ') }}."
+    fail_msg: "The release routes tasks to queues that do not exist: {{ __release_lacks | join(', ') }}."
 
 # Messages for a missing task would become dead letters.
 - name: Check that the release has the required tasks
@@ -27,6 +27,6 @@
     that: __release_missing | length == 0
     fail_msg: "The release lacks these tasks: {{ __release_missing | join(', ') }}."
 
-- name: Point at the release
+- name: Switch to the release
   ansible.builtin.import_tasks: switch.yml
   when: release_switch and not release_result.current

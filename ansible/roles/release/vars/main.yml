@@ -1,7 +1,7 @@
 ---
 __release_missing: "{{ release_required_tasks | difference(__release_offers.tasks | list) }}"
 __release_offers: "{{ release_result.manifest }}"
-# A release of an older kit does not tell of its schedule, nor what its settings name.
+# The manifest of an older kit has neither `schedule` nor `named`.
 __release_called: >-
   {{ [__release_offers.tasks, __release_offers.schedule | default({}), __release_offers.named | default({})]
   | map('dict2items') | flatten | map(attribute='value') }}

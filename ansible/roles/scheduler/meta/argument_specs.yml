@@ -2,9 +2,8 @@
 argument_specs:
   main:
     short_description: Celery beat with its schedule in the result store
-    description:
-      - Runs celery beat with redbeat. The schedule and a lock live in the result store, so that of several
-        schedulers one sends tasks and another takes over. Beside it runs the relay of the app's outbox, if it has one.
+    description: Runs celery beat with RedBeat, and the outbox relay if the app has an outbox. A lock in the result store keeps
+      one scheduler active and the others on standby.
     options:
       scheduler_app:
         type: str
@@ -29,11 +28,11 @@ argument_specs:
       scheduler_app_environment:
         type: str
         default: ""
-        description: The app's environment variables, all in one text as C(clusterkit.runtime.base.environment) unpacks it.
+        description: The app's environment variables, packed for C(clusterkit.runtime.base.environment).
       scheduler_log_level:
         type: str
         default: INFO
-        description: Least severe messages the scheduler logs.
+        description: Minimum log level.
       scheduler_outbox:
         type: str
         default: ""
@@ -47,8 +46,7 @@ argument_specs:
         default: clusterkit-scheduler
         description: System user the scheduler runs as; under a supervisor everything runs as its user.
   leave:
-    short_description: Stop the scheduler of a host and its relay, and keep them from starting again
-    description:
-      - What they have in files stays, for C(main) to run them again.
+    short_description: Stop and disable the scheduler and the outbox relay
+    description: Their files stay, so that C(main) can start them again.
     options:
       scheduler_user: *scheduler_user

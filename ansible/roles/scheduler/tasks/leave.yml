@@ -1,5 +1,5 @@
 ---
-- name: Stop the scheduler and the relay, and keep them from starting again
+- name: Stop and disable the scheduler and the outbox relay
   ansible.builtin.include_role:
     name: service
   vars:

@@ -1,5 +1,5 @@
 ---
-# What a container gets that runs this role's service: clusterkit.ops.compose.plan reads `scheduler_container`.
+# The container's services and files, read by clusterkit.ops.compose.plan.
 scheduler_container:
   services: "{{ __scheduler_services }}"
   files: "{{ __scheduler_files }}"

@@ -7,11 +7,11 @@ __scheduler_unpack: "{{ __scheduler_programs }}/python -I -m clusterkit.runtime.
 __scheduler_files:
   - path: "{{ __scheduler_config }}"
     content: "{{ scheduler_cluster_file | to_nice_json }}"
-# A container runs the last, and the other beside it.
+# In a container, the last service is the main process.
 __scheduler_services: "{{ ([__scheduler_relay] if scheduler_outbox else []) + [__scheduler_beat] }}"
 __scheduler_beat:
   name: scheduler
-  # No pid file: whoever runs the service knows the process.
+  # No pid file: the service manager tracks the process.
   command: >-
     {{ __scheduler_unpack if scheduler_app_environment else '' }}{{ __scheduler_programs }}/celery
     --app {{ scheduler_app }} beat --pidfile= --loglevel {{ scheduler_log_level }}
@@ -23,7 +23,7 @@ __scheduler_beat:
   secret_environment: "{{ {'CLUSTERKIT_ENVIRONMENT': scheduler_app_environment} if scheduler_app_environment else {} }}"
   stop_timeout: 15
   start_seconds: 2
-  # Where they share a host: it goes down before what it needs does.
+  # On a shared host, stop before the servers.
   after: [rabbitmq, valkey]
   priority: 400
   own_journal: true

@@ -3,11 +3,10 @@ argument_specs:
   main:
     short_description: Run a set of services
     description:
-      - Makes exactly the services of the list run, and restarts those that changed. Services that were in the set
-        and are no longer in the list are stopped and removed.
-      - Afterwards the variable C(service_result) tells what was done. The lists C(started), C(restarted), C(removed),
-        C(retired) and C(pending) hold names of services, C(changed_paths) what was written, and C(joining) C(name) and
-        C(replaces) of those that run beside the ones they shall replace.
+      - Starts the listed services, restarts those that changed, and removes services of the set that are no longer listed.
+      - Sets C(service_result) with the service names in C(started), C(restarted), C(removed), C(retired) and C(pending), the
+        written files in C(changed_paths), and in C(joining) the C(name) and C(replaces) of each service that runs beside the
+        one it replaces.
     options:
       service_set: &service_set
         description: Name of the set. There is one list of services per set, and any number of sets.
@@ -19,7 +18,7 @@ argument_specs:
         elements: dict
         required: true
       service_backend: &service_backend
-        description: What runs the services.
+        description: The service manager.
         type: str
         choices: [supervisor, systemd]
         default: supervisor
@@ -57,15 +56,13 @@ argument_specs:
         type: int
         default: 30
       service_user:
-        description: >-
-          User the services run as; needed with systemd unless each names its own. Made when there is none, as a user of the
-          system whom nobody logs in as, with a group of the same name.
+        description: The services' user; required with systemd unless each service names its own. A missing user is created as a
+          system user without login.
         type: str
         default: ""
       service_restart:
-        description: >-
-          Whether services that run and have changed are restarted. If not, C(service_result.pending) names them, after
-          later runs too, until something restarts them.
+        description: Whether to restart running services that changed. If not, C(service_result.pending) names them until they
+          restart.
         type: bool
         default: true
       service_keep_serving:
@@ -92,11 +89,8 @@ argument_specs:
         required: false
   stop:
     short_description: Stop services
-    description:
-      - >-
-        Stops the services of a set, or some by their names, or everything. When everything is stopped, processes that
-        were left behind are ended too, and nothing comes back when the host boots.
-      - Afterwards C(service_leftovers.processes) has the C(pid) and C(command) of those that were left behind.
+    description: Stops a set, the named services, or everything. Stopping everything also terminates leftover processes, listed
+      in C(service_leftovers.processes), and disables the services at boot.
     options:
       service_home: *service_home
       service_backend: *service_backend
@@ -105,7 +99,7 @@ argument_specs:
         type: str
         required: false
       service_names: &service_names
-        description: Names of the services that are meant; all when empty.
+        description: Names of the services; empty for all.
         type: list
         elements: str
         default: []
@@ -126,28 +120,25 @@ argument_specs:
       service_leftover_timeout: *service_leftover_timeout
   restart:
     short_description: Restart services
-    description:
-      - Restarts services one after the other in the order of their priorities, each as it is described by now, and
-        waits until each is up.
+    description: Restarts services one at a time in priority order, with their current definitions, and waits for each.
     options:
       service_home: *service_home
       service_backend: *service_backend
       service_names: *service_names
       service_start_timeout: *service_start_timeout
   promote:
-    short_description: Let new services take over
-    description:
-      - Services that run beside the ones they shall replace take over. The old ones are asked to end, which is not waited
-        for, and never come back; what is left of them is removed by the next run of their set.
+    short_description: Promote new services
+    description: The new services take over. The replaced ones get their stop signal, without waiting; the next run of their set
+      removes them.
     options:
       service_home: *service_home
       service_backend: *service_backend
       service_names: *service_names
   discard:
-    short_description: Remove new services again
+    short_description: Discard new services
     description:
-      - Ends services that run beside the ones they should have replaced; these go on as if nothing had been.
-      - C(service_discarded) has C(logged), with a text for each service in O(service_log_starts).
+      - Stops and removes new services; the ones they were to replace keep running.
+      - Sets C(service_discarded.logged), the log of each service in O(service_log_starts).
     options:
       service_home: *service_home
       service_backend: *service_backend
@@ -155,9 +146,9 @@ argument_specs:
       service_log_starts:
         type: dict
         default: {}
-        description: C(log_starts) as the module C(services) returned it; what was logged since is wanted.
+        description: C(log_starts) from the module C(services), the positions from which to read the logs.
   status:
-    short_description: Tell how the services are
+    short_description: Report the status of the services
     description:
       - >-
         Sets C(service_status), a list of mappings with C(name), C(service) (the name without a slot), C(set), C(state), C(pid), C(uptime) in seconds,
@@ -175,7 +166,7 @@ argument_specs:
       service_log_directory: *service_log_directory
       service_names: *service_names
       service_log_lines:
-        description: At most so many lines per service. The last ones, or, with a cursor, the first after it.
+        description: Maximum lines per service. The last ones, or with a cursor the first ones after it.
         type: int
         default: 50
       service_log_cursors:
@@ -183,6 +174,6 @@ argument_specs:
         type: dict
         default: {}
       service_log_task_id:
-        description: Read what is logged of this task, from all that is kept; C(logs) has C(entries) then.
+        description: Search all retained logs for this task id; C(logs) then has C(entries).
         type: str
         default: ""

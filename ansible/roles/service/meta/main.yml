@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: service
   author: clusterkit
-  description: Runs services under systemd, or under a private supervisord where a cluster belongs to one user
+  description: Run a set of services
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

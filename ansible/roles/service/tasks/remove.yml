@@ -8,7 +8,7 @@
     home: "{{ service_home }}"
     state: removed
 
-# Of a cluster on the control machine, Ansible's own files are in there: the command removes it afterwards.
+# A local cluster's home holds Ansible's own files, so clusterkit removes it afterwards.
 - name: Remove the cluster's home
   ansible.builtin.file:
     path: "{{ service_home }}"

@@ -1,6 +1,6 @@
 ---
-# The command clusterkit says from this fact what it waits for.
-- name: Note which have to end
+# The progress display reads this fact.
+- name: Record the services to stop
   ansible.builtin.set_fact:
     service_ending: "{{ service_names }}"
 

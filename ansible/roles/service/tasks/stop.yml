@@ -1,10 +1,10 @@
 ---
-# A worker node ends when its running tasks have. The command clusterkit says what it waits for, from this fact.
-- name: See which services there are
+# A worker node exits only after its running tasks. The progress display reads service_ending.
+- name: List the services
   ansible.builtin.import_tasks: status.yml
   when: service_names | length == 0
 
-- name: Note which have to end
+- name: Record the services to stop
   vars:
     __running: "{{ service_status | default([]) | rejectattr('state', 'equalto', 'STOPPED') }}"
     __set: "{{ service_set | default('', true) }}"
@@ -15,7 +15,7 @@
 
 - name: Stop {{ service_names | join(', ') or service_set | default('', true) or 'all services' }}
   block:
-    - name: Stop them
+    - name: Stop the services
       service_control:
         backend: "{{ service_backend }}"
         home: "{{ service_home }}"
@@ -23,8 +23,8 @@
         services: "{{ service_names }}"
         state: stopped
   always:
-    # Also when one of them did not stop in its time.
-    - name: End the processes that were left behind
+    # Also after a stop timeout.
+    - name: Terminate leftover processes
       leftover_processes:
         home: "{{ service_home }}"
         timeout: "{{ service_leftover_timeout }}"

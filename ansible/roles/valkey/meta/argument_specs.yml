@@ -3,14 +3,12 @@ argument_specs:
   main:
     short_description: Run Valkey or Redis, alone or replicated with Sentinel
     description:
-      - Runs a private server, all of whose files are below O(valkey_home). With more than one of O(valkey_addresses),
-        one server is the master and the others are its replicas, and a Sentinel on each host sees to that when
-        the master is gone.
-      - Who is the master is what the Sentinels say, never what the inventory says. A blank host becomes a replica.
-      - Role C(service) runs the processes, and takes C(service_backend) and what belongs to it from the play.
-      - Afterwards the server takes part. Running servers whose settings changed still have the old ones, and the
-        entry point C(restart) is due.
-      - The command C(valkey-cli) in C(bin) of the home speaks to this host's server as C(operator).
+      - Runs a server with all its files below O(valkey_home). With several O(valkey_addresses), one server is the master, the
+        others are replicas, and a Sentinel on each host handles failover. The Sentinels decide which is the master; a new host
+        becomes a replica.
+      - The role C(service) runs the processes and reads its variables from the play. Changed settings take effect with the
+        entry point C(restart).
+      - C(bin/valkey-cli) in the home connects to this host's server as C(operator).
     options:
       valkey_home: &home
         description: Absolute path of the cluster's home.
@@ -42,7 +40,7 @@ argument_specs:
         type: int
         default: 26379
       valkey_master_name: &master_name
-        description: What Sentinel calls the master.
+        description: The master's name in Sentinel.
         type: str
         default: results
       valkey_tls: &tls
@@ -50,7 +48,7 @@ argument_specs:
         type: bool
         default: false
       valkey_certificate: &certificate
-        description: This host's certificate. A new one is taken over without a restart of the server.
+        description: This host's certificate. A new one is loaded without restarting the server.
         type: dict
         default: {}
         options:
@@ -71,15 +69,15 @@ argument_specs:
         required: true
         options:
           name:
-            description: Name. C(operator) is who deploys; C(replication) and C(sentinel) are needed with several hosts.
+            description: User name. C(operator) deploys; several hosts also need C(replication) and C(sentinel).
             type: str
             required: true
           rules:
-            description: What it may do at the servers, in the words of C(ACL SETUSER).
+            description: The user's permissions on the servers, in C(ACL SETUSER) syntax.
             type: str
             required: true
           sentinel_rules:
-            description: What it may do at the Sentinels; it is not known there when this is empty.
+            description: The user's permissions on the Sentinels; empty for no access.
             type: str
             default: ""
       valkey_passwords: &passwords
@@ -96,11 +94,11 @@ argument_specs:
         type: str
         default: 1gb
       valkey_down_after:
-        description: Seconds without an answer after which the master counts as gone.
+        description: Seconds without a response after which the master counts as down.
         type: int
         default: 5
       valkey_start_timeout: &start_timeout
-        description: Seconds the server may need to take part; to load or copy much data takes longer.
+        description: Seconds that the server may take to become ready, including loading or replicating its data.
         type: int
         default: 60
       valkey_stop_timeout:
@@ -108,8 +106,8 @@ argument_specs:
         type: int
         default: 30
   yield:
-    short_description: Make another server the master, if this one is
-    description: For before the server is stopped. Does nothing with one of O(valkey_addresses).
+    short_description: Fail over if this server is the master
+    description: Run before stopping the server. Does nothing with a single server.
     options: &yield
       valkey_home: *home
       valkey_log_directory: *log_directory
@@ -123,14 +121,12 @@ argument_specs:
       valkey_passwords: *passwords
       valkey_start_timeout: *start_timeout
   restart:
-    short_description: Restart what the main entry point left to be restarted
-    description:
-      - For a play with C(serial) of 1, so that one server after the other restarts; and for two of them, the first with
-        O(valkey_replicas_only), so that the master is the last. Another server is made the master before it restarts.
-      - Does nothing where nothing is to be restarted.
+    short_description: Apply pending restarts
+    description: Use in two plays with C(serial) 1, the first with O(valkey_replicas_only), so that the master restarts last,
+      after a failover.
     options:
       <<: *yield
       valkey_replicas_only:
-        description: Whether the master, as it is now, is left for later.
+        description: Whether to skip the current master.
         type: bool
         default: false

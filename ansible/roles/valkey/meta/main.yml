@@ -2,7 +2,7 @@
 galaxy_info:
   role_name: valkey
   author: clusterkit
-  description: A private Valkey or Redis server, alone or replicated with Sentinel
+  description: Run Valkey or Redis, alone or replicated with Sentinel
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

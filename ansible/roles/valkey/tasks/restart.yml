@@ -1,8 +1,8 @@
 ---
-- name: Restart what waits for it
+- name: Apply pending restarts
   when: __valkey_pending | default([]) | length > 0
   module_defaults:
     valkey_cluster: "{{ __valkey_module }}"
   block:
-    - name: Restart one after the other
+    - name: Restart one server at a time
       ansible.builtin.include_tasks: restart_pending.yml

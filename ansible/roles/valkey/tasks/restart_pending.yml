@@ -8,7 +8,7 @@
     service_names: [valkey-sentinel]
   when: "'valkey-sentinel' in __valkey_pending"
 
-- name: Ask who is the master
+- name: Find the master
   valkey_cluster:
     state: asked
   when: __valkey_replicated
@@ -19,12 +19,12 @@
     - "'valkey' in __valkey_pending"
     - not valkey_replicas_only or __valkey_asked.master | default(valkey_address) != valkey_address
   block:
-    - name: Make another server the master
+    - name: Fail over to another server
       valkey_cluster:
         state: replica
       when: __valkey_replicated
 
-    - name: Restart it
+    - name: Restart Valkey
       ansible.builtin.include_role:
         name: service
         tasks_from: restart
@@ -32,15 +32,15 @@
         service_home: "{{ valkey_home }}"
         service_names: [valkey]
 
-    - name: Note that it was restarted
+    - name: Record the server's restart
       ansible.builtin.set_fact:
         __valkey_pending: "{{ __valkey_pending | difference(['valkey']) }}"
 
-- name: Wait until the server takes part again
+- name: Wait until the server has rejoined
   valkey_cluster:
     state: ready
   when: "'valkey' not in __valkey_pending"
 
-- name: Note that Sentinel was restarted
+- name: Record Sentinel's restart
   ansible.builtin.set_fact:
     __valkey_pending: "{{ __valkey_pending | difference(['valkey-sentinel']) }}"

@@ -1,5 +1,5 @@
 ---
-- name: Ask who is the master
+- name: Find the master
   valkey_cluster:
     state: asked
   when: __valkey_replicated
@@ -17,21 +17,21 @@
     service_directories: "{{ __valkey_directories }}"
     service_files: "{{ __valkey_files }}"
     service_list: "{{ __valkey_services }}"
-    # All at once would be an outage: tasks/restart.yml does it one after the other.
+    # Restarting all at once would be an outage; restart.yml restarts them one at a time.
     service_restart: false
 
-- name: Note what has to be restarted
+- name: Record pending restarts
   ansible.builtin.set_fact:
     __valkey_pending: "{{ service_result.pending }}"
 
-# On all hosts at once: one whose certificate has ended would not be reached by those that are restarted.
-- name: Take the new certificate over before Sentinel's turn
+# On all hosts at once: restarted Sentinels could not reach one with an expired certificate.
+- name: Reload the certificate before Sentinel restarts
   valkey_cluster:
     state: renewed
   when: valkey_tls and __valkey_pending == ['valkey-sentinel'] and not ansible_check_mode
   register: __valkey_renewed
 
-- name: Restart a Sentinel whose certificate has ended
+- name: Restart a Sentinel whose certificate has expired
   ansible.builtin.include_role:
     name: service
     tasks_from: restart
@@ -40,14 +40,14 @@
     service_names: [valkey-sentinel]
   when: __valkey_renewed.ended | default(false)
 
-- name: Note that it waits no more
+- name: Clear the pending restart
   ansible.builtin.set_fact:
     __valkey_pending: []
   when: __valkey_renewed.ended | default(false)
 
-# A handler would come at the end of the play, when those that need the server have been started.
-- name: Wait until the server takes part
+# Not a handler, which would run after the services that need the server have started.
+- name: Wait until the server is ready
   valkey_cluster:
     state: ready
-  # What waits for its restart may know neither today's passwords nor today's certificates.
+  # A server with a pending restart may still have old passwords or certificates.
   when: not __valkey_pending and not ansible_check_mode

@@ -1,5 +1,5 @@
 ---
-- name: Make another server the master
+- name: Fail over to another server
   valkey_cluster:
     state: replica
   module_defaults:

@@ -1,5 +1,5 @@
 ---
-# What a container gets that runs this role's service: clusterkit.ops.compose.plan reads `valkey_container`.
+# The container's services and files, read by clusterkit.ops.compose.plan.
 valkey_container:
   services: "{{ __valkey_services }}"
   files: "{{ __valkey_files }}"

@@ -8,10 +8,10 @@ __valkey_sentinel_acl: "{{ __valkey_sentinel_directory }}/users.acl"
 __valkey_start: "{{ __valkey_directory }}/start.sh"
 __valkey_client: "{{ valkey_server | regex_replace('-server$', '-cli') }}"
 __valkey_replicated: "{{ valkey_addresses | length > 1 }}"
-# A majority of the Sentinels has to find that the master is gone.
+# A majority of the Sentinels must agree that the master is down.
 __valkey_quorum: "{{ valkey_addresses | length // 2 + 1 }}"
 
-# How the module `valkey_cluster` reaches this host's server, whatever it is to do there.
+# Arguments shared by all calls of the module `valkey_cluster`.
 __valkey_module:
   address: "{{ valkey_address }}"
   port: "{{ valkey_port }}"
@@ -24,7 +24,7 @@ __valkey_module:
   log_directory: "{{ valkey_log_directory }}"
   timeout: "{{ valkey_start_timeout }}"
 
-# What each host's module call found: the master of the highest epoch, else the one host that has data, else the first.
+# The master is the one with the highest epoch, else the host that has data, else the first host.
 __valkey_found: >-
   {{ ansible_play_hosts | default([]) | map('extract', hostvars) | selectattr('__valkey_asked', 'defined')
      | map(attribute='__valkey_asked') | list }}
@@ -71,7 +71,7 @@ __valkey_sentinel_files:
     content: "{{ __valkey_sentinel_settings }}"
   - path: "{{ __valkey_sentinel_acl }}"
     content: "{{ lookup('ansible.builtin.template', 'users.acl.j2', template_vars={'__valkey_rules': 'sentinel_rules'}) }}"
-# Theirs from then on: written where there is none.
+# Written only once: Valkey and Sentinel rewrite these files.
 __valkey_first_files:
   - path: "{{ __valkey_file }}"
     content: "{{ lookup('ansible.builtin.template', 'first.conf.j2') }}"

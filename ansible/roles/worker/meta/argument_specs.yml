@@ -3,19 +3,17 @@ argument_specs:
   main:
     short_description: Celery worker nodes of one host
     description:
-      - Runs each of C(worker_nodes) as a service of its own. Only a node whose command, release or cluster file changed is
-        replaced, and by handing over. The new one runs beside it, under another name, until it serves; the old one is then
-        asked to end, and goes on with its running tasks for as long as they may take. Nothing waits for that.
-      - When a new node does not start or serve, all new nodes of the hosts that change with it are removed, the old ones go
-        on, and the role fails.
+      - Runs each of C(worker_nodes) as a service. A node whose command, release or cluster file changed is replaced by a
+        handover. The new node starts beside the old one; once it is ready, the old node gets a warm shutdown, which the role
+        does not wait for.
+      - If a new node fails to become ready, all new nodes of the batch are removed, the old ones keep running, and the role
+        fails.
     options:
       worker_nodes: &worker_nodes
         type: list
         elements: dict
         required: true
-        description:
-          - The worker nodes of this host, as the command clusterkit hands them over. It has checked them and filled in every
-            default; docs/reference/inventory.md has their keys.
+        description: This host's worker nodes, validated and with all defaults; see docs/reference/inventory.md.
       worker_app:
         type: str
         required: true
@@ -39,16 +37,14 @@ argument_specs:
       worker_app_environments:
         type: dict
         default: {}
-        description: >-
-          The app's environment variables for each service C(worker-NAME), all in one text as
-          C(clusterkit.runtime.base.environment) unpacks it.
+        description: The app's environment variables for each service C(worker-NAME), packed for
+          C(clusterkit.runtime.base.environment).
       worker_handover_command:
         type: list
         elements: str
         required: true
-        description:
-          - A command of the control machine that waits until new nodes serve, and fails with a reason when they do not. Its
-            last arguments are the host, a list of C(name) and C(replaces) of services, and the queues of each node, in JSON.
+        description: A command on the control machine that waits until new nodes are ready, or fails with the reason. Its last
+          arguments are the host, the services' C(name) and C(replaces) as JSON, and each node's queues as JSON.
       worker_user: &worker_user
         type: str
         default: clusterkit-worker
@@ -56,7 +52,7 @@ argument_specs:
       worker_log_level:
         type: str
         default: INFO
-        description: Least severe messages the nodes log.
+        description: Minimum log level.
       worker_wait:
         type: bool
         default: true
@@ -70,9 +66,8 @@ argument_specs:
           Whether nodes that are no longer in C(worker_nodes) keep running, because their replacements may be on hosts of a
           later run. Otherwise they are stopped after the new nodes of all hosts serve.
   leave:
-    short_description: Stop the worker nodes of a host, and keep them from starting again
-    description:
-      - What they have in files stays, for C(main) to run them again.
+    short_description: Stop and disable the host's worker nodes
+    description: Their files stay, so that C(main) can start them again.
     options:
       worker_user:
         type: str
@@ -80,22 +75,20 @@ argument_specs:
         description: System user the nodes run as; under a supervisor everything runs as its user.
   hook:
     short_description: Run a hook of a release
-    description:
-      - Runs commands of the app by the nodes' user, in their working directory. The user and the directory are made when
-        there are none yet. The result of the task C(Run the hook) has what C(clusterkit.runtime.base.hook) prints.
+    description: Runs commands of the app as the worker user in the workers' directory, creating both if necessary. The task
+      C(Run the hook) returns the output.
     options:
       worker_hook:
         type: str
         required: true
-        description: The commands and all that they get, as C(clusterkit.runtime.base.hook) reads it.
+        description: The commands and their environment, packed for C(clusterkit.runtime.base.hook).
       worker_release: *worker_release
       worker_release_directory: *worker_release_directory
       worker_home: *worker_home
       worker_user: *worker_user
   scale:
-    short_description: The size of worker nodes that run
-    description:
-      - Writes how many tasks each of C(worker_nodes) runs at once. They take it while they run.
+    short_description: Resize running worker nodes
+    description: Writes each node's concurrency to a file that the node watches.
     options:
       worker_nodes: *worker_nodes
       worker_home: *worker_home

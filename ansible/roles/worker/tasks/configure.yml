@@ -1,13 +1,13 @@
 ---
-- name: Count the cores, and look whether the release can say that it is alive
+- name: Count the cores and check whether the release has a watchdog
   host_resources:
     files: "{{ __worker_programs | dirname }}/lib/python3*/site-packages/clusterkit/runtime/*/watchdog.py"
   register: __worker_resources
 
-- name: Work out the sizes
+- name: Compute the pool sizes
   ansible.builtin.import_tasks: sizes.yml
 
-# As a fact, so that the template is looked for here and not in the role that uses the list.
+# A fact, so that the template is resolved in this role and not in the role `service`.
 - name: List one service per worker node
   ansible.builtin.set_fact:
     __worker_services: "{{ lookup('ansible.builtin.template', 'services.yml.j2') | from_yaml | default([], true) }}"

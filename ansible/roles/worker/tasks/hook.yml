@@ -1,6 +1,6 @@
 ---
-# Before the first release there is no user yet; it is made as the role service makes it.
-- name: Make the user of the worker nodes
+# The user does not exist before the first release. Keep the options in step with the role `service`.
+- name: Create the worker user
   ansible.builtin.user:
     name: "{{ worker_user }}"
     system: true
@@ -10,7 +10,7 @@
     comment: clusterkit
   when: service_backend == 'systemd'
 
-- name: Write the order, which has the app's secrets
+- name: Write the hook's input, which contains secrets
   file_set:
     directories:
       - path: "{{ __worker_directory }}"
@@ -21,7 +21,7 @@
       - path: "{{ __worker_order }}"
         content: "{{ worker_hook }}"
 
-# The order is gone once it is open. What the commands print comes without the secrets in it.
+# The file is deleted as soon as it is open. Secrets are redacted from the output.
 - name: Run the hook
   ansible.builtin.shell:
     executable: /bin/bash

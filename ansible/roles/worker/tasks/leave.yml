@@ -1,5 +1,5 @@
 ---
-- name: Stop the worker nodes, and keep them from starting again
+- name: Stop and disable the worker nodes
   ansible.builtin.include_role:
     name: service
   vars:

@@ -3,10 +3,10 @@
   host_resources:
   register: __worker_resources
 
-- name: Work out the sizes
+- name: Compute the pool sizes
   ansible.builtin.import_tasks: sizes.yml
 
-# The directory is there: a worker node that runs has its file in it.
+# The directory exists, because the node is running.
 - name: Write the size of each worker node
   file_set:
     owner: "{{ __worker_owner }}"

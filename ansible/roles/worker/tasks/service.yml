@@ -1,7 +1,6 @@
 ---
-# All hosts that change together or none: with any_errors_fatal a host on which nothing failed is rescued as well, so that
-# none goes on with a release that does not serve on another.
-- name: Run the worker nodes, new ones beside those that they shall replace
+# All hosts of a batch switch, or none: with any_errors_fatal, one host's failure runs the rescue on every host.
+- name: Start new worker nodes beside the ones they replace
   block:
     - name: Write the worker's cluster file, and run one service per worker node
       ansible.builtin.import_role:
@@ -17,7 +16,7 @@
         service_directories: "{{ __worker_directories + __worker_writable }}"
         service_files: "{{ __worker_files + __worker_size_files }}"
 
-    - name: Wait until the new nodes serve
+    - name: Wait until the new nodes are ready
       service_handover:
         argv: "{{ worker_handover_command + [inventory_hostname, __worker_unproved | to_json, __worker_queues | to_json] }}"
         backend: "{{ service_backend }}"
@@ -25,14 +24,14 @@
         pids: "{{ service_result.pids }}"
       when: __worker_unproved | length > 0 and __worker_replacing
   rescue:
-    # Empty where nothing went wrong: another host failed.
-    - name: Keep what went wrong
+    # Empty if the failure was on another host.
+    - name: Record the failure
       ansible.builtin.set_fact:
         __worker_failure: "{{ ansible_failed_result.msg | default('') }}"
         __worker_failed: "{{ ansible_failed_result.service | default('') }}"
 
-    # One that did not start is gone already.
-    - name: Take the new nodes away again
+    # A node that failed to start has already been removed.
+    - name: Remove the new nodes
       ansible.builtin.include_role:
         name: service
         tasks_from: discard
@@ -41,13 +40,13 @@
         service_log_starts: "{{ service_result.log_starts | dict2items | selectattr('key', 'equalto', __worker_failed) | items2dict }}"
       when: __worker_joining | length > 0
 
-    - name: Say why no new node took over
+    - name: Report the failed handover
       ansible.builtin.fail:
         msg: "{{ ([__worker_failure] + service_discarded.logged | default([])) | join('\n') }}"
       when: __worker_failure | length > 0
 
-# Not in the block: what has taken over must not be taken back, for the old nodes are on their way out.
-- name: Let the new nodes take over
+# Outside the block: once promoted, the new nodes must stay, because the old ones are stopping.
+- name: Promote the new nodes
   ansible.builtin.import_role:
     name: service
     tasks_from: promote

@@ -6,33 +6,31 @@ __worker_directories:
   - path: "{{ __worker_directory }}"
   - path: "{{ __worker_state }}"
   - path: "{{ __worker_sizes }}"
-# Somebody may have made them, for others too.
+# `keep`: these directories may already exist and be shared.
 __worker_writable: >-
   {{ dict(worker_nodes | map(attribute='writable') | flatten | product([true]))
   | dict2items(key_name='path', value_name='keep') }}
 __worker_files:
   - path: "{{ __worker_config }}"
     content: "{{ worker_cluster_file | to_nice_json }}"
-# A node's size is no part of its command: these pools change theirs while they run (clusterkit.runtime._worker.resize).
+# Concurrency is not in the command: these pools resize while they run (clusterkit.runtime._worker.resize).
 __worker_resized_pools: [prefork, gevent, eventlet]
 __worker_sizes: "{{ __worker_directory }}/sizes"
 __worker_programs: "{{ worker_release_directory }}/{{ worker_release }}/venv/bin"
 __worker_celery: "{{ __worker_programs }}/celery"
-# Role service puts there in which slot a node runs.
+# The role `service` substitutes the node's slot.
 __worker_slot: "{slot}"
-# Seconds for which a node's main process may stand still (clusterkit.runtime._util.watchdog): with the start of another it is a
-# minute until the node serves again. The broker itself gives a node up after two missed heartbeats, 60 s. Of the pool
-# solo the main process runs the tasks: there a long task cannot be told from a loop that stands still.
+# Seconds that a node's main process may hang; with the restart, the node is back within a minute. RabbitMQ closes the
+# connection after two missed heartbeats (60 s). Not for the solo pool, whose main process runs the tasks.
 __worker_watchdog: 40
-# Nor do nodes say that they are alive that run Celery as it comes, or a release of a kit that had no watchdog yet.
+# Stock Celery and releases of kits without a watchdog send no notifications.
 __worker_speaks: "{{ __worker_resources.files | length > 0 and not worker_cluster_file.stock | default(false) }}"
-# What every node has in common; gossip and mingle cost N x N messages and a second a reconnect, and
-# nothing of the kit reads them.
+# Gossip and mingle cost N x N messages and one second per reconnect, and the kit uses neither.
 __worker_common: >-
   --without-gossip --without-mingle --task-events --loglevel {{ worker_log_level }}
-# What runs beside the nodes that it shall replace.
+# New nodes that run beside the ones they replace.
 __worker_joining: "{{ service_result.joining | default([]) }}"
-# With the nodes that were down: they may take over a queue, too.
+# Includes nodes that were down, which may also take over a queue.
 __worker_unproved: >-
   {{ __worker_joining
   + dict(service_result.started | default([]) | product([''])) | dict2items(key_name='name', value_name='replaces') }}
@@ -43,7 +41,7 @@ __worker_replacing: >-
   or __worker_results | map(attribute='leaving', default=[]) | flatten | length > 0
   or __worker_results | map(attribute='joining', default=[]) | flatten | selectattr('replaces') | list | length > 0 }}
 __worker_queues: "{{ dict(worker_nodes | map(attribute='name') | zip(worker_nodes | map(attribute='queues'))) }}"
-# A hook runs as the nodes do: by their user, in their directory, with nothing of the shell in which the kit's command was typed.
+# A hook runs like a worker node: same user and directory, and none of the operator's environment.
 __worker_owner: "{{ worker_user if service_backend == 'systemd' else '' }}"
 __worker_order: "{{ worker_home }}/hook"
 __worker_hook_command: >-

@@ -73,7 +73,7 @@ def test_of_a_step_that_stops_services_it_is_told_which_have_to_end() -> None:
     listener = playbook._Listener(cluster, playbook.Outcome(), watcher)
     facts = {"ansible_facts": {stopping.FACT: ["flower"]}}
     for one in (
-        event("runner_on_ok", "Note which have to end", "ansible.builtin.set_fact", res=facts),
+        event("runner_on_ok", "Record the services to stop", "ansible.builtin.set_fact", res=facts),
         event("runner_on_start", "Look at something"),
         event("runner_on_skipped", "Look at something"),
         event("runner_on_skipped", "Stop the other set", "service_control"),
@@ -246,9 +246,9 @@ def test_what_failed_is_told_once() -> None:
     failures = [
         failure("h1", "Start", "it ended, says h1 at 10:20"),
         failure("h2", "Start", "it ended, says h2 at 10:21"),
-        failure("h1", "Say why", "it ended, says h1 at 10:20\nlog"),
-        failure("h2", "Say why", "it ended, says h2 at 10:21\nlog"),
-        failure("h3", "Say why", "another reason"),
+        failure("h1", "Report the failure", "it ended, says h1 at 10:20\nlog"),
+        failure("h2", "Report the failure", "it ended, says h2 at 10:21\nlog"),
+        failure("h3", "Report the failure", "another reason"),
     ]
     assert list(map(str, playbook.told_once(failures))) == [
         "h1, h2: Say why: it ended, says h1 at 10:20\nlog",
