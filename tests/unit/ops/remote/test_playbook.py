@@ -251,8 +251,8 @@ def test_what_failed_is_told_once() -> None:
         failure("h3", "Report the failure", "another reason"),
     ]
     assert list(map(str, playbook.told_once(failures))) == [
-        "h1, h2: Say why: it ended, says h1 at 10:20\nlog",
-        "h3: Say why: another reason",
+        "h1, h2: Report the failure: it ended, says h1 at 10:20\nlog",
+        "h3: Report the failure: another reason",
     ]
 
 
