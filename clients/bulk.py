@@ -16,14 +16,13 @@ import time
 from rich.console import Console
 from rich.progress import Progress
 
-from clusterkit.runtime import client
-from clusterkit.runtime._publish.pipeline import WINDOW
-from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime import client, script
+from clusterkit.runtime.bulk import WINDOW, submit_many
 
 
 def main() -> None:
     """Submit them; with --wait get every result, too."""
-    parser = client.argument_parser(__doc__)
+    parser = script.argument_parser(__doc__)
     parser.add_argument("task", nargs="?", default="tasks.probes.echo", help="a task of one number")
     parser.add_argument("--count", type=int, default=10_000, metavar="N", help="numbers 0 to N-1")
     parser.add_argument("--window", type=int, default=WINDOW, help=f"unconfirmed at once (default {WINDOW})")
@@ -42,7 +41,7 @@ def main() -> None:
             queue=queue,
             window=options.window,
             ignore_result=not options.wait,
-            progress=lambda confirmed, _: bar.update(shown, completed=confirmed),
+            on_progress=lambda confirmed, _: bar.update(shown, completed=confirmed),
         )
     seconds = time.monotonic() - began
     print(
@@ -55,4 +54,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    client.run(main)
+    script.run(main)

@@ -17,14 +17,14 @@ from typing import Any
 from rich.console import Console
 from rich.table import Column, Table
 
-from clusterkit.runtime import client
+from clusterkit.runtime import client, script
 from tasks.app import app
 from tasks.crawl import crawl
 
 
 def main() -> None:
     """Submit one crawl and print its summary."""
-    parser = client.argument_parser(__doc__)
+    parser = script.argument_parser(__doc__)
     parser.add_argument("url", metavar="URL", help="where to begin")
     parser.add_argument("--depth", type=int, default=2, help="links away from there (default 2)")
     parser.add_argument("--max-pages", type=int, default=50, metavar="N", help="read no more (default 50)")
@@ -61,4 +61,4 @@ def plain(value: object) -> str:
 
 
 if __name__ == "__main__":
-    client.run(main)
+    script.run(main)

@@ -15,7 +15,7 @@ import time
 from rich.console import Console
 from rich.table import Table
 
-from clusterkit.runtime import client
+from clusterkit.runtime import client, script
 from tasks.app import app
 from tasks.compute import fibonacci
 
@@ -24,7 +24,7 @@ WIDE = 40
 
 def main() -> None:
     """Submit all, then print each value, when it was there, and which worker node computed it."""
-    parser = client.argument_parser(__doc__)
+    parser = script.argument_parser(__doc__)
     parser.add_argument("numbers", metavar="N", type=int, nargs="+", help="0 to 20000")
     parser.add_argument("--full", action="store_true", help=f"print all digits of more than {WIDE}")
     options = parser.parse_args()
@@ -45,4 +45,4 @@ def shorten(digits: str) -> str:
 
 
 if __name__ == "__main__":
-    client.run(main)
+    script.run(main)

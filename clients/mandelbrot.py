@@ -21,7 +21,7 @@ from PIL import Image
 from rich.console import Console
 from rich.progress import Progress
 
-from clusterkit.runtime import client
+from clusterkit.runtime import client, script
 from clusterkit.runtime.errors import BadInputError
 from tasks.app import app
 from tasks.compute import PIXEL_MAX, mandelbrot_tile, plan_tiles, tile_pixels
@@ -29,7 +29,7 @@ from tasks.compute import PIXEL_MAX, mandelbrot_tile, plan_tiles, tile_pixels
 
 def main() -> None:
     """Submit the tiles as a group, wait, and put the picture together."""
-    parser = client.argument_parser(__doc__)
+    parser = script.argument_parser(__doc__)
     parser.add_argument("--out", required=True, type=Path, help="the picture; its ending says the format")
     for name, default in {"width": 1200, "height": 900, "iterations": 500, "tile": 100}.items():
         parser.add_argument(f"--{name}", type=int, default=default, metavar="N", help=f"default {default}")
@@ -72,4 +72,4 @@ def colour(value: int) -> bytes:
 
 
 if __name__ == "__main__":
-    client.run(main)
+    script.run(main)

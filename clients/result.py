@@ -13,13 +13,13 @@ import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
 
 import json
 
-from clusterkit.runtime import client
+from clusterkit.runtime import client, script
 from clusterkit.runtime.errors import WaitTimeoutError
 
 
 def main() -> None:
     """Print the result as JSON."""
-    parser = client.argument_parser(__doc__)
+    parser = script.argument_parser(__doc__)
     parser.add_argument("id", help="what submit.py printed")
     parser.add_argument("--wait", action="store_true", help="wait for it; the exit code follows the task")
     parser.add_argument("--timeout", type=float, metavar="SECONDS", help="wait no longer than this")
@@ -33,4 +33,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    client.run(main)
+    script.run(main)

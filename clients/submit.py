@@ -15,12 +15,12 @@ import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
 import json
 import sys
 
-from clusterkit.runtime import client
+from clusterkit.runtime import client, script
 
 
 def main() -> None:
     """Submit the task; print its id, or with --wait its result as JSON (the id goes to stderr)."""
-    parser = client.argument_parser(__doc__)
+    parser = script.argument_parser(__doc__)
     parser.add_argument("task", nargs="?", help="the task's name")
     parser.add_argument("args", nargs="?", default="[]", help="JSON: a list, or an object of keywords")
     parser.add_argument("--list", action="store_true", help="list the tasks and their queues")
@@ -31,7 +31,7 @@ def main() -> None:
     options = parser.parse_args()
     if not (options.task or options.list):
         parser.error("name a task, or --list")
-    args, kwargs = client.read_arguments(options.args)
+    args, kwargs = script.read_arguments(options.args)
     app = client.connect(cluster=options.cluster)
     if options.list:
         print("\n".join(f"{name:40} {queue}" for name, queue in client.known_tasks(app).items()))
@@ -45,4 +45,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    client.run(main)
+    script.run(main)

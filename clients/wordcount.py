@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.progress import Progress
 from rich.table import Table
 
-from clusterkit.runtime import client
+from clusterkit.runtime import client, script
 from tasks.app import app
 from tasks.pieces import bundles, find_files
 from tasks.text import count_words, merge_counts
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 def main() -> None:
     """Submit one chord per MiB of text, wait, add their counts up, print them."""
-    parser = client.argument_parser(__doc__)
+    parser = script.argument_parser(__doc__)
     parser.add_argument("paths", nargs="*", metavar="PATH", type=Path, help="files, folders: at most 256 MiB")
     parser.add_argument("--top", type=int, default=15, metavar="N", help="print this many words (default 15)")
     parser.add_argument("--all", action="store_true", help="print every word as 'count word', by alphabet")
@@ -82,4 +82,4 @@ def show(counts: dict[str, int], options: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    client.run(main)
+    script.run(main)

@@ -200,7 +200,7 @@ def test_a_priority_counts_or_is_said_to_be_ignored(app: Celery, parked: Callabl
 def test_results_are_there_when_they_are_asked_for(app: Celery) -> None:
     told: list[tuple[int, int]] = []
     submission = submit_many(
-        ECHO, range(500), app=app, queue="default", progress=lambda *counts: told.append(counts)
+        ECHO, range(500), app=app, queue="default", on_progress=lambda *counts: told.append(counts)
     )
     assert (len(submission), submission.confirmed, submission.refused) == (500, 500, 0)
     assert told[-1] == (500, 500)
@@ -218,7 +218,7 @@ def test_a_killed_broker_loses_nothing_that_was_submitted(
             killed.append(confirmed)
 
     submission = submit_many(
-        ECHO, range(20_000), app=app, queue=QUEUE, timeout=PATIENCE, window=500, progress=kill_once
+        ECHO, range(20_000), app=app, queue=QUEUE, timeout=PATIENCE, window=500, on_progress=kill_once
     )
     assert killed
     assert submission.confirmed == 20_000

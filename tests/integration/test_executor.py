@@ -22,7 +22,7 @@ from celery import Celery
 from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
 
 from clusterkit.runtime._builtin import calls
-from clusterkit.runtime.errors import BadInputError, MessageTooLargeError
+from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, NotCallableError
 from clusterkit.runtime.executor import ClusterExecutor
 from tasks import compute, probes
 
@@ -88,7 +88,7 @@ def test_worker_refuses_a_function_that_is_not_opted_in(
     function: str, reason: str, executor: ClusterExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "reference", lambda _: function)  # a producer can name anything
-    with pytest.raises(calls.NotCallableError, match=reason):
+    with pytest.raises(NotCallableError, match=reason):
         executor.submit(print, 1).result(timeout=PATIENCE)
 
 

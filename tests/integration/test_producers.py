@@ -93,7 +93,7 @@ def test_a_program_elsewhere_works_with_its_rights_until_its_passwords_are_repla
     before = cluster.pids()
     cluster.make("producer-rotate", "NAME=web")
     refused = elsewhere.run(examples[0], first)
-    assert "make producer-export NAME=web" in refused.stderr
+    assert "clusterkit producer export web" in refused.stderr
     again = elsewhere.run(examples[0], elsewhere.take("second"))
     assert again.stdout.splitlines()[-1:] == ["832040"], again.stderr
     assert app.send_task("tasks.probes.echo", ["others go on"]).get(timeout=PATIENCE) == "others go on"

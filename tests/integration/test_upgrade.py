@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -15,12 +16,16 @@ import pytest
 from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, eventually
 from labcluster import FIGURES
 
-from clusterkit.runtime import client
+from clusterkit.runtime import ClusterExecutor, DeadLetterError, NotCallableError, client
 
 pytestmark = pytest.mark.long
 
 #: The last commit of version 0.1.0.
 BEFORE = "44a4e46b8d2f6efde0109024f333219e08cc8f5d"
+#: The last commit before the runtime's modules were renamed.
+BEFORE_RENAME = "4f513f64a618ce4df46fe4073f15233e7989e936"
+#: The module of the dead-letter notifier's process, which shows on which side of the rename a release is.
+OLD_NOTIFIER, NEW_NOTIFIER = "clusterkit.runtime.notices", "clusterkit.runtime.services.deadletter_notifier"
 PAGE = ROOT / "docs/howto/upgrade.md"
 SECTION = re.compile(r"^## (.+?)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -29,17 +34,23 @@ DELAY = 180
 
 
 @pytest.fixture
-def kit(tmp_path: Path) -> Iterator[Path]:
+def old_commit(request: pytest.FixtureRequest) -> str:
+    return str(getattr(request, "param", BEFORE))
+
+
+@pytest.fixture
+def kit(tmp_path: Path, old_commit: str) -> Iterator[Path]:
     """The checkout of an operator who has the version before, and whose `git pull` brings this one."""
     folder = tmp_path / "kit"
     checkout.clone(folder)
-    if checkout.run(folder, f"git cat-file -e {BEFORE}").returncode:
+    if checkout.run(folder, f"git cat-file -e {old_commit}").returncode:
         url = checkout.run(ROOT, "git remote get-url origin").stdout.strip()
         fetched = checkout.run(folder, f"git fetch --quiet --unshallow '{url}'")
-        if fetched.returncode or checkout.run(folder, f"git cat-file -e {BEFORE}").returncode:
-            pytest.skip(f"a shallow clone without {BEFORE[:7]}, which cannot be fetched: {fetched.stderr}")
+        if fetched.returncode or checkout.run(folder, f"git cat-file -e {old_commit}").returncode:
+            pytest.skip(f"a shallow clone without {old_commit[:7]}; cannot fetch it: {fetched.stderr}")
     checkout.succeed(
-        folder, f"git branch published && git checkout --quiet -b ours {BEFORE} && git branch -u published"
+        folder,
+        f"git branch published && git checkout --quiet -b ours {old_commit} && git branch -u published",
     )
     checkout.set_port_base(folder, PORT_BASE + 1000)
     # Wheels that were fetched once need not be fetched for three more environments.
@@ -50,10 +61,10 @@ def kit(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.fixture
-def old_client(kit: Path, tmp_path: Path) -> dict[str, str]:
+def old_client(kit: Path, tmp_path: Path, old_commit: str) -> dict[str, str]:
     """The environment of a client on another machine, which keeps the code of the version before."""
     checkout.succeed(
-        kit, f"git archive --prefix=client/ {BEFORE} deploy/clusterkit/runtime | tar -x -C {tmp_path}"
+        kit, f"git archive --prefix=client/ {old_commit} deploy/clusterkit/runtime | tar -x -C {tmp_path}"
     )
     return {**ENVIRONMENT, "PYTHONPATH": str(tmp_path / "client/deploy")}
 
@@ -120,3 +131,64 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
     assert said["kit"].startswith(str(tmp_path / "client"))
     assert said["lost"] == []
     FIGURES.append(f"upgrade from {BEFORE[:7]} and back: {said['confirmed']} tasks confirmed, 0 lost")
+
+
+def running_notifiers(folder: Path) -> set[str]:
+    """Return the modules that the dead-letter notifiers of the checkout's cluster run."""
+    commands = (process.info["cmdline"] or [""] for process in psutil.process_iter(["cmdline"]))
+    words = {word for command in commands if command[0].startswith(f"{folder}/") for word in command}
+    return words & {OLD_NOTIFIER, NEW_NOTIFIER}
+
+
+def check_release(kit: Path, file: Path, notifier: str) -> str:
+    """Check the release that runs `notifier` with a client of this version; return a new dead letter's id."""
+    eventually(lambda: running_notifiers(kit) == {notifier}, what=f"only {notifier} runs", every=2)
+    eventually(lambda: not checkout.run(kit, "make cluster-status").returncode, what="healthy", every=2)
+    app = client.connect(path=file, timeout=PATIENCE)
+    with ClusterExecutor(app=app) as executor, pytest.raises(NotCallableError):
+        executor.submit(os.getpid).result(timeout=PATIENCE)  # the worker stores the class by module name
+    unknown = app.send_task("no.such.task", queue="io")
+    with pytest.raises(DeadLetterError):
+        unknown.get(timeout=PATIENCE)
+    return str(unknown.id)
+
+
+@pytest.mark.timeout(4800)  # six deployments
+@pytest.mark.parametrize("old_commit", [BEFORE_RENAME], ids=[BEFORE_RENAME[:8]], indirect=True)
+def test_upgrade_and_rollback_across_the_module_rename_lose_no_task(
+    kit: Path, old_client: dict[str, str], tmp_path: Path
+) -> None:
+    checkout.succeed(kit, "make cluster-up")
+    file = tmp_path / "client.json"
+    file.write_bytes((kit / ".cluster/local/client.json").read_bytes())
+    dead = {check_release(kit, file, OLD_NOTIFIER)}
+    app = client.connect(path=file, timeout=PATIENCE)
+    delayed = app.send_task("tasks.compute.fibonacci", [30], queue="cpu", countdown=DELAY).id
+    steps = [
+        ("git pull --autostash && make cluster-up", NEW_NOTIFIER),
+        # The new kit starts the services of the old release.
+        ("make cluster-rollback && make cluster-restart SERVICE=metrics", OLD_NOTIFIER),
+        ("make cluster-release", NEW_NOTIFIER),
+        (f"make cluster-down && git checkout --merge {BEFORE_RENAME} && make cluster-up", OLD_NOTIFIER),
+        # The old kit starts the services of the new release.
+        ("make cluster-rollback && make cluster-restart SERVICE=metrics", NEW_NOTIFIER),
+    ]
+
+    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(PATIENCE)]
+    with subprocess.Popen(
+        steady, env=old_client, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdout
+        assert process.stdout.readline() == "ready\n"
+        for commands, notifier in steps:
+            checkout.succeed(kit, commands)
+            dead.add(check_release(kit, file, notifier))
+        report = json.loads(process.communicate()[0])
+
+    assert client.connect(path=file, timeout=PATIENCE).AsyncResult(delayed).get(DELAY + PATIENCE) == 832_040
+    assert dead_letters(kit) == dead
+    assert report["kit"].startswith(str(tmp_path / "client"))
+    assert report["lost"] == []
+    FIGURES.append(
+        f"upgrade across the rename and back: {report['confirmed']} tasks confirmed, 0 lost"
+    )

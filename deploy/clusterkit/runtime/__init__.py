@@ -1,29 +1,85 @@
-"""What every worker and producer of a cluster imports, in any Celery app.
+"""The library that workers and producers import.
 
-    from celery import Celery
-    from clusterkit.runtime import configure
+An existing Celery app needs one call:
 
-    app = configure(Celery("mycompany"))
+```python
+from celery import Celery
+from clusterkit.runtime import configure
 
-is the whole change an app needs.
+app = configure(Celery("mycompany"))
+```
+
+The public API is this package and its modules `client`, `bulk`, `executor`, `errors`, `script` and `outbox`.
 """
 
 from __future__ import annotations
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from clusterkit.runtime._setup import configure
+    from clusterkit.runtime.bulk import arguments, submit_many
+    from clusterkit.runtime.client import connect, wait
+    from clusterkit.runtime.errors import (
+        BadInputError,
+        ClusterkitError,
+        ClusterUnreachableError,
+        DeadLetterError,
+        InterruptedByUserError,
+        MessageTooLargeError,
+        NoClusterError,
+        NotAllowedError,
+        NotCallableError,
+        PublishTimeoutError,
+        RefusedError,
+        ResultTooLargeError,
+        TaskFailedError,
+        UnknownTaskError,
+        WaitTimeoutError,
+    )
+    from clusterkit.runtime.executor import ClusterExecutor
 
-__all__ = ["__version__", "configure"]
-#: Of the whole kit; the packages take it from here.
+__all__ = [
+    "BadInputError",
+    "ClusterExecutor",
+    "ClusterUnreachableError",
+    "ClusterkitError",
+    "DeadLetterError",
+    "InterruptedByUserError",
+    "MessageTooLargeError",
+    "NoClusterError",
+    "NotAllowedError",
+    "NotCallableError",
+    "PublishTimeoutError",
+    "RefusedError",
+    "ResultTooLargeError",
+    "TaskFailedError",
+    "UnknownTaskError",
+    "WaitTimeoutError",
+    "__version__",
+    "arguments",
+    "configure",
+    "connect",
+    "submit_many",
+    "wait",
+]
+#: The version of the whole kit. Both distributions read it from here.
 __version__ = "0.2.0"
+
+#: The module of each export that is not in `errors`.
+_MODULES = {
+    "ClusterExecutor": "executor",
+    "arguments": "bulk",
+    "configure": "_setup",
+    "connect": "client",
+    "submit_many": "bulk",
+    "wait": "client",
+}
 
 
 def __getattr__(name: str) -> Any:
-    """Import `configure` when it is asked for: the operator's command need not wait for Celery."""
-    if name != "configure":
+    """Import an export on first use, so that the `clusterkit` command starts without importing Celery."""
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from clusterkit.runtime._setup import configure  # noqa: PLC0415
-
-    return configure
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES.get(name, 'errors')}"), name)

@@ -1,6 +1,6 @@
-"""A bare Celery app of the cluster, for Flower and the operator's command.
+"""A Celery app without the user's tasks, for Flower and the `clusterkit` command.
 
-Neither needs the user's code: a release that cannot be imported must not take the monitoring with it.
+Monitoring therefore keeps working when the user's app cannot be imported.
 """
 
 from __future__ import annotations

@@ -1,18 +1,18 @@
-"""Submit many tasks: as safely as one by one, fifteen times as fast.
+"""Submit many tasks with publisher confirms, about fifteen times as fast as a loop of `apply_async`.
 
-    from clusterkit.runtime.bulk import submit_many
+```python
+submission = submit_many(is_prime, range(1_000_000))
+submission[41].get()
+```
 
-    submission = submit_many(is_prime, range(1_000_000))
-    submission[41].get()
-
-Each message is what `apply_async` would send, and confirmed by the broker; but a thousand are on their way at
-once (`pipeline`), and what they have in common is made once (`frames`).
+The messages equal those of `apply_async`. Confirms are pipelined, and shared parts are encoded only once.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
+import warnings
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -31,15 +31,24 @@ if TYPE_CHECKING:
     from celery import Celery
     from celery.result import AsyncResult
 
-#: Seconds between two calls of ``progress``.
+__all__ = [
+    "WINDOW",
+    "Refused",
+    "Submission",
+    "SubmissionRefusedError",
+    "SubmissionTimeoutError",
+    "arguments",
+    "submit_many",
+]
+
+#: Seconds between calls of `on_progress`.
 PROGRESS_INTERVAL: Final = 0.2
-#: Hexadecimal digits of an id that count the tasks of a submission; the 74 random bits before them tell
-#: submissions apart.
+#: Trailing hex digits of a task id that hold the item's index. The 74 random bits before them are shared.
 _COUNTER_DIGITS: Final = 12
 
 
-class arguments:  # noqa: N801 - reads as a call where it is used
-    """The arguments of one task where there are keywords: ``arguments(5, base=2)``."""
+class arguments:  # noqa: N801 - used like a function
+    """An item for `submit_many` that has keyword arguments: `arguments(5, base=2)`."""
 
     __slots__ = ("args", "kwargs")
 
@@ -49,39 +58,35 @@ class arguments:  # noqa: N801 - reads as a call where it is used
 
 @dataclass(frozen=True)
 class Refused:
-    """A task that the broker did not take: it will not run."""
+    """A task that the broker refused and that will not run."""
 
     number: int
-    """Which of the iterable's items, from 0."""
+    """The index of the item in the iterable, from 0."""
     id: str
     reason: str
 
 
 class Submission:
-    """What became of the tasks of one ``submit_many``, in constant memory: ids are computed, not kept.
+    """The outcome of a `submit_many` call, in constant memory.
 
-    ``submission[n]`` is the result of the iterable's item ``n``, made when it is asked for; iterating gives
-    all of them, ``len`` is how many were sent.
+    `submission[n]` returns the `AsyncResult` of item `n`, iteration yields all of them, and `len` is `sent`.
     """
 
-    def __init__(
-        self, app: Celery, result_class: Callable[..., AsyncResult], *, ignored: bool = False
-    ) -> None:
-        self._app = app
+    def __init__(self, result_class: Callable[..., AsyncResult], *, ignored: bool = False) -> None:
         self._result_class = result_class
         self._ignored = ignored
         self._prefix = uuid()[:-_COUNTER_DIGITS]
         self.sent = 0
-        """Items taken from the iterable."""
+        """The number of items taken from the iterable."""
         self.confirmed = 0
-        """Tasks that the broker has, on disk and on a majority of the queue's members."""
+        """The number of tasks that a majority of the queue's replicas has written to disk."""
         self.refused = 0
-        """Tasks that the broker did not take."""
+        """The number of tasks that the broker refused."""
         self.unknown: tuple[int, ...] = ()
-        """After an error: items of which it is unknown whether the broker has them; at most a window."""
+        """After an error, the indexes of the unconfirmed items, which may or may not run."""
 
     def id(self, number: int) -> str:
-        """Return the id of the task of item ``number``, from 0."""
+        """Return the task id of the item at index `number`."""
         return f"{self._prefix}{number:012x}"
 
     def __len__(self) -> int:
@@ -107,28 +112,27 @@ class Submission:
 
 
 class SubmissionTimeoutError(PublishTimeoutError):
-    """The broker confirmed nothing for too long; ``submission`` says what is confirmed and what unknown."""
+    """The broker stopped confirming messages. `submission` has the confirmed count and the unknown items."""
 
     submission: Submission
 
 
 class SubmissionRefusedError(RefusedError):
-    """The broker refused a task, and nobody was there to be told; ``submission`` says what is confirmed."""
+    """The broker refused the task `first`, and no `on_refused` was given. `submission` has the counts."""
 
     submission: Submission
     first: Refused
 
 
 class _Counter:
-    """Counts what becomes of the messages of a submission."""
+    """Counts the confirmed and refused messages of a submission."""
 
     def __init__(self, submission: Submission, on_refused: Callable[[Refused], None] | None) -> None:
         self._submission = submission
         self._on_refused = on_refused
         self.first: Refused | None = None
 
-    def confirmed(self, message: Message) -> None:
-        del message
+    def confirmed(self, message: Message) -> None:  # noqa: ARG002 - the pipeline's interface
         self._submission.confirmed += 1
 
     def refused(self, message: Message, reason: str) -> None:
@@ -140,84 +144,82 @@ class _Counter:
             self.first = refused
 
 
-def submit_many(  # noqa: PLR0913 - what apply_async takes, and how
+def submit_many(  # noqa: PLR0913
     task: celery.Task | str,
     iterable: Iterable[Any],
     *,
     app: Celery | None = None,
     window: int = WINDOW,
     timeout: float | None = None,
-    progress: Callable[[int, int], None] | None = None,
+    on_progress: Callable[[int, int], None] | None = None,
     on_refused: Callable[[Refused], None] | None = None,
     **options: Any,
 ) -> Submission:
-    """Submit ``task`` once for each item of ``iterable``, and return when the broker has all of them.
+    """Submit `task` once for each item of `iterable`, and return when the broker has confirmed every message.
 
-    An item that is a tuple is a task's positional arguments, ``arguments(...)`` has keywords too, anything
-    else is the only argument. The iterable may be lazy and of any length: items are taken as the broker keeps
-    up. ``task`` may be a name, with ``app`` (default: the current one). ``options`` are those of
-    ``apply_async``, the same for all.
+    If the connection is lost, or one of several brokers confirms nothing for 4 s, the unconfirmed messages
+    are resent to the next broker. A task may then run twice with the same id. Results are not subscribed to
+    or recorded as children of a calling task, and no `task-sent` event is sent.
 
-    At most ``window`` messages (and 16 MiB) are unconfirmed at a time. When a connection is lost, or a node
-    confirms nothing for 4 s and there are others, they are sent again, to the next broker of the list: a
-    task may then run twice, under the same id. ``timeout`` is how many seconds may pass without a confirm
-    (default: what the role has for one publish, 15 for producers, no limit for workers).
-    ``progress(confirmed, sent)`` is called a few times a second, and at the end. ``on_refused`` is called
-    for each task that no queue takes, or whose queue is still full after ``timeout``; without it the first
-    one ends the submission, as it would end a loop of ``apply_async``.
+    Celery builds each message, which is ten times slower, if the app has a `before_task_publish` or
+    `after_task_publish` receiver, `task_send_sent_event`, a router function or a custom `apply_async`. The
+    signals fire before the confirm. Without a cluster, an eager or non-AMQP app loops over `apply_async`.
 
-    Where something looks at each message (a receiver of ``before_task_publish`` or ``after_task_publish``,
-    ``task_send_sent_event``, a route that is a function, an ``apply_async`` of the task's own), each is
-    made by Celery itself, which takes ten times as long. Signals then come when a message is made, before it
-    is confirmed; the event ``task-sent`` is not sent. Results are not subscribed to, nor noted as children of
-    a task that submits.
+    Any exception during sending, including Ctrl-C, gets a `submission` attribute and a note with its counts.
 
-    Without a cluster, an eager app or one whose broker is not RabbitMQ calls ``apply_async`` for each item.
+    Args:
+        task: A task or a task name.
+        iterable: The items, consumed lazily. A tuple holds positional arguments, `arguments(...)` also
+            keyword arguments, and any other item is the task's only argument.
+        app: The app to send with. Default: the task's app, or the current app.
+        window: The maximum number of unconfirmed messages. They are also limited to 16 MiB.
+        timeout: Seconds to wait for the next confirm. Default: 15 in a producer, no limit in a worker.
+        on_progress: Called with `(confirmed, sent)` five times a second and at the end. `progress` is a
+            deprecated alias.
+        on_refused: Called for each task that is unroutable or whose queue is still full after `timeout`.
+            Without it, the first such task stops the submission.
+        **options: Options of `apply_async`, applied to every task.
 
     Raises:
-        SubmissionTimeoutError: the broker cannot be reached, or holds publishers back (an alarm). It is a
-            ``PublishTimeoutError``; its ``submission`` says what was confirmed, and what is unknown.
-        SubmissionRefusedError: a task was refused, and there is no ``on_refused``. What was sent is settled.
-        BadInputError, TypeError, kombu.exceptions.EncodeError: an item, or an option, is none. Items before
-            it were sent.
-        NotAllowedError: this process's user may not send to that queue.
-        amqp.exceptions.ChannelError: the broker closed the channel (no such exchange).
-
-    Whatever ends it, also the iterable's own exception or Ctrl-C, has the ``submission`` as an attribute, and
-    a note with its counts.
+        SubmissionTimeoutError: The broker is unreachable or blocks publishers because of an alarm.
+        SubmissionRefusedError: A task was refused and `on_refused` is not set. No message is unconfirmed.
+        BadInputError: An option or an item is invalid; an item can also raise `TypeError` or kombu's
+            `EncodeError`. Earlier items were sent.
+        NotAllowedError: This producer may not send to the queue.
+        amqp.exceptions.ChannelError: The broker closed the channel, for example for a missing exchange.
     """
-    own: Celery = app or getattr(task, "app", None) or current_app._get_current_object()  # noqa: SLF001
+    app = app or getattr(task, "app", None) or current_app._get_current_object()  # noqa: SLF001
+    if "progress" in options:
+        warnings.warn("submit_many: progress= is deprecated, use on_progress=", DeprecationWarning, 2)
+        on_progress = options.pop("progress") or on_progress
     for name in ("task_id", "correlation_id"):
         if name in options:
-            raise BadInputError(
-                f"submit_many: {name} cannot be given: there are many tasks, and each has its own"
-            )
+            raise BadInputError(f"submit_many: {name} is not supported, because each task gets its own id")
     if window < 1:
-        raise BadInputError(f"submit_many: window is {window}; it is 1 at least")
+        raise BadInputError(f"submit_many: window must be at least 1, not {window}")
     submission = Submission(
-        own,
-        own.AsyncResult if isinstance(task, str) else task.AsyncResult,
+        app.AsyncResult if isinstance(task, str) else task.AsyncResult,
         ignored=bool(options.get("ignore_result", getattr(task, "ignore_result", False))),
     )
-    if _is_development(own):
-        send = partial(own.send_task, task) if isinstance(task, str) else task.apply_async
-        return _send_each(partial(send, **options), iterable, submission, progress)
+    if _is_development(app):
+        send = partial(app.send_task, task) if isinstance(task, str) else task.apply_async
+        return _send_each(partial(send, **options), iterable, submission, on_progress)
     counter = _Counter(submission, on_refused)
-    seconds = own.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
-    pipeline = Pipeline(own, counter, window=window, timeout=seconds)
+    seconds = app.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
+    pipeline = Pipeline(app, counter, window=window, timeout=seconds)
     try:
-        _send(Maker(own, task, options), pipeline, iterable, submission, counter, progress)
+        _send(Maker(app, task, options), pipeline, iterable, submission, counter, on_progress)
     except PublishTimeoutError as error:
         submission.unknown = _numbers(pipeline.unconfirmed)
-        late = SubmissionTimeoutError(
+        timed_out = SubmissionTimeoutError(
             f"{submission.confirmed} of {submission.sent} tasks are confirmed, then: {error}",
             next_step=error.next_step,
         )
-        late.submission = submission
-        raise late from error
+        timed_out.submission = submission
+        raise timed_out from error
     except BaseException as error:
         submission.unknown = _numbers(pipeline.unconfirmed)
-        _add(submission, error)
+        _attach(submission, error)
         raise
     finally:
         pipeline.close()
@@ -225,7 +227,7 @@ def submit_many(  # noqa: PLR0913 - what apply_async takes, and how
         refusal = SubmissionRefusedError(
             f"task {counter.first.number} (id {counter.first.id}) was refused: {counter.first.reason};"
             f" {submission.confirmed} of {submission.sent} tasks are confirmed and will run",
-            next_step="make cluster-status shows the queues; on_refused= goes on with the others",
+            next_step="check the queues with make cluster-status, or pass on_refused= to skip refused tasks",
         )
         refusal.submission, refusal.first = submission, counter.first
         raise refusal
@@ -233,7 +235,7 @@ def submit_many(  # noqa: PLR0913 - what apply_async takes, and how
 
 
 def _is_development(app: Celery) -> bool:
-    """Return whether ``app`` is not on a cluster, and is eager or has a broker that does not speak AMQP."""
+    """Return whether `app` has no cluster and is eager or uses a non-AMQP broker."""
     return not isinstance(app.amqp, AMQP) and (
         app.conf.task_always_eager or app.connection_for_write().transport.driver_type != "amqp"
     )
@@ -243,7 +245,7 @@ def _send_each(
     send: Callable[..., Any],
     iterable: Iterable[Any],
     submission: Submission,
-    progress: Callable[[int, int], None] | None,
+    on_progress: Callable[[int, int], None] | None,
 ) -> Submission:
     try:
         for number, item in enumerate(iterable):
@@ -251,10 +253,10 @@ def _send_each(
             send(args, dict(kwargs), task_id=submission.id(number))
             submission.sent = submission.confirmed = number + 1
     except BaseException as error:
-        _add(submission, error)
+        _attach(submission, error)
         raise
-    if progress:
-        progress(submission.confirmed, submission.sent)
+    if on_progress:
+        on_progress(submission.confirmed, submission.sent)
     return submission
 
 
@@ -264,9 +266,9 @@ def _send(  # noqa: PLR0913, PLR0917
     iterable: Iterable[Any],
     submission: Submission,
     counter: _Counter,
-    progress: Callable[[int, int], None] | None,
+    on_progress: Callable[[int, int], None] | None,
 ) -> None:
-    tell_at = time.monotonic() + PROGRESS_INTERVAL
+    report_at = time.monotonic() + PROGRESS_INTERVAL
     declared: list[Any] = []
     items = enumerate(iterable)
     while True:
@@ -276,7 +278,7 @@ def _send(  # noqa: PLR0913, PLR0917
         except StopIteration:
             break
         except Exception:
-            pipeline.finish()  # what was sent before is no worse for it
+            pipeline.finish()  # a bad item must not leave the earlier ones unconfirmed
             raise
         if maker.declare is not declared:
             declared = maker.declare
@@ -285,21 +287,20 @@ def _send(  # noqa: PLR0913, PLR0917
         pipeline.send(message)
         if counter.first:
             break
-        if progress and time.monotonic() >= tell_at:
-            progress(submission.confirmed, submission.sent)
-            tell_at = time.monotonic() + PROGRESS_INTERVAL
+        if on_progress and time.monotonic() >= report_at:
+            on_progress(submission.confirmed, submission.sent)
+            report_at = time.monotonic() + PROGRESS_INTERVAL
     pipeline.finish()
-    if progress:
-        progress(submission.confirmed, submission.sent)
+    if on_progress:
+        on_progress(submission.confirmed, submission.sent)
 
 
 def _numbers(messages: Iterable[Message]) -> tuple[int, ...]:
     return tuple(sorted(message.number for message in messages))
 
 
-def _add(submission: Submission, error: BaseException) -> None:
-    """Have ``error`` say what is known of ``submission``."""
-    with contextlib.suppress(AttributeError, TypeError):  # some exceptions take no attributes
+def _attach(submission: Submission, error: BaseException) -> None:
+    with contextlib.suppress(AttributeError, TypeError):  # some exceptions are immutable
         error.submission = submission  # type: ignore[attr-defined]
         error.add_note(
             f"submit_many: {submission.confirmed} of {submission.sent} tasks are confirmed,"

@@ -1,25 +1,25 @@
-"""What a script needs to submit tasks to a cluster: connect, wait, and errors that say what to do.
+"""Connect to a cluster and wait for results, with errors that say what to do.
 
+```python
 app = client.connect(cluster="local")
 result = app.send_task("tasks.compute.fibonacci", [30])
 print(client.wait(result, timeout=60))
+```
 """
 
 from __future__ import annotations
 
-import argparse
 import difflib
-import json
 import os
 import stat
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import celery.exceptions
 import redis.exceptions
-from amqp.exceptions import AccessRefused, ChannelError
+from amqp.exceptions import AccessRefused
 from celery import Celery
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
@@ -34,39 +34,43 @@ from clusterkit.runtime._config.cluster_file import (
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import join
 from clusterkit.runtime._store import backend
-from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.errors import (
+    IN_CHECKOUT,
     BadInputError,
     ClusterkitError,
     ClusterUnreachableError,
     InterruptedByUserError,
     NoClusterError,
-    RefusedError,
     TaskFailedError,
     UnknownTaskError,
     WaitTimeoutError,
-    report,
 )
+
+# Scripts written before version 0.3.0 import these from here.
+from clusterkit.runtime.script import argument_parser, read_arguments, run  # noqa: F401
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kombu import Connection
 
-#: Seconds between two looks at a result that is not there yet.
+__all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "queue_of", "restore", "wait"]
+
+#: Seconds between polls for a result.
 POLL_INTERVAL = 0.1
-#: Seconds between checks of whether a task before a group has failed.
+#: Seconds between checks for a failed task that precedes a group in a chain.
 _PREDECESSOR_INTERVAL = 1.0
+_LIST_TASKS = "clients/submit.py --list" if IN_CHECKOUT else "client.known_tasks(app)"
 
 
 class ScriptApp(Celery):
-    """An app without tasks: it sends them by name, so it cannot know which ignore their results."""
+    """A Celery app that has no tasks of its own and sends tasks by name."""
 
-    #: Also of those that a worker sends for it, such as the last of a chain (``base.ignored``).
+    #: Keep the results of tasks that workers send for this app, too, such as the last task of a chain.
     asks_for_results = True
 
     def send_task(self, name: str, *args: Any, **options: Any) -> AsyncResult:
-        """Send a task, whose result is kept unless ``ignore_result`` is given: somebody may wait for it."""
+        """Send a task with `ignore_result=False` by default, because the task's own setting is unknown."""
         return super().send_task(name, *args, **{"ignore_result": False, **options})
 
 
@@ -77,15 +81,20 @@ def connect(
     path: Path | None = None,
     timeout: float = 5.0,
 ) -> Celery:
-    """Point ``app`` (or a ``ScriptApp``) at a cluster and check that its broker and result store answer.
+    """Connect a Celery app to a cluster and make it the current and default app.
 
-    ``cluster`` is a name, ``path`` a cluster file to use instead of that cluster's client file. Without
-    either it is the file in ``$CLUSTERKIT_CONFIG``, or else the cluster ``$CLUSTER`` or ``local``.
-    ``timeout`` is in seconds for each of the two.
+    The default cluster is the one in the file `$CLUSTERKIT_CONFIG`, else `$CLUSTER`, else `local`.
+
+    Args:
+        app: An app that was passed to `configure`. Default: a new `ScriptApp`.
+        cluster: The name of a cluster that was deployed from this checkout.
+        path: A cluster file. It takes precedence over `cluster`.
+        timeout: Seconds to wait for the broker, and again for the result store.
 
     Raises:
-        NoClusterError: no such cluster was brought up from this checkout.
-        ClusterUnreachableError: the broker or the result store did not answer.
+        NoClusterError: The cluster file was not found.
+        UnknownTaskError: The deployed release has none of the tasks of `app`.
+        ClusterUnreachableError: The broker or the result store did not respond.
     """
     named = path or (None if cluster else os.environ.get(CONFIG_VARIABLE))
     file = ClusterFile.load(named or find_file(cluster or os.environ.get("CLUSTER") or DEFAULT_CLUSTER))
@@ -94,28 +103,28 @@ def connect(
     app = join(app or configure(ScriptApp("client")), file)
     app.set_current()
     app.set_default()
-    connected(app, file, timeout).release()
+    connect_broker(app, file, timeout).release()
     _check_result_store(file, timeout)
     return app
 
 
 def _check_tasks(app: Celery, file: ClusterFile) -> None:
-    """Raise if nothing of ``app`` runs on the cluster: its tasks would wait for ever."""
+    """Raise if the cluster runs none of the tasks of `app`, because no worker would ever run them."""
     app.loader.import_default_modules()
     own = {name for name in app.tasks if not name.startswith(("celery.", "clusterkit."))}
     if own and not own & file.tasks.keys():
         raise UnknownTaskError(
             f"cluster {file.cluster!r} runs the app {file.celery_app}, which has none of the tasks"
             f" of this script ({', '.join(sorted(own)[:3])}, ...)",
-            next_step="python3 clients/submit.py --list lists what it has",
+            next_step=f"check the cluster name, or deploy this app; {_LIST_TASKS} lists the deployed tasks",
         )
 
 
 def find_file(cluster: str) -> Path:
-    """Return the client file of ``cluster``, looked for upwards from here and from the script.
+    """Find `.cluster/<cluster>/client.json` in or above the working directory or the script's directory.
 
     Raises:
-        NoClusterError: it is in neither place, or another user could have written the first one found.
+        NoClusterError: There is no such file, or another user can write to the first one found.
     """
     starts = (Path.cwd(), Path(sys.argv[0]).resolve().parent)
     for directory in dict.fromkeys(folder for start in starts for folder in (start, *start.parents)):
@@ -123,15 +132,17 @@ def find_file(cluster: str) -> Path:
         if os.path.exists(path):  # noqa: PTH110 - Path.exists raises below another user's private directory
             _check_trusted(path)
             return path
+    advice = f"set {CONFIG_VARIABLE} to a producer's cluster file"
+    if IN_CHECKOUT:
+        advice = f"make cluster-up CLUSTER={cluster}, choose another cluster with --cluster, or {advice}"
     raise NoClusterError(
         f"there is no running cluster {cluster!r} here",
-        next_step=f"make cluster-up CLUSTER={cluster}, or name another with --cluster; on another machine set"
-        f" {CONFIG_VARIABLE} to a producer's file",
+        next_step=advice,
     )
 
 
 def _check_trusted(file: Path) -> None:
-    """Refuse a client file that another user could have planted, as in ``/tmp``: it names the broker."""
+    """Refuse a client file that another user could have planted, as in `/tmp`, to redirect tasks."""
     for path in (file.parent.parent, file.parent, file):
         found = path.stat()
         if not {found.st_uid, path.lstat().st_uid} <= {os.geteuid(), 0}:
@@ -142,13 +153,13 @@ def _check_trusted(file: Path) -> None:
             continue
         raise NoClusterError(
             f"the client file {file} is not trusted: {path} {reason}",
-            next_step=f"correct its owner or mode (chmod go-w), or name the file in {CONFIG_VARIABLE}",
+            next_step=f"fix its owner or mode (chmod go-w), or set {CONFIG_VARIABLE} to the file",
         )
 
 
 def _has_private_group(found: os.stat_result) -> bool:
-    """Return whether a file's group is its owner's private group, which umask 002 gives write access."""
-    import grp  # noqa: PLC0415 - not on Windows, where a producer may import this module
+    """Return whether a file's group is its owner's private group, to which umask 002 grants writing."""
+    import grp  # noqa: PLC0415 - missing on Windows, where a producer may run
     import pwd  # noqa: PLC0415
 
     try:
@@ -158,15 +169,15 @@ def _has_private_group(found: os.stat_result) -> bool:
     return group.gr_gid == user.pw_gid and {group.gr_name, *group.gr_mem} == {user.pw_name}
 
 
-def connected(app: Celery, file: ClusterFile, timeout: float) -> Connection:
-    """Return a connection to the broker that ``app`` was pointed at by ``file``, made within ``timeout`` s.
+def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection:
+    """Return an open connection to the broker of `app`, waiting at most `timeout` seconds.
 
     Raises:
-        ClusterUnreachableError: the broker did not answer, or refused the credentials.
+        ClusterUnreachableError: The broker did not respond, or refused the credentials.
     """
     deadline = time.monotonic() + timeout
     connection = app.connection_for_write(connect_timeout=timeout)
-    connection.connect_timeout = timeout / (len(connection.alt) or 1)  # the first of the brokers may hang
+    connection.connect_timeout = timeout / (len(connection.alt) or 1)  # the first broker may hang
     where = f"the broker of cluster {file.cluster!r} at {connection.hostname}:{connection.port}"
     try:
         connecting.connect(connection, timeout)
@@ -174,13 +185,13 @@ def connected(app: Celery, file: ClusterFile, timeout: float) -> Connection:
         connection.collect()
         raise ClusterUnreachableError(f"{where} refused our credentials", next_step=file.renewal) from error
     except (OSError, OperationalError) as error:
-        connection.collect()  # whatever state it is in, without waiting
+        connection.collect()  # unlike close(), this never blocks
         waited = timeout - max(deadline - time.monotonic(), 0)
         raise ClusterUnreachableError(
-            f"{where} did not answer within {waited:.1f} s: {error}", next_step=_look(file.cluster)
+            f"{where} did not answer within {waited:.1f} s: {error}", next_step=_status_advice(file.cluster)
         ) from error
-    if transport := getattr(connection.connection, "transport", None):  # kombu's in memory has none
-        transport.sock.settimeout(timeout)  # with TLS it is still what connecting may take (py-amqp #474)
+    if transport := getattr(connection.connection, "transport", None):  # the memory transport has none
+        transport.sock.settimeout(timeout)  # a TLS socket keeps the connect timeout (py-amqp #474)
     return connection
 
 
@@ -191,12 +202,12 @@ def _check_result_store(file: ClusterFile, timeout: float) -> None:
         raise ClusterUnreachableError(
             f"the result store of cluster {file.cluster!r} at {backend.describe(file)}"
             f" did not answer: {error}",
-            next_step=_look(file.cluster),
+            next_step=_status_advice(file.cluster),
         ) from error
 
 
-def _look(cluster: str) -> str:
-    return f"make cluster-status CLUSTER={cluster}; make cluster-up CLUSTER={cluster} starts what is down"
+def _status_advice(cluster: str) -> str:
+    return f"make cluster-status CLUSTER={cluster}; make cluster-up CLUSTER={cluster} starts stopped services"
 
 
 def _make(target: str, app: Celery) -> str:
@@ -205,16 +216,16 @@ def _make(target: str, app: Celery) -> str:
 
 
 def known_tasks(app: Celery) -> dict[str, str]:
-    """Return the tasks of the deployed release, name -> queue, for an app from ``connect``."""
+    """Return the queue of each deployed task, by task name. `app` must come from `connect`."""
     file: ClusterFile = app.conf.clusterkit_cluster_file
     return {name: queue or file.default_queue for name, queue in sorted(file.tasks.items())}
 
 
 def queue_of(app: Celery, task: str) -> str:
-    """Return the queue that the deployed release sends ``task`` to.
+    """Return the queue to which the deployed release routes the task named `task`.
 
     Raises:
-        UnknownTaskError: the release has no such task; names those that were probably meant.
+        UnknownTaskError: The release has no such task. The error suggests similar names.
     """
     known = known_tasks(app)
     if task in known:
@@ -223,39 +234,19 @@ def queue_of(app: Celery, task: str) -> str:
     hint = f"did you mean {near}? " if near else ""
     raise UnknownTaskError(
         f"the cluster's release has no task {task!r}",
-        next_step=f"{hint}submit.py --list lists them; a copied cluster file is copied again for new ones",
-    )
-
-
-def read_arguments(text: str) -> tuple[list[Any], dict[str, Any]]:
-    """Read a task's arguments from JSON: a list is positional, an object has keywords.
-
-    Raises:
-        BadInputError: it is neither, or no JSON.
-    """
-    try:
-        value = json.loads(text)
-    except ValueError as error:
-        example = """such as '[30]' or '{"n": 30}'"""
-        raise BadInputError(f"ARGS is not JSON: {error}", next_step=example) from error
-    if isinstance(value, dict):
-        return [], value
-    if isinstance(value, list):
-        return value, {}
-    raise BadInputError(
-        f"ARGS is neither a list nor an object: {text}", next_step=f"did you mean '[{text}]'?"
+        next_step=f"{hint}{_LIST_TASKS} lists the tasks; after a release, a copied cluster file is outdated",
     )
 
 
 def restore(app: Celery, group_id: str) -> GroupResult:
-    """Return the group of results that an interrupted script has saved.
+    """Return the group that was stored with `GroupResult.save()`.
 
     Raises:
-        BadInputError: there is none of that id: it has expired, or is another cluster's.
+        BadInputError: The group has expired or belongs to another cluster.
     """
     result = app.GroupResult.restore(group_id)
     if result is None:
-        raise BadInputError(f"no group {group_id}: it has expired, or is another cluster's")
+        raise BadInputError(f"no group {group_id}: it has expired or belongs to another cluster")
     return result
 
 
@@ -266,16 +257,20 @@ def wait(
     on_progress: Callable[[int, int], None] | None = None,
     resume: str = "",
 ) -> Any:
-    """Wait for a result and return its value; for a group, the list of values in the order sent.
+    """Wait for a task and return its value, or for a group and return its values in the order sent.
 
-    ``timeout`` is in seconds for the whole wait (None: no limit). ``on_progress(done, total)`` is
-    called as a group's tasks end. ``resume`` is the command that fetches the result later.
+    Args:
+        result: The task or group to wait for.
+        timeout: Seconds for the whole wait. Default: no limit.
+        on_progress: Called with `(done, total)` each time a task of a group finishes.
+        resume: A command that fetches the result later, shown as the next step of errors.
 
     Raises:
-        BadInputError: it was sent with its result ignored, so there will be none.
-        TaskFailedError: the task raised (the ``__cause__``, of any class); for a group, the first that did.
-        WaitTimeoutError, InterruptedByUserError: it is still running, and goes on.
-        ClusterUnreachableError: the result store went away.
+        BadInputError: The task was sent with `ignore_result=True`.
+        TaskFailedError: The task, or any task of the group, raised the exception in `__cause__`.
+        WaitTimeoutError: The timeout expired. The task is not cancelled.
+        InterruptedByUserError: The user pressed Ctrl-C. The task is not cancelled.
+        ClusterUnreachableError: The connection to the result store was lost.
     """
     tasks = backend.tasks_of(result) if isinstance(result, ResultSet) else [result]
     ignored = [one.id for one in tasks if getattr(one, "ignored", False)]
@@ -284,17 +279,18 @@ def wait(
             f"task {ignored[0]} ignores its result: there is none to wait for",
             next_step="send it with ignore_result=False",
         )
-    later = resume or f"python3 clients/result.py {result.id} --wait"
+    command = f"python3 clients/result.py {result.id} --wait"
+    later = resume or (command if IN_CHECKOUT else "call wait() again with the same result")
     try:
         if isinstance(result, GroupResult):
             return _wait_for_group(result, timeout, on_progress)
         return result.get(timeout=timeout, interval=POLL_INTERVAL)
     except KeyboardInterrupt as error:
         raise InterruptedByUserError(
-            f"stopped waiting for {result.id}; it goes on on the cluster", next_step=later
+            f"stopped waiting for {result.id}; it keeps running on the cluster", next_step=later
         ) from error
     except Exception as error:
-        # The class says nothing: a task can raise a Redis error or a timeout of its own.
+        # The class alone is not enough: a task can raise a Redis error or a timeout of its own.
         if _is_stored_error(result, error):
             task = "" if isinstance(result, GroupResult) else f" TASK={result.id}"
             logs = _make("cluster-logs", result.app) + task
@@ -304,20 +300,20 @@ def wait(
             ) from error
         if isinstance(error, celery.exceptions.TimeoutError) and timeout is not None:
             raise WaitTimeoutError(
-                f"{result.id} had no result within {timeout:g} s; it goes on", next_step=later
+                f"{result.id} had no result within {timeout:g} s; it was not cancelled", next_step=later
             ) from error
         if isinstance(error, redis.exceptions.RedisError) and not isinstance(error, ClusterkitError):
             raise ClusterUnreachableError(
-                f"the result store went away: {error}",
+                f"lost the connection to the result store: {error}",
                 next_step=f"{_make('cluster-status', result.app)}; then {later}",
             ) from error
         raise
 
 
 def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> bool:
-    """Return whether ``error`` is the outcome of ``result``, of a task in its group, or of one before it.
+    """Return whether `error` was raised by the task, by a task in its group, or by a parent task.
 
-    Celery raises the very object that it has cached. Its public properties would query the store again.
+    Celery raises the same object that it has cached. Its public properties would query the store again.
     """
     waiting, seen = [result], set()
     while waiting:
@@ -362,7 +358,7 @@ def _in_order(group: ResultSet, values: dict[str, Any]) -> list[Any]:
 
 
 def _raise_if_never_started(group: ResultSet) -> None:
-    """Raise the error of a task before ``group`` or a group in it; their own tasks then stay PENDING."""
+    """Raise the error of a failed parent of `group` or of a nested group, whose tasks stay PENDING."""
     parent = getattr(group, "parent", None)
     while parent is not None:
         parent.maybe_throw()
@@ -370,46 +366,3 @@ def _raise_if_never_started(group: ResultSet) -> None:
     for one in group.results:
         if isinstance(one, ResultSet):
             _raise_if_never_started(one)
-
-
-def argument_parser(description: str | None, **options: Any) -> argparse.ArgumentParser:
-    """Return a parser that has ``--cluster`` and keeps the line breaks of the description."""
-    parser = argparse.ArgumentParser(
-        description=description, formatter_class=argparse.RawDescriptionHelpFormatter, **options
-    )
-    default = os.environ.get("CLUSTER") or DEFAULT_CLUSTER
-    parser.add_argument(
-        "--cluster", metavar="NAME", default=default, help="which cluster (default: $CLUSTER or local)"
-    )
-    return parser
-
-
-def run(main: Callable[[], int | None]) -> NoReturn:
-    """Run a script's ``main`` and end the process: errors become two lines and an exit code."""
-    printed = os.dup(1)  # rich leaves a pipe that nobody reads
-    try:
-        code = _outcome(main)
-        sys.stdout.flush()
-    except BrokenPipeError:  # | head
-        code = 0
-    except SystemExit as end:
-        if end.code != 1 or is_read(printed):
-            raise
-        code = 0
-    # Not sys.exit: a result still alive at the interpreter's end prints a traceback, because its
-    # clean-up talks to the result store with half the modules gone (Celery 5.7, AsyncResult.__del__).
-    os._exit(code)
-
-
-def _outcome(main: Callable[[], int | None]) -> int:
-    try:
-        return main() or 0
-    except ClusterkitError as error:
-        return report(error)
-    except ChannelError as error:
-        return report(RefusedError(f"the broker refused it: {error}", next_step="make cluster-status"))
-    except (OperationalError, redis.exceptions.RedisError) as error:
-        return report(ClusterUnreachableError(str(error), next_step="make cluster-status"))
-    except KeyboardInterrupt:
-        message = "interrupted before everything was sent"
-        return report(InterruptedByUserError(message, next_step="start it again: what was sent goes on"))

@@ -1,119 +1,153 @@
-"""Every error the kit raises on purpose, each with the exit code its command ends with.
-
-One tree serves the clients and the operator's command, so that a script can tell kinds of
-failure apart by number whatever it called. Only ``main()`` functions catch it.
-"""
+"""The exceptions that clusterkit raises. Scripts and the `clusterkit` command share their exit codes."""
 
 from __future__ import annotations
 
+import re
 import sys
+from pathlib import Path
 
 from kombu.exceptions import EncodeError, OperationalError
 
+__all__ = [
+    "BadInputError",
+    "ClusterUnreachableError",
+    "ClusterkitError",
+    "DeadLetterError",
+    "InterruptedByUserError",
+    "MessageTooLargeError",
+    "NoClusterError",
+    "NotAllowedError",
+    "NotCallableError",
+    "PublishTimeoutError",
+    "RefusedError",
+    "ResultTooLargeError",
+    "TaskFailedError",
+    "UnknownTaskError",
+    "WaitTimeoutError",
+]
+
+#: False where only the library is installed, such as on a web server or a worker host.
+IN_CHECKOUT = (Path(__file__).parent.parent / "ops").is_dir()
+_MAKE = re.compile(r"\bmake ((?:cluster|producer|broker|dlq)-[a-z-]+)((?: [A-Z]+=[\w./-]+)*)")
+_OPTIONS = {"CLUSTER=": "--cluster ", "TASK=": "--task ", "NAME=": ""}
+
 
 class ClusterkitError(Exception):
-    """A failure the kit understands: says what failed and what to do next.
+    """Base class of clusterkit's errors.
 
-    ``next_step`` is a sentence or a command for the person reading, and also the last line of a traceback;
-    ``exit_code`` is what the process ends with.
+    Attributes:
+        next_step (str): How to fix the problem, or an empty string. Also the last line of a traceback.
+        exit_code (int): The exit code of a command that fails with this error.
     """
 
     exit_code = 1
 
     def __init__(self, message: str, *, next_step: str = "") -> None:
         super().__init__(message)
-        self.next_step = next_step
+        self.next_step = next_step if IN_CHECKOUT else _without_make(next_step)
         if next_step:
-            self.add_note(f"next: {next_step}")
+            self.add_note(f"next: {self.next_step}")
 
 
 class BadInputError(ClusterkitError):
-    """An argument is wrong; usage errors have the same code."""
+    """An argument is invalid. Command-line usage errors have the same exit code."""
 
     exit_code = 2
 
 
 class MessageTooLargeError(BadInputError, EncodeError):
-    """A message is larger than the broker takes; nothing was sent.
+    """A message exceeds the broker's size limit and was not sent.
 
-    Also kombu's own EncodeError: a task whose result is too large for the next one of its chain has failed.
+    As a kombu `EncodeError`, it fails a task whose result is too large for the next task of its chain.
     """
 
 
 class ResultTooLargeError(BadInputError, EncodeError):
-    """What a task returned is larger than a result may be; nothing of it is stored.
+    """A task's return value exceeds the result size limit and was not stored.
 
-    Also kombu's own EncodeError: the task has failed, and who waits for it is told.
+    As a kombu `EncodeError`, it fails the task, so the caller receives this error.
     """
 
 
+class NotCallableError(BadInputError):
+    """`ClusterExecutor` cannot run a function: workers cannot import it or are not allowed to call it."""
+
+
 class ClusterUnreachableError(ClusterkitError):
-    """The broker or the result store did not answer within the deadline."""
+    """The broker or the result store did not respond in time."""
 
     exit_code = 6
 
 
 class TaskFailedError(ClusterkitError):
-    """The task ran and raised."""
+    """The task raised an exception, which is the `__cause__` of this error."""
 
     exit_code = 9
 
 
 class UnknownTaskError(ClusterkitError):
-    """No release on the cluster has a task of that name."""
+    """The deployed release has no task with that name."""
 
     exit_code = 10
 
 
 class WaitTimeoutError(ClusterkitError):
-    """The result was not there in time; the task itself goes on."""
+    """The result was not ready in time. The task is not cancelled."""
 
     exit_code = 11
 
 
 class PublishTimeoutError(ClusterkitError, OperationalError):
-    """The broker did not confirm a message in time; whether it has it is unknown.
+    """The broker did not confirm a message in time, so the task may or may not run.
 
-    Also Celery's own OperationalError, which callers of ``apply_async`` already handle.
+    It is also a kombu `OperationalError`, which callers of `apply_async` already handle.
     """
 
     exit_code = 12
 
 
 class NoClusterError(ClusterkitError):
-    """There is no cluster of that name, or it was never brought up from this checkout."""
+    """No usable cluster file was found: the name is wrong, or the cluster was never deployed from here."""
 
     exit_code = 13
 
 
 class RefusedError(ClusterkitError):
-    """The broker refused a message: no queue takes it, or its queue stays full."""
+    """The broker refused a message because it is unroutable or its queue stayed full."""
 
     exit_code = 14
 
 
 class NotAllowedError(ClusterkitError):
-    """The user of this process has no right to do that."""
+    """The broker or the result store refused this process's password or denied it a permission."""
 
     exit_code = 16
 
 
 class InterruptedByUserError(ClusterkitError):
-    """The user pressed Ctrl-C, or answered no to a question."""
+    """The user pressed Ctrl-C or declined a confirmation prompt."""
 
     exit_code = 130
 
 
 class DeadLetterError(Exception):
-    """The result of a task that will not run: its message is a dead letter; says why.
-
-    No failure of a command: what ``get()`` of such a result raises.
-    """
+    """Raised by `AsyncResult.get()` when the task's message was dead-lettered. The text gives the reason."""
 
 
 def report(error: ClusterkitError) -> int:
-    """Print an error and the next step on standard error; return its exit code."""
-    print(f"error: {error}", file=sys.stderr)  # noqa: T201 - this is a script's voice
+    """Print an error and its next step to standard error, and return its exit code."""
+    print(f"error: {error}", file=sys.stderr)  # noqa: T201
     if error.next_step:
         print(f"next:  {error.next_step}", file=sys.stderr)  # noqa: T201
     return error.exit_code
+
+
+def _without_make(advice: str) -> str:
+    """Replace each `make` target in `advice` with the `clusterkit` command that it runs."""
+
+    def command(found: re.Match[str]) -> str:
+        options = re.sub("|".join(_OPTIONS), lambda name: _OPTIONS[name[0]], found[2])
+        return f"clusterkit {found[1].replace('-', ' ', 1)}{options}"
+
+    advice, count = _MAKE.subn(command, advice)
+    return f"{advice} (an operator runs clusterkit on the control machine)" if count else advice

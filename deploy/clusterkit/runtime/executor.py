@@ -1,13 +1,12 @@
-"""``concurrent.futures`` over the cluster: code for ``ProcessPoolExecutor`` moves by changing one line.
+"""A `concurrent.futures` executor that runs calls on the cluster, in place of `ProcessPoolExecutor`.
 
-    from clusterkit.runtime.executor import ClusterExecutor
+```python
+with ClusterExecutor() as executor:
+    images = list(executor.map(render, pages))
+```
 
-    with ClusterExecutor() as executor:
-        for page in executor.map(render, pages):
-            ...
-
-Functions travel by name, so they must be importable on the workers, and allowed there (``calls``); arguments
-and results travel as JSON. Calls are sent in chunks, whose size follows from how long the calls take.
+Functions are sent by name, so the app must list their module in `clusterkit_callables`. Arguments and
+results are sent as JSON. Calls are grouped into chunks, sized by the measured duration of a call.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import time
 import weakref
 from collections import deque
 from concurrent.futures import CancelledError, Executor, Future
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 from celery import Celery, current_app
 
@@ -33,79 +32,81 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-#: Seconds of work in a chunk; what a message costs besides (about 1 ms) is then one percent.
+__all__ = ["CallFuture", "ClusterExecutor"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Target seconds of work per chunk. The overhead of a message, about 1 ms, is then one percent.
 CHUNK_SECONDS: Final = 0.1
-#: Seconds of work in a chunk at least, however few calls are left to share out.
-SHORTEST_CHUNK: Final = 0.005
-#: Calls in a chunk at most.
-LONGEST_CHUNK: Final = 10_000
-#: A `chunksize` from which several chunks may share a message. Who names a smaller one may have calls that
-#: are long now and then, and wants them spread.
+#: Minimum seconds of work per chunk, even when few calls remain.
+MIN_CHUNK_SECONDS: Final = 0.005
+MAX_CHUNK_CALLS: Final = 10_000
+#: The smallest `chunksize` at which chunks may share a message. A smaller one suggests uneven calls.
 LARGE_CHUNK: Final = 100
-#: Chunks in such a message at most: the next calls may take longer than those that were measured.
-MOST_SHARING: Final = 8
-#: Chunks that each process should still get, so that all end at about the same time.
+#: Limits the harm when later calls are slower than the measured ones.
+MAX_CHUNKS_PER_MESSAGE: Final = 8
+#: Remaining calls are split into this many chunks per process, so that all processes finish together.
 ROUNDS: Final = 4
-#: How much the newest chunk counts for what a call is believed to take.
-_NEWEST: Final = 0.3
+#: Weight of the newest chunk in the moving average of a call's duration.
+_SMOOTHING: Final = 0.3
 
 
-class CallFuture(Future[Any]):
-    """The future of a call; it runs when a worker process has begun it.
+class CallFuture(Future[T]):
+    """The future of one call. It can be cancelled until a worker process starts the call.
 
-    ``cancel`` succeeds until then. A call that was sent together with others counts as begun.
+    A call that was sent in a chunk with other calls counts as started.
     """
 
-    #: How to cancel it at the cluster, once it was sent alone.
+    #: Revokes the task. Set once the call has been sent in a message of its own.
     revoke: Callable[[], bool] | None = None
 
     def cancel(self) -> bool:
-        """Cancel the call unless a worker has begun it; tell whether it will not run."""
+        """Cancel the call unless it has started, and return whether it was cancelled."""
         if self.revoke is None or self.done() or self.running():
             return super().cancel()
         if not self.revoke() or not super().cancel():
             return False
-        with contextlib.suppress(RuntimeError):  # another thread was here first
+        with contextlib.suppress(RuntimeError):  # another thread already did
             self.set_running_or_notify_cancel()
         return True
 
 
 class _Batch:
-    """Calls of one function that wait to be sent; ``stop``: none runs after one of its chunk that failed."""
+    """Unsent calls of one function."""
 
-    def __init__(self, function: str, chunksize: int | None, *, stop: bool) -> None:
-        self.function, self.chunksize, self.stop = function, chunksize, stop
-        self.ended = False
+    def __init__(self, function: str, chunksize: int | None) -> None:
+        self.function, self.chunksize = function, chunksize
 
     def __len__(self) -> int:
         raise NotImplementedError
 
     def take(self, count: int) -> Chunk | None:
-        """Return a chunk of at most ``count`` calls; None: they were all cancelled."""
+        """Return a chunk of at most `count` calls, or None if they were all cancelled."""
         raise NotImplementedError
 
     def fail(self, error: BaseException) -> None:
-        """Let all that is not sent fail."""
+        """Fail all unsent calls with `error`."""
         raise NotImplementedError
 
     def cancel(self) -> None:
-        """Cancel all that is not sent."""
+        """Cancel all unsent calls."""
         raise NotImplementedError
 
 
 class _Submitted(_Batch):
-    """Calls of ``submit``, each with its future."""
+    """Calls made with `submit`, each with its own future."""
 
     def __init__(self, function: str) -> None:
-        super().__init__(function, None, stop=False)
-        #: The calls as JSON.
-        self.waiting: deque[tuple[str, CallFuture]] = deque()
+        super().__init__(function, None)
+        #: Each call as JSON, with its future.
+        self.waiting: deque[tuple[str, CallFuture[Any]]] = deque()
 
     def __len__(self) -> int:
         return len(self.waiting)
 
     def take(self, count: int) -> Chunk | None:
-        taken = self._together(count)
+        taken = self._pop_calls(count)
         if len(taken) > 1:
             taken = [(call, future) for call, future in taken if future.set_running_or_notify_cancel()]
         elif taken and taken[0][1].cancelled():
@@ -123,13 +124,13 @@ class _Submitted(_Batch):
             future=futures[0] if len(taken) == 1 else None,
         )
 
-    def _together(self, count: int) -> list[tuple[str, CallFuture]]:
-        """Return the next calls, ``count`` at most, that a message has room for."""
-        taken: list[tuple[str, CallFuture]] = []
-        room = calls.CHUNK_SIZE
+    def _pop_calls(self, count: int) -> list[tuple[str, CallFuture[Any]]]:
+        """Remove and return up to `count` calls that fit in one message."""
+        taken: list[tuple[str, CallFuture[Any]]] = []
+        free = calls.CHUNK_SIZE
         while self.waiting and len(taken) < count:
-            room -= len(self.waiting[0][0])
-            if taken and room < 0:
+            free -= len(self.waiting[0][0])
+            if taken and free < 0:
                 break
             taken.append(self.waiting.popleft())
         return taken
@@ -147,7 +148,7 @@ class _Submitted(_Batch):
             future.set_running_or_notify_cancel()
 
 
-def _settle(futures: list[CallFuture], values: list[Any], errors: dict[int, BaseException]) -> None:
+def _settle(futures: list[CallFuture[Any]], values: list[Any], errors: dict[int, BaseException]) -> None:
     for number, future in enumerate(futures):
         with contextlib.suppress(Exception):  # InvalidStateError: cancelled meanwhile
             if future.running() or future.set_running_or_notify_cancel():
@@ -158,9 +159,9 @@ def _settle(futures: list[CallFuture], values: list[Any], errors: dict[int, Base
 
 
 class _Calls:
-    """The calls of a ``map``: ``chunks`` of them are JSON already, ``items`` will be when they are sent.
+    """The unsent calls of a `map`: `chunks` are already JSON, `items` are encoded when they are sent.
 
-    ``flat``: an item is the only argument of its call; ``common``: what all calls have besides, as JSON.
+    With `flat`, each item is its call's only argument. `common` is JSON of the shared arguments.
     """
 
     def __init__(
@@ -180,10 +181,10 @@ class _Calls:
         return len(self._items) - self._next + self._ready
 
     def take(self, count: int) -> tuple[str, int]:
-        """Return ``count`` calls as JSON, or fewer if a message has no room for more, and how many they are.
+        """Return the JSON and the number of the next calls: `count`, or fewer if the message is full.
 
         Raises:
-            BadInputError: JSON cannot carry them any more, or a call is too much for a message.
+            BadInputError: A call is no longer JSON-serializable, or is too large for a message.
         """
         if not self._chunks:
             taken = self._items[self._next : self._next + count]
@@ -204,10 +205,11 @@ class _Calls:
 
 
 class _Mapped(_Batch):
-    """Calls of ``map``; one future for each chunk, in order."""
+    """Calls made with `map`, with one future per chunk."""
 
     def __init__(self, function: str, left: _Calls, chunksize: int | None) -> None:
-        super().__init__(function, chunksize, stop=True)
+        super().__init__(function, chunksize)
+        self._finished = False
         self._left = left
         self._changed = threading.Condition()
         self._chunks: deque[Future[tuple[list[Any], BaseException | None]]] = deque()
@@ -220,12 +222,12 @@ class _Mapped(_Batch):
         future: Future[Any] = Future()
         with self._changed:
             left = self._left
-            if not left:  # nobody wants the results any more
+            if not left:  # the caller closed the result iterator
                 return None
             try:
                 text, size = left.take(count)
-            except Exception as error:  # noqa: BLE001 - arguments were changed since they were checked
-                self._end(error)
+            except Exception as error:  # noqa: BLE001 - the arguments were mutated after validation
+                self._finish_with(error)
                 return None
             self._chunks.append(future)
             self._changed.notify()
@@ -238,13 +240,12 @@ class _Mapped(_Batch):
 
     def fail(self, error: BaseException) -> None:
         with self._changed:
-            self._end(error)
+            self._finish_with(error)
 
-    def _end(self, error: BaseException) -> None:
-        """Have the results end with ``error``."""
+    def _finish_with(self, error: BaseException) -> None:
         future: Future[Any] = Future()
         future.set_result(([], error))
-        self._left, self.ended = _Calls([]), True
+        self._left, self._finished = _Calls([]), True
         self._chunks.append(future)
         self._changed.notify()
 
@@ -252,63 +253,61 @@ class _Mapped(_Batch):
         self.fail(CancelledError())
 
     def results(self, timeout: float | None) -> Iterator[Any]:
-        """Yield the results in order; ``timeout`` is in seconds from now, for all of them."""
-        deadline = None if timeout is None else time.monotonic() + timeout
-        return self._results(deadline)
+        """Return an iterator over the results in order. `timeout` is in seconds from now, for all of them."""
+        return self._results(None if timeout is None else time.monotonic() + timeout)
 
     def _results(self, deadline: float | None) -> Iterator[Any]:
         try:
             while (future := self._chunk(deadline)) is not None:
-                values, error = future.result(_left(deadline))
+                values, error = future.result(_remaining(deadline))
                 del future
                 values.reverse()
                 while values:
-                    yield values.pop()  # and keep no reference to it
+                    yield values.pop()  # drops the reference, to free memory
                 if error is not None:
                     raise error
         finally:
             with self._changed:
-                self._left, self.ended = _Calls([]), True
+                self._left, self._finished = _Calls([]), True
 
     def _chunk(self, deadline: float | None) -> Future[Any] | None:
-        """Return the next chunk's future as soon as there is one; None after the last."""
+        """Wait for the next chunk's future and return it, or None after the last chunk."""
         with self._changed:
             while not self._chunks:
-                if self.ended or not len(self):
+                if self._finished or not len(self):
                     return None
-                if not self._changed.wait(_left(deadline)):
+                if not self._changed.wait(_remaining(deadline)):
                     raise TimeoutError
             return self._chunks.popleft()
 
 
 def _chunks(items: Iterator[Any], chunksize: int) -> Iterator[tuple[str, int]]:
-    """Yield ``items`` in chunks, as JSON."""
     while chunk := list(itertools.islice(items, chunksize)):
         yield from calls.chunks(chunk)
 
 
-def _left(deadline: float | None) -> float | None:
+def _remaining(deadline: float | None) -> float | None:
     return None if deadline is None else max(deadline - time.monotonic(), 0)
 
 
 class _Work:
-    """The batches that wait, and how large their chunks shall be; used by all threads."""
+    """The queue of unsent batches, shared by all threads. It chooses the chunk sizes."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.batches: deque[_Batch] = deque()
         self.closed = False
-        #: Seconds a call takes, by function, as measured.
+        #: The average seconds per call, by function.
         self._seconds: dict[str, float] = {}
 
     @property
     def idle(self) -> bool:
-        """Whether nothing waits to be sent."""
+        """Whether every call has been sent."""
         with self.lock:
             return not any(len(batch) for batch in self.batches)
 
     def close_if_idle(self) -> bool:
-        """Take no more calls if nothing waits to be sent; tell whether that is so."""
+        """Stop accepting calls if every call has been sent, and return whether that is the case."""
         with self.lock:
             if any(len(batch) for batch in self.batches):
                 return False
@@ -316,23 +315,23 @@ class _Work:
             return True
 
     def take_all(self) -> list[_Batch]:
-        """Return all that waits, which is the caller's from now on."""
+        """Remove and return all unsent batches."""
         with self.lock:
             taken = list(self.batches)
             self.batches.clear()
             return taken
 
     def measured(self, function: str, count: int, seconds: float) -> None:
-        """Take note that ``count`` calls took ``seconds``."""
+        """Record that `count` calls of `function` took `seconds` in total."""
         each = max(seconds / count, 1e-7)
         before = self._seconds.get(function)
-        self._seconds[function] = each if before is None else before + (each - before) * _NEWEST
+        self._seconds[function] = each if before is None else before + (each - before) * _SMOOTHING
 
-    def next_chunk(self, in_flight: int, processes: int, patience: float) -> Chunk | None:
-        """Return what to send next; None: nothing, for now.
+    def next_chunk(self, in_flight: int, processes: int, waited: float) -> Chunk | None:
+        """Return the next chunk, or None if nothing should be sent now.
 
-        ``in_flight`` chunks are sent and have no result yet, the first of them for ``patience`` seconds;
-        ``processes`` is how many were seen at work.
+        `in_flight` chunks have no result yet, and the oldest was sent `waited` seconds ago. `processes` is
+        the number of worker processes that have returned results.
         """
         with self.lock:
             while self.batches:
@@ -340,68 +339,73 @@ class _Work:
                 if not len(batch):
                     self.batches.popleft()
                     continue
-                count, most = self._size(batch, processes, patience)
-                if in_flight >= most:
+                count, limit = self._size(batch, processes, waited)
+                if in_flight >= limit:
                     return None
                 chunk = batch.take(count)
                 if chunk is not None:
                     return chunk
             return None
 
-    def _size(self, batch: _Batch, processes: int, patience: float) -> tuple[int, int]:
-        """Return how many calls a chunk shall have, and how many chunks may be in flight."""
+    def _size(self, batch: _Batch, processes: int, waited: float) -> tuple[int, int]:
+        """Return the number of calls per chunk and the maximum number of chunks in flight."""
         few, many = max(32, 8 * processes), 1_000
         seconds = self._seconds.get(batch.function)
         if batch.chunksize and batch.chunksize < LARGE_CHUNK:
             return batch.chunksize, many
         if seconds is None:
-            # As few as can be, to learn how long a call takes. If that is long, chunks are of no use.
-            return batch.chunksize or 1, many if patience > CHUNK_SECONDS else few
+            # Send small chunks until a call has been timed. Slow calls gain nothing from chunking.
+            return batch.chunksize or 1, many if waited > CHUNK_SECONDS else few
         if batch.chunksize:
-            together = min(SHORTEST_CHUNK / seconds, len(batch) / processes, MOST_SHARING * batch.chunksize)
+            largest = MAX_CHUNKS_PER_MESSAGE * batch.chunksize
+            together = min(MIN_CHUNK_SECONDS / seconds, len(batch) / processes, largest)
             return (int(together), few) if together >= 2 * batch.chunksize else (batch.chunksize, many)
         fair = len(batch) / (ROUNDS * processes)
-        count = min(max(fair, SHORTEST_CHUNK / seconds), CHUNK_SECONDS / seconds, LONGEST_CHUNK)
+        count = min(max(fair, MIN_CHUNK_SECONDS / seconds), CHUNK_SECONDS / seconds, MAX_CHUNK_CALLS)
         size = max(int(count), 1)
         return size, many if size * seconds > CHUNK_SECONDS / 2 else few
 
 
 class ClusterExecutor(Executor):
-    """Runs calls on the worker nodes of a cluster.
+    """An executor that runs calls on a cluster's worker nodes.
 
-    ``app`` is an app of the cluster, such as ``client.connect()`` returns (default: the current one if it is
-    one, or else what that returns); ``queue`` is where calls go (default: the cluster's default queue).
-    ``max_workers`` changes nothing, for the inventory says how many processes there are.
+    Calls are confirmed and stored in quorum queues. A call runs again if its process dies, so functions
+    should be idempotent. After ten unsuccessful deliveries, a call fails with `BrokenExecutor`.
 
-    No call is lost: messages are confirmed and on quorum queues, and a call whose process dies runs again, so
-    functions should be idempotent. A call that ends its process ten times fails with ``BrokenExecutor``.
+    Args:
+        max_workers: Ignored; accepted for compatibility. The inventory sets the number of processes.
+        app: An app that is connected to a cluster. Default: the current app if it is, else `connect()`.
+        queue: The queue for the calls. Default: the cluster's default queue.
+
+    Raises:
+        BadInputError: `app` is not connected to a cluster.
     """
 
     def __init__(
         self, max_workers: int | None = None, *, app: Celery | None = None, queue: str | None = None
     ) -> None:
         if isinstance(max_workers, Celery):
-            raise TypeError("max_workers is a number; ClusterExecutor(app=...) takes an app")
+            raise TypeError("max_workers must be a number; pass the app as ClusterExecutor(app=...)")
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         self._app = _connected(app)
         self._work = _Work()
         self._dispatcher = Dispatcher(self._app, self._work, queue=queue)
-        # Without a reference to this object: what nobody uses any more ends by itself.
+        # The callback must not refer to self, or an unused executor would never be collected.
         weakref.finalize(self, self._dispatcher.close)
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> CallFuture:
-        """Have ``fn(*args, **kwargs)`` called, and return its future.
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> CallFuture[T]:
+        """Schedule `fn(*args, **kwargs)` on the cluster and return its future.
 
         Raises:
-            NotCallableError: ``fn`` cannot be imported on the workers, or they must not call it.
-            BadInputError: JSON cannot carry the arguments.
-            RuntimeError: the executor was shut down.
+            NotCallableError: Workers cannot import `fn` or are not allowed to call it.
+            BadInputError: The arguments are not JSON-serializable, or are too large.
+            RuntimeError: The executor was shut down.
         """
-        function, args, kwargs = self._unwrapped(fn, args, kwargs)
-        call = calls.to_json({"a": args, "k": kwargs} if kwargs else args)
+        function, positional, keywords = self._unwrapped(fn, args, kwargs)
+        call = calls.to_json({"a": positional, "k": keywords} if keywords else positional)
         calls.check_size(call)
-        future = CallFuture()
+        future: CallFuture[T] = CallFuture()
         with self._work.lock:
             self._check_open()
             batches = self._work.batches
@@ -415,21 +419,21 @@ class ClusterExecutor(Executor):
 
     def map(
         self,
-        fn: Callable[..., Any],
+        fn: Callable[..., T],
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int | None = None,
-    ) -> Iterator[Any]:
-        """Call ``fn`` with the items of ``iterables``, side by side, and return an iterator over the results.
+    ) -> Iterator[T]:
+        """Run `map(fn, *iterables)` in parallel and return an iterator over the results, in order.
 
-        ``chunksize`` calls go together; without it as many as take a tenth of a second. Chunks of 100
-        calls and more share a message while they take 5 ms together. ``timeout`` is in seconds from now, for
-        all results.
+        The errors of `submit` are raised before any call is sent.
 
-        Raises:
-            NotCallableError, BadInputError, RuntimeError: as ``submit``; nothing was sent then.
-            ValueError: ``chunksize`` is below 1.
-            TimeoutError: from the iterator, when a result is not there in time.
+        Args:
+            fn: The function to call.
+            *iterables: One iterable per argument of `fn`. They are consumed immediately.
+            timeout: Seconds from now for all results. When it expires, the iterator raises `TimeoutError`.
+            chunksize: Calls per chunk, at least 1. Default: as many as take 0.1 s. Chunks of 100 calls or
+                more share a message if they take at most 5 ms together.
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
@@ -451,7 +455,7 @@ class ClusterExecutor(Executor):
         return batch.results(timeout)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
-        """Take no more calls; ``wait`` until all have ended, ``cancel_futures`` that no worker has begun."""
+        """Stop accepting calls. `cancel_futures` cancels unstarted calls; `wait` waits for the rest."""
         with self._work.lock:
             self._work.closed = True
         if cancel_futures:
@@ -478,12 +482,6 @@ class ClusterExecutor(Executor):
 
 
 def _connected(app: Celery | None) -> Celery:
-    """Return ``app``; without one the current app, or a new one if that has no cluster.
-
-    Raises:
-        BadInputError: ``app`` is not connected to a cluster.
-        NoClusterError, ClusterUnreachableError: as ``client.connect``.
-    """
     found: Celery = app or current_app._get_current_object()  # noqa: SLF001
     if isinstance(found.backend, backend.Backend):
         return found
@@ -491,5 +489,5 @@ def _connected(app: Celery | None) -> Celery:
         return client.connect()
     raise BadInputError(
         "ClusterExecutor needs an app that is connected to a cluster",
-        next_step="clusterkit.runtime.client.connect() returns one",
+        next_step="pass the app that clusterkit.runtime.connect() returns",
     )

@@ -1,5 +1,8 @@
-"""Stable command name of `clusterkit.runtime._deploy.manifest`."""
+"""Stable command name of `clusterkit.runtime._deploy.manifest`. `make dev` imports `manifest` from here."""
 
-from clusterkit.runtime._deploy.manifest import main
+from clusterkit.runtime._deploy.manifest import main, manifest
 
-main()
+__all__ = ["manifest"]
+
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,4 @@
-"""What is known of a submission that something ended."""
+"""What `submit_many` reports about a submission that failed."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from clusterkit.runtime.bulk import Refused, Submission, SubmissionTimeoutError,
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError
 
 
-class Pipe:
-    """Confirms a message when two others have followed it, refuses number 5, and has no broker."""
+class FakePipeline:
+    """Confirms a message after two more were sent, and refuses message 5."""
 
     def __init__(self, _app: Celery, outcomes: Any, **_: Any) -> None:
         self.outcomes = outcomes
         self.unconfirmed: list[Message] = []
 
     def declare(self, _entities: list[Any]) -> None:
-        """Every queue is there."""
+        """Declare nothing."""
 
     def send(self, message: Message) -> None:
         self.unconfirmed.append(message)
@@ -35,10 +35,10 @@ class Pipe:
         self._settle(0)
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Close nothing."""
 
-    def _settle(self, most: int) -> None:
-        while len(self.unconfirmed) > most:
+    def _settle(self, limit: int) -> None:
+        while len(self.unconfirmed) > limit:
             message = self.unconfirmed.pop(0)
             if message.number == 5:
                 self.outcomes.refused(message, "full")
@@ -48,24 +48,24 @@ class Pipe:
 
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
-    monkeypatch.setattr(bulk, "Pipeline", Pipe)
+    monkeypatch.setattr(bulk, "Pipeline", FakePipeline)
     return protect(Celery("unit", broker="memory://", set_as_current=False))
 
 
-def then(error: BaseException) -> Iterator[int]:
-    """Ten numbers, and an end that nobody expected."""
+def ten_items_then(error: BaseException) -> Iterator[int]:
+    """Yield ten numbers, then raise `error`."""
     yield from range(10)
     raise error
 
 
 @dataclass(frozen=True)
 class FrozenError(Exception):
-    """Takes no attributes."""
+    """An exception that accepts no new attributes."""
 
     text: str
 
 
-def known(submission: Submission) -> tuple[int, int, int, tuple[int, ...]]:
+def counts(submission: Submission) -> tuple[int, int, int, tuple[int, ...]]:
     return submission.sent, submission.confirmed, submission.refused, submission.unknown
 
 
@@ -74,48 +74,46 @@ def known(submission: Submission) -> tuple[int, int, int, tuple[int, ...]]:
     [(ValueError("no more"), (10, 9, 1, ())), (KeyboardInterrupt(), (10, 7, 1, (8, 9)))],
     ids=["the iterable's own", "Ctrl-C"],
 )
-def test_what_ends_a_submission_says_what_is_known_of_it(
+def test_an_interrupting_exception_carries_the_submission(
     error: BaseException, expected: tuple[Any, ...], app: Celery
 ) -> None:
-    with pytest.raises(type(error)) as ended:
-        submit_many("unit.take", then(error), app=app, on_refused=lambda _: None)
-    assert ended.value is error
-    assert known(error.submission) == expected  # type: ignore[attr-defined]
+    with pytest.raises(type(error)) as raised:
+        submit_many("unit.take", ten_items_then(error), app=app, on_refused=lambda _: None)
+    assert raised.value is error
+    assert counts(error.submission) == expected  # type: ignore[attr-defined]
     [note] = error.__notes__
     assert f"{expected[1]} of 10 tasks are confirmed, 1 refused, {len(expected[3])} unknown" in note
 
 
-def test_a_wrong_item_says_it_too(app: Celery) -> None:
-    with pytest.raises(EncodeError) as ended:
+def test_an_encode_error_carries_the_submission(app: Celery) -> None:
+    with pytest.raises(EncodeError) as raised:
         submit_many("unit.take", [1, 2, object()], app=app)
-    assert known(ended.value.submission) == (2, 2, 0, ())
+    assert counts(raised.value.submission) == (2, 2, 0, ())
 
 
-def test_a_callback_that_fails_says_it_too(app: Celery) -> None:
+def test_a_callback_error_carries_the_submission(app: Celery) -> None:
     def on_refused(_: Refused) -> None:
         raise BrokenPipeError
 
-    with pytest.raises(BrokenPipeError) as ended:
+    with pytest.raises(BrokenPipeError) as raised:
         submit_many("unit.take", range(10), app=app, on_refused=on_refused)
-    assert known(ended.value.submission) == (8, 5, 1, (6, 7))  # type: ignore[attr-defined]
+    assert counts(raised.value.submission) == (8, 5, 1, (6, 7))  # type: ignore[attr-defined]
 
 
-def test_a_broker_that_confirms_nothing_in_time_says_it_too(
-    app: Celery, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def finish(_: Pipe) -> None:
+def test_a_confirm_timeout_carries_the_submission(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    def finish(_: FakePipeline) -> None:
         raise PublishTimeoutError("too late")
 
-    monkeypatch.setattr(Pipe, "finish", finish)
-    with pytest.raises(SubmissionTimeoutError, match="too late") as ended:
+    monkeypatch.setattr(FakePipeline, "finish", finish)
+    with pytest.raises(SubmissionTimeoutError, match="too late") as raised:
         submit_many("unit.take", range(4), app=app)
-    assert known(ended.value.submission) == (4, 2, 0, (2, 3))
+    assert counts(raised.value.submission) == (4, 2, 0, (2, 3))
 
 
-def test_an_exception_that_takes_no_attributes_stays_what_it_is(app: Celery) -> None:
-    with pytest.raises(FrozenError) as ended:
-        submit_many("unit.take", then(FrozenError("mine")), app=app, on_refused=lambda _: None)
-    assert ended.value.text == "mine"
+def test_an_immutable_exception_propagates_unchanged(app: Celery) -> None:
+    with pytest.raises(FrozenError) as raised:
+        submit_many("unit.take", ten_items_then(FrozenError("mine")), app=app, on_refused=lambda _: None)
+    assert raised.value.text == "mine"
 
 
 @pytest.mark.parametrize("option", ["task_id", "correlation_id"])
@@ -123,3 +121,11 @@ def test_one_id_for_all_tasks_is_refused(option: str, app: Celery) -> None:
     options: dict[str, Any] = {option: "mine"}
     with pytest.raises(BadInputError, match=option):
         submit_many("unit.take", range(4), app=app, **options)
+
+
+def test_the_progress_keyword_still_works_with_a_warning(app: Celery) -> None:
+    reports: list[tuple[int, int]] = []
+    with pytest.warns(DeprecationWarning, match="on_progress") as caught:
+        submit_many("unit.take", range(4), app=app, progress=lambda *numbers: reports.append(numbers))
+    assert reports[-1] == (4, 4)
+    assert caught[0].filename == __file__

@@ -1,4 +1,4 @@
-"""What scripts get from `clusterkit.runtime.client` without a cluster."""
+"""`clusterkit.runtime.client` and `script`, without a cluster."""
 
 from __future__ import annotations
 
@@ -32,29 +32,27 @@ def app() -> Celery:
 
 def test_a_broker_that_hangs_leaves_time_for_the_others() -> None:
     file: Any = SimpleNamespace(cluster="unit")
-    with socket.create_server(("127.0.0.1", 0)) as hangs:  # the kernel accepts, and nobody answers
+    with socket.create_server(("127.0.0.1", 0)) as hangs:  # accepts connections but never replies
         urls = f"amqp://127.0.0.1:{hangs.getsockname()[1]};memory://"
         app = protect(client.ScriptApp("unit", broker=urls, set_as_current=False))
-        assert client.connected(app, file, 1.0).transport_cls == "memory"
+        assert client.connect_broker(app, file, 1.0).transport_cls == "memory"
 
 
 @pytest.mark.parametrize(("options", "ignored"), [({}, False), ({"ignore_result": True}, True)])
-def test_the_result_of_a_task_sent_by_name_is_kept_unless_the_script_says_otherwise(
-    app: Celery, options: dict[str, Any], ignored: bool
-) -> None:
+def test_send_task_keeps_the_result_by_default(app: Celery, options: dict[str, Any], ignored: bool) -> None:
     producer = CapturingProducer(app.connection_for_write())
     result = app.send_task("shop.ping", queue=app.amqp.default_queue, producer=producer, **options)
     headers = producer.captured[0].content.properties["application_headers"]
     assert (headers["ignore_result"], result.ignored) == (ignored, ignored)
 
 
-def test_a_script_asks_for_the_results_of_tasks_that_workers_send_for_it(app: Celery) -> None:
+def test_script_app_keeps_the_results_of_chained_tasks(app: Celery) -> None:
     last = app.signature("shop.ping")
     (app.signature("shop.ping") | last).freeze()
     assert last.options["ignore_result"] is False
 
 
-def test_waiting_for_a_result_that_will_not_be_is_refused(app: Celery) -> None:
+def test_wait_refuses_an_ignored_result(app: Celery) -> None:
     ignored, kept = AsyncResult("ignored", app=app), AsyncResult("kept", app=app)
     ignored.ignored = True
     both = GroupResult("both", [kept, ignored], app=app)
@@ -81,7 +79,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_whatever_a_task_raised_is_reported_as_its_failure(
+def test_any_exception_of_a_task_becomes_task_failed_error(
     store: Store, error: Exception, shape: str
 ) -> None:
     app = store.app("producer")
@@ -132,7 +130,7 @@ def test_an_error_of_the_progress_callback_is_not_the_tasks_failure(store: Store
         ("argparse.ArgumentParser().error('usage')", 2),
     ],
 )
-def test_a_script_ends_quietly_when_nobody_reads_what_it_prints(main: str, code: int) -> None:
+def test_run_exits_quietly_on_a_closed_stdout(main: str, code: int) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     script = (

@@ -1,4 +1,4 @@
-"""How many calls go into a chunk."""
+"""How `ClusterExecutor` validates calls and groups them into chunks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def work_with(calls: int, chunksize: int | None = None, seconds: float | None = 
     return work
 
 
-def test_a_small_chunk_size_that_is_given_is_exact() -> None:
+def test_a_small_explicit_chunksize_is_exact() -> None:
     assert sizes(work_with(10, chunksize=4, seconds=1e-6)) == [4, 4, 2]
 
 
@@ -43,7 +43,7 @@ def test_a_small_chunk_size_that_is_given_is_exact() -> None:
         pytest.param(0, 2e-5, [200, 200, 200, 200, 100, 100, 50], id="5 ms together"),
         pytest.param(0, 1e-3, [100] * 10 + [50], id="long"),
         pytest.param(0, None, [100] * 10 + [50], id="not measured yet"),
-        pytest.param("x" * 8_000, 1e-7, [100] * 10 + [50], id="no room for two"),
+        pytest.param("x" * 8_000, 1e-7, [100] * 10 + [50], id="two exceed the message size"),
     ],
 )
 def test_large_chunks_of_short_calls_share_a_message(
@@ -63,7 +63,7 @@ def test_no_more_than_eight_chunks_share_a_message_however_short_earlier_calls_w
     assert max(sizes(work_with(100_000, chunksize=100, seconds=1e-7))) == 800
 
 
-def test_long_calls_go_alone() -> None:
+def test_slow_calls_get_one_message_each() -> None:
     assert sizes(work_with(20, seconds=0.5)) == [1] * 20
 
 
@@ -75,17 +75,17 @@ def test_short_calls_share_a_message_and_the_last_chunks_are_small() -> None:
     assert found == sorted(found, reverse=True)
 
 
-def test_tiny_calls_do_not_pay_a_message_each() -> None:
+def test_tiny_calls_share_few_messages() -> None:
     assert len(sizes(work_with(100_000, seconds=1e-6))) <= 25
 
 
-def test_while_nothing_is_known_few_calls_are_sent_and_many_when_they_take_long() -> None:
+def test_limits_unmeasured_chunks_in_flight_until_calls_prove_slow() -> None:
     work = work_with(5_000)
-    assert work.next_chunk(32, 1, patience=0.0) is None
-    assert work.next_chunk(32, 1, patience=0.2) is not None
+    assert work.next_chunk(32, 1, waited=0.0) is None
+    assert work.next_chunk(32, 1, waited=0.2) is not None
 
 
-def test_calls_of_a_map_with_a_size_are_json_from_the_begin() -> None:
+def test_map_with_a_chunksize_sends_pre_encoded_chunks() -> None:
     left = _Calls([], [("[0, 1]", 2), ("[2]", 1)], flat=True)
     batch = _Mapped("m:f", left, 2)
     assert len(batch) == 3
@@ -95,7 +95,7 @@ def test_calls_of_a_map_with_a_size_are_json_from_the_begin() -> None:
     assert (first.calls, first.count, second.calls, len(batch)) == ("[0, 1]", 2, "[2]", 0)
 
 
-def test_large_calls_go_in_small_chunks_whatever_the_size_asked_for() -> None:
+def test_the_message_size_limit_overrides_chunksize() -> None:
     work = _Work()
     work.batches.append(_Mapped("m:f", _Calls(["x" * 2**18] * 10, flat=True), 10))
     assert sizes(work) == [3, 3, 3, 1]
@@ -106,7 +106,7 @@ def test_large_calls_go_in_small_chunks_whatever_the_size_asked_for() -> None:
     assert sizes(work) == [3, 2]
 
 
-def test_arguments_that_changed_since_they_were_checked_end_the_map_alone() -> None:
+def test_mutated_arguments_fail_only_their_own_map() -> None:
     work = work_with(0)
     bad = _Mapped("m:f", _Calls([{1, 2}], flat=True), None)
     work.batches.extend([bad, _Mapped("m:f", _Calls([1], flat=True), None)])
@@ -117,7 +117,7 @@ def test_arguments_that_changed_since_they_were_checked_end_the_map_alone() -> N
 
 def test_ids_of_a_submission_are_computed() -> None:
     app = configure(Celery("unit", set_as_current=False))
-    submission = Submission(app, app.AsyncResult)
+    submission = Submission(app.AsyncResult)
     submission.sent = 1_000_000
     assert submission[41].id == submission.id(41)
     assert submission[-1].id == submission.id(999_999)
@@ -127,7 +127,7 @@ def test_ids_of_a_submission_are_computed() -> None:
         submission[1_000_000]
 
 
-def test_mistakes_are_told_before_anything_is_sent() -> None:
+def test_invalid_options_are_refused_before_sending() -> None:
     app = configure(Celery("unit", broker="memory://", set_as_current=False))
     with pytest.raises(BadInputError, match="task_id"):
         submit_many("a.task", [1], app=app, task_id="x")
@@ -139,7 +139,7 @@ def test_mistakes_are_told_before_anything_is_sent() -> None:
 
 @pytest.fixture
 def connected(monkeypatch: pytest.MonkeyPatch) -> Celery:
-    """An app that is connected to a cluster, as far as an executor can tell before it sends anything."""
+    """An app that passes the executor's connection check but sends nothing."""
 
     class Connected(backend.Backend):
         def __init__(self) -> None:
@@ -154,7 +154,7 @@ def connected(monkeypatch: pytest.MonkeyPatch) -> Celery:
     return app
 
 
-def test_the_constructor_takes_what_that_of_processes_does(
+def test_the_constructor_accepts_max_workers_like_process_pool_executor(
     connected: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "connect", lambda: connected)
@@ -185,7 +185,7 @@ def test_a_map_sends_what_all_its_calls_have_in_common_once(connected: Celery, c
 
 @pytest.mark.parametrize("chunksize", [None, 1])
 @pytest.mark.parametrize("items", [[1, object()], [1, {2}]])
-def test_a_map_that_json_cannot_carry_is_refused_before_anything_is_sent(
+def test_map_refuses_unserializable_items_before_sending(
     connected: Celery, items: list[Any], chunksize: int | None
 ) -> None:
     executor = ClusterExecutor(app=connected)

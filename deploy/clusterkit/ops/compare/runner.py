@@ -145,7 +145,7 @@ def main() -> None:
     except Exception as error:  # noqa: BLE001 - whatever it is, it is this variant's outcome
         answer(error=f"{type(error).__name__}: {error}")
     answers.flush()
-    # Not sys.exit: a result that is still alive prints a traceback then (clusterkit.runtime.client.run).
+    # Not sys.exit: a result that is still alive prints a traceback then (clusterkit.runtime.script.run).
     os._exit(0)
 
 

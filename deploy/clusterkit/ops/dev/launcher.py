@@ -26,16 +26,20 @@ from typing import Final
 SLOT: Final = "{slot}"
 #: From prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
-#: None of these imports the app.
-_PRELOADED: Final = ("celery.bin.celery", "clusterkit.runtime._setup", "clusterkit.runtime._worker.consumer")
+#: None of these imports the app. The last two are the names in releases built before version 0.3.0.
+_PRELOADED: Final = (
+    "celery.bin.celery",
+    *("clusterkit.runtime._setup", "clusterkit.runtime._worker.consumer"),
+    *("clusterkit.runtime.settings", "clusterkit.runtime.worker.consumer"),
+)
 
 
 def check(name: str, source: str) -> None:
     """Import the app ``name`` and print its manifest as JSON, or print the error and exit with 1."""
     from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
 
-    from clusterkit.runtime._deploy.manifest import manifest  # noqa: PLC0415
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
+    from clusterkit.runtime.manifest import manifest  # noqa: PLC0415
 
     with os.fdopen(os.dup(1), "w") as output:
         os.dup2(2, 1)  # the app may print

@@ -157,11 +157,12 @@ done"""
         The worker nodes start it (`clusterkit.runtime._worker.notifier_launcher`); the first has to be there.
         """
         ours = quote(f"^CLUSTERKIT_CONFIG={self._cluster.home}/")
+        current, before_0_3 = "clusterkit.runtime.services.deadletter_notifier", "clusterkit.runtime.notices"
         return f"""\
 killed=
 for turn in $(seq {times}); do
   for look in $(seq 50); do
-    for found in $(grep -lsxz clusterkit.runtime.services.deadletter_notifier /proc/[0-9]*/cmdline); do
+    for found in $(grep -lsxz -e {current} -e {before_0_3} /proc/[0-9]*/cmdline); do
       process=${{found%/cmdline}}
       grep -qsz {ours} "$process/environ" || continue
       sleep 1  # it has begun to work

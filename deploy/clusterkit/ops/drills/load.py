@@ -273,7 +273,7 @@ def main() -> None:
         else:
             Load(options, Sender(options, log, threads), threads).run()
     sys.stdout.flush()
-    os._exit(0)  # results that are still alive print tracebacks otherwise (clusterkit.runtime.client.run)
+    os._exit(0)  # results that are still alive print tracebacks otherwise (clusterkit.runtime.script.run)
 
 
 if __name__ == "__main__":

@@ -325,7 +325,7 @@ def nodes(
     expected = cluster.expected_nodes()
     give_up_at = time.monotonic() + seconds if seconds else None
     # A connection of its own: one of the pool may be from before a broker went away.
-    connection = client.connected(app, app.conf.clusterkit_cluster_file, seconds or _PATIENCE)
+    connection = client.connect_broker(app, app.conf.clusterkit_cluster_file, seconds or _PATIENCE)
     try:
         options = {"timeout": seconds or _PATIENCE, "connection": connection}
         with connecting.until(connection, give_up_at):

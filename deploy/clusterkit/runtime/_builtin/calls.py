@@ -1,8 +1,7 @@
-"""The task behind ``ClusterExecutor``: it calls a function of the deployed app, once or many times.
+"""The task behind `ClusterExecutor`: it calls a function of the deployed app once or many times.
 
-A message names the function, so any producer could name any function. Remote calls are therefore opt-in: a
-worker calls only public functions defined at the top level of a module that the app's setting
-``clusterkit_callables`` lists. Without the setting it calls nothing.
+Any producer could name any function in a message, so remote calls are opt-in. Workers call only the public
+top-level functions of the modules listed in the app's `clusterkit_callables` setting.
 """
 
 from __future__ import annotations
@@ -26,45 +25,38 @@ from kombu.utils import json as kombu_json
 from kombu.utils.functional import maybe_list
 
 from clusterkit.runtime._config import size_limits
-from clusterkit.runtime.errors import BadInputError, ResultTooLargeError
+from clusterkit.runtime._store.exception_names import stored_module
+from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from celery import Celery
 
-#: The task's name.
 CALL: Final = "clusterkit.call"
 #: The setting that lists the modules whose public functions may be called.
 SETTING: Final = "clusterkit_callables"
-#: A message that was delivered this often before, and that nobody has answered: its calls fail instead. Most
-#: likely it kills its process; but a drain that gives it back and a lost connection count as well. The broker
-#: would put it aside after 20, and nobody would tell the one who waits.
-MOST_DELIVERIES: Final = 10
-#: Characters of JSON that a chunk has at most, unless it is one call. Messages of a megabyte are no problem
-#: to any broker, and no gain over smaller ones.
+#: After this many deliveries the calls fail instead of running. They probably kill their process, although
+#: drains and lost connections count too. The broker would dead-letter the message after 20.
+MAX_DELIVERIES: Final = 10
+#: Maximum characters of JSON in a chunk of several calls. Larger messages are no faster.
 CHUNK_SIZE: Final = 2**20
-#: Characters of JSON that a call may have: what is around it in the message needs some room, too.
+#: Maximum characters of JSON in one call; 1 MiB is reserved for the rest of the message.
 CALL_SIZE: Final = size_limits.LARGEST_MESSAGE - 2**20
-#: Types of which JSON can carry any value.
+#: Types whose values are always JSON-serializable.
 _PLAIN: Final = frozenset({int, float, bool, str, type(None)})
-#: Prefix of the key by which a call is begun or cancelled, whichever comes first. Producers may write there.
-CLAIM: Final = "celery-taskset-meta-claim-"
-#: How a pool process leaves a task when it is told to end (billiard.common).
+#: The `SystemExit` code with which a pool process leaves a task on SIGTERM (billiard.common).
 TERMINATED: Final = -(256 - signal.SIGTERM)
-#: Values of that key.
+#: Prefix of the key that a worker sets to start a call, or a producer to cancel it. The first write wins.
+CLAIM: Final = "celery-taskset-meta-claim-"
 BEGUN, CANCELLED = b"begun", b"cancelled"
 
 
-class NotCallableError(BadInputError):
-    """A function cannot be called on the cluster: it has no name there, or must not be called."""
-
-
 def reference(function: Callable[..., Any]) -> str:
-    """Return what names ``function`` to a worker, ``package.module:name``.
+    """Return the name under which a worker imports `function`, as `package.module:name`.
 
     Raises:
-        NotCallableError: nothing does: it is a lambda, is defined inside another function, or in a script.
+        NotCallableError: It is a lambda, a nested function, a bound method, or defined in `__main__`.
     """
     function = _plain(function)
     module, name = getattr(function, "__module__", None), getattr(function, "__qualname__", None)
@@ -72,8 +64,8 @@ def reference(function: Callable[..., Any]) -> str:
         raise NotCallableError(f"{function!r} has no name that a worker could import")
     if "<lambda>" in name or "<locals>" in name:
         raise NotCallableError(
-            f"{name}: a lambda or a function inside a function has no name that a worker could import",
-            next_step="define it at the top of a module of the deployed app",
+            f"workers cannot import {name}: it is a lambda or a nested function",
+            next_step="define it at the top level of a module of the deployed app",
         )
     if module == "__main__":
         raise NotCallableError(
@@ -81,31 +73,31 @@ def reference(function: Callable[..., Any]) -> str:
             next_step="move it to a module of the deployed app, and import it",
         )
     if inspect.ismethod(function) and not isinstance(function.__self__, type):
-        raise NotCallableError(f"{module}:{name} is the method of an object, which stays here")
+        raise NotCallableError(f"{module}:{name} is the method of an object; pass a top-level function")
     return f"{module}:{name}"
 
 
 def _plain(function: Any) -> Any:
-    """Return the function of a task; another function as it is."""
+    """Unwrap a Celery task to its function; return any other function unchanged."""
     function = maybe_evaluate(function)
     return function.run if isinstance(function, celery.Task) else function
 
 
 def allowed(app: Celery) -> tuple[str, ...]:
-    """Return the names of the modules that ``app`` has opted in. A package does not include its modules."""
+    """Return the modules that `app` has opted in. Listing a package does not include its submodules."""
     return tuple(maybe_list(app.conf.get(SETTING)) or ())
 
 
 def knows(app: Celery) -> bool:
-    """Whether ``app`` has been told what workers call: an app without modules, as of a client, has not."""
+    """Return whether `app` knows which functions workers allow. A client app without tasks does not."""
     return app.conf.get(SETTING) is not None or bool(app.conf.include or app.conf.imports)
 
 
 def check(app: Celery, function: str) -> None:
-    """Check the name ``function``, ``package.module:name``, without importing anything.
+    """Validate the name `package.module:name` without importing anything.
 
     Raises:
-        NotCallableError: its module is not opted in, or the name is private or not a top-level name.
+        NotCallableError: The module is not opted in, or the name is private or not top-level.
     """
     module, _, name = function.partition(":")
     # The advice is part of the message: a worker's error reaches the caller without its `next_step`.
@@ -125,11 +117,11 @@ def check(app: Celery, function: str) -> None:
 
 
 def resolve(app: Celery, function: str) -> Callable[..., Any]:
-    """Import and return the function named ``package.module:name``.
+    """Import and return the function named `package.module:name`.
 
     Raises:
-        NotCallableError: ``check`` refuses the name, or the module only imports it or has it as an alias.
-        ImportError: this release does not have it.
+        NotCallableError: `check` refuses the name, or it is only an import or an alias in that module.
+        ImportError: This release has no such function.
     """
     check(app, function)
     module, _, name = function.partition(":")
@@ -148,39 +140,38 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
 
 
 def register(app: Celery) -> None:
-    """Add the task to ``app``."""
+    """Register the task `clusterkit.call` with `app`."""
 
     @app.task(  # type: ignore[untyped-decorator]
         name=CALL, bind=True, ignore_result=True, store_errors_even_if_ignored=True, shared=False
     )
-    def call(  # noqa: PLR0913, PLR0917 - what the message carries
+    def call(  # noqa: PLR0913, PLR0917 - the message's arguments
         task: celery.Task,
         function: str,
         calls: str | list[Any],
         channel: str,
-        stop: bool = False,  # noqa: FBT001, FBT002 - comes from a message
+        stop: bool = False,  # noqa: FBT001, FBT002
         claim: bool = False,  # noqa: FBT001, FBT002
         flat: bool = False,  # noqa: FBT001, FBT002
         common: str = "",
     ) -> None:
-        """Call ``function`` with each of ``calls``, and tell the outcomes on ``channel`` of the result store.
+        """Call `function` for each of `calls`, and publish the outcomes on `channel` of the result store.
 
-        ``calls`` is a list as JSON, or the list itself. Each call is its arguments in a list, or
-        ``{"a": arguments, "k": keywords}``, or (``flat``) its only argument; ``common`` is JSON of the
-        arguments and keywords that all have besides. With ``stop`` none is begun after one that failed; with
-        ``claim`` none at all if its sender has cancelled it.
+        `calls` is a list, or its JSON. Each call is a list of arguments, `{"a": args, "k": kwargs}`, or with
+        `flat` the only argument. `common` is JSON of the shared args and kwargs. `stop` skips the calls after
+        a failure. `claim` skips all calls if the sender has cancelled them.
         """
         backend, request = task.backend, task.request
         deliveries = request.get("x-delivery-count") or 0
         if claim and not backend.claim(CLAIM + request.id, BEGUN, request.id, channel):
-            # Told although its sender knows, unless the store's answer to it was lost.
-            outcome = _without_run(CancelledError(f"{function} was cancelled before it began"))
+            # Report it anyway: the sender may have lost the store's reply to its cancellation.
+            outcome = _without_run(CancelledError(f"{function} was cancelled before it started"))
             outcome["cancelled"] = True
-        elif deliveries >= MOST_DELIVERIES:
+        elif deliveries >= MAX_DELIVERIES:
             outcome = _without_run(
                 BrokenExecutor(
                     f"{function}: its message was delivered {deliveries} times, and its worker process died,"
-                    " was stopped or was cut off each time"
+                    " was stopped or lost its connection each time"
                 )
             )
         else:
@@ -189,27 +180,27 @@ def register(app: Celery) -> None:
         backend.tell(request, _encoded(outcome), channel)
 
 
-def _run(  # noqa: PLR0913 - as the message carries it
+def _run(  # noqa: PLR0913
     app: Celery, function: str, calls: str | list[Any], *, stop: bool, flat: bool = False, common: str = ""
 ) -> dict[str, Any]:
     try:
         target = resolve(app, function)
-        # In this process: a worker's main process, which reads all messages, has seen a text.
+        # Decoded here, so that the worker's main process only has to read a string.
         items = kombu_json.loads(calls) if isinstance(calls, str) else calls
         if common:
             arguments, keywords = kombu_json.loads(common)
             target = functools.partial(target, *arguments, **keywords)
     except Exception as error:  # noqa: BLE001 - importing may raise anything
-        return {"values": [], "errors": {}, "error": _described(error), "seconds": 0.0}
-    began = time.perf_counter()
-    values, errors = _called(_each_flat if flat else _each, target, items, stop=stop)
-    return {"values": values, "errors": errors, "seconds": time.perf_counter() - began}
+        return _without_run(error, _traceback(error))
+    started = time.perf_counter()
+    values, errors = _call_all(_each_flat if flat else _each, target, items, stop=stop)
+    return {"values": values, "errors": errors, "seconds": time.perf_counter() - started}
 
 
-def _called(
+def _call_all(
     each: Callable[..., None], target: Callable[..., Any], items: list[Any], *, stop: bool
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Have ``each`` call ``target``; return values and errors. It goes on after a call that failed."""
+    """Call `target` for all items and return the values and the errors, the latter by index."""
     values: list[Any] = []
     errors: dict[str, Any] = {}
     rest = iter(items)
@@ -220,15 +211,15 @@ def _called(
             raise
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and error.code == TERMINATED:
-                raise  # the worker lost its connection, and ends the run: the message comes again
-            errors[str(len(values))] = _described(error)
+                raise  # the worker lost its connection; the broker redelivers the message
+            errors[str(len(values))] = _description(error, _traceback(error))
             values.append(None)
             if stop:
                 break
     return values, errors
 
 
-# Loops, and nothing shorter: for `map` and `extend` a function that raises StopIteration ends all.
+# Plain loops: `map` and `extend` would treat a function's StopIteration as the end of the items.
 def _each(target: Callable[..., Any], items: Iterator[Any], values: list[Any]) -> None:
     for arguments in items:
         if type(arguments) is dict:
@@ -239,15 +230,15 @@ def _each(target: Callable[..., Any], items: Iterator[Any], values: list[Any]) -
 
 def _each_flat(target: Callable[..., Any], items: Iterator[Any], values: list[Any]) -> None:
     for argument in items:
-        values.append(target(argument))  # noqa: PERF401 - as said
+        values.append(target(argument))  # noqa: PERF401
 
 
-def _without_run(error: Exception) -> dict[str, Any]:
-    return {"values": [], "errors": {}, "error": _description(error, ""), "seconds": 0.0}
+def _without_run(error: Exception, text: str = "") -> dict[str, Any]:
+    return {"values": [], "errors": {}, "error": _description(error, text), "seconds": 0.0}
 
 
-def _described(error: BaseException) -> dict[str, Any]:
-    return _description(error, "".join(traceback.format_exception(error)))
+def _traceback(error: BaseException) -> str:
+    return "".join(traceback.format_exception(error))
 
 
 def _description(error: BaseException, text: str) -> dict[str, Any]:
@@ -257,7 +248,7 @@ def _description(error: BaseException, text: str) -> dict[str, Any]:
     except (TypeError, ValueError):
         arguments = [str(error)]
     return {
-        "exc_module": kind.__module__,
+        "exc_module": stored_module(kind.__module__, kind.__qualname__),
         "exc_type": kind.__qualname__,
         "exc_message": size_limits.short_arguments(arguments),
         "traceback": size_limits.shortened(text),
@@ -265,7 +256,7 @@ def _description(error: BaseException, text: str) -> dict[str, Any]:
 
 
 def _encoded(outcome: dict[str, Any]) -> str:
-    """Return the outcome as JSON; a value that is none, or too large, becomes an error of its call alone."""
+    """Return the outcome as JSON. A value that is unserializable or too large fails only its own call."""
     try:
         text = str(kombu_json.dumps(outcome))
         if len(text) <= size_limits.LARGEST_MESSAGE:
@@ -273,44 +264,35 @@ def _encoded(outcome: dict[str, Any]) -> str:
     except (TypeError, ValueError, RecursionError):
         pass
     for number, value in enumerate(outcome["values"]):
-        if problem := _why_untold(value):
+        if problem := _encoding_error(value):
             outcome["values"][number] = None
             outcome["errors"][str(number)] = _description(problem, "")
     return str(kombu_json.dumps(outcome))
 
 
-def _why_untold(value: Any) -> Exception | None:
-    """Return what is wrong with a ``value`` that cannot be told; None if it can."""
+def _encoding_error(value: Any) -> Exception | None:
     try:
         size_limits.check_result(kombu_json.dumps(value))
     except ResultTooLargeError as error:
         return error
     except (TypeError, ValueError, RecursionError) as error:
-        return TypeError(f"the function returned what JSON cannot carry: {error}")
+        return TypeError(f"the function returned a value that is not JSON-serializable: {error}")
     return None
 
 
 def to_json(value: Any) -> str:
-    """Return ``value`` as it is sent.
-
-    Raises:
-        BadInputError: JSON cannot carry it.
-    """
+    """Return `value` as JSON, or raise `BadInputError` if it is not serializable."""
     try:
         return str(kombu_json.dumps(value))
     except (TypeError, ValueError, RecursionError) as error:
         raise BadInputError(
-            f"arguments travel as JSON, and these cannot: {error}",
-            next_step="numbers, text, lists, dictionaries with text as keys; dates, decimals and bytes too",
+            f"the arguments are not JSON-serializable: {error}",
+            next_step="pass numbers, strings, lists, dicts with string keys, dates, decimals or bytes",
         ) from error
 
 
 def check_json(items: list[Any]) -> None:
-    """Raise unless each of ``items``, arguments or tuples of them, can be sent.
-
-    Raises:
-        BadInputError: JSON cannot carry it.
-    """
+    """Raise `BadInputError` unless all `items` (arguments, or tuples of arguments) are JSON-serializable."""
     types = set(map(type, items))
     if types == {tuple}:
         types = set(map(type, itertools.chain.from_iterable(items)))
@@ -319,32 +301,28 @@ def check_json(items: list[Any]) -> None:
 
 
 def chunks(items: list[Any]) -> Iterator[tuple[str, int]]:
-    """Yield ``items`` as JSON and how many they are: together, or in parts if that is too much for a message.
+    """Split `items` into chunks that fit in a message, and yield each chunk's JSON and length.
 
     Raises:
-        BadInputError: JSON cannot carry them, or one alone is too much.
+        BadInputError: An item is not JSON-serializable, or is too large on its own.
     """
     text = to_json(items)
     if len(text) > CHUNK_SIZE and len(items) > 1:
         count = max(len(items) * CHUNK_SIZE // len(text), 1)
-        for begin in range(0, len(items), count):
-            yield from chunks(items[begin : begin + count])
+        for start in range(0, len(items), count):
+            yield from chunks(items[start : start + count])
     else:
         check_size(text)
         yield text, len(items)
 
 
 def check_size(text: str) -> None:
-    """Raise unless ``text``, the JSON of a call, fits into a message.
-
-    Raises:
-        BadInputError: it does not.
-    """
-    # Within a message it is a text, with a backslash before each of these.
+    """Raise `BadInputError` if `text`, the JSON of one call, does not fit in a message."""
+    # The message embeds the JSON as a string, which escapes these two characters.
     size = len(text) + text.count('"') + text.count("\\")
     if size > CALL_SIZE:
         raise BadInputError(
-            f"the arguments of a call are {size / 2**20:.1f} MiB of JSON; a message may have"
-            f" {CALL_SIZE / 2**20:.0f}",
-            next_step="store them where workers can read them, and pass the place",
+            f"the arguments of a call are {size / 2**20:.1f} MiB of JSON; the limit is"
+            f" {CALL_SIZE / 2**20:.0f} MiB",
+            next_step="store the data where workers can read it, and pass its location",
         )

@@ -44,6 +44,7 @@ from redis.sentinel import (
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._config import hidden_arguments, publish_ids, size_limits
 from clusterkit.runtime._store import revokes
+from clusterkit.runtime._store.exception_names import stored_module, with_current_module
 from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime.errors import NotAllowedError
 
@@ -651,7 +652,12 @@ class Backend(celery_redis.SentinelBackend):
         prepared = super().prepare_exception(exc, serializer)
         if isinstance(prepared, dict):
             prepared["exc_message"] = size_limits.short_arguments(prepared["exc_message"])
+            prepared["exc_module"] = stored_module(prepared["exc_module"], prepared["exc_type"])
         return prepared
+
+    def exception_to_python(self, exc: Any) -> Any:
+        """Rebuild a stored exception, also one of the kit's whose class has moved to another module."""
+        return super().exception_to_python(with_current_module(exc))
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         """Return what is stored of a task, or that it was revoked or shall end."""

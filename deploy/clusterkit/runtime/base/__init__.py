@@ -1,1 +1,1 @@
-"""Module names that the commands of deployed services use; they must work in every release."""
+"""Names that service commands and Ansible roles use. They must exist in every release."""

@@ -2,4 +2,5 @@
 
 from clusterkit.runtime._deploy.hook import main
 
-main()
+if __name__ == "__main__":
+    main()

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from celery.canvas import Signature
     from celery.result import AsyncResult
 
+__all__ = ["add"]
+
 
 def add(signature: Signature, using: Any = "default", *, key: str | None = None) -> AsyncResult:
     """Write what ``signature.apply_async()`` would send into the transaction of ``using``; return its result.

@@ -13,6 +13,8 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     import sqlalchemy
 
+__all__ = ["add_tables"]
+
 #: Messages that are to be sent. `models` has the same columns for Django.
 MESSAGES: Final = "clusterkit_outbox"
 #: One row: which relay sends them.

@@ -18,6 +18,7 @@ import threading
 import time
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
+from pathlib import Path
 from socketserver import ThreadingMixIn
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -150,11 +151,12 @@ def guarded(app: Any, users: dict[str, str]) -> Callable[..., Iterable[bytes]]:
     return answer
 
 
-def main(options: dict[str, Any]) -> None:
+def main() -> None:
     """Serve until the process is ended.
 
     ``options`` has ``address`` and ``port`` to listen on, ``users`` (name -> password) and ``broker_api``.
     """
+    options = json.loads(Path(sys.argv[1]).read_text(encoding="utf-8"))
     logging.basicConfig(format="[%(asctime)s: %(levelname)s] %(message)s", stream=sys.stderr)
     cluster = ClusterFile.load(os.environ[CONFIG_VARIABLE])
     store = backend.client(cluster, patience=0, timeout=_ANSWER)

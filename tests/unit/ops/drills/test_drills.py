@@ -118,8 +118,9 @@ def test_no_script_is_a_template_to_ansible(inventory: Inventory) -> None:
     assert not any(mark in script for script in scripts for mark in ("{{", "{%", "{#"))
 
 
-def test_only_the_clusters_own_process_that_tells_callers_is_killed(
-    inventory: Inventory, tmp_path: Path
+@pytest.mark.parametrize("module", ["services.deadletter_notifier", "notices"], ids=["current", "before 0.3"])
+def test_kills_only_the_clusters_own_dead_letter_notifier(
+    inventory: Inventory, tmp_path: Path, module: str
 ) -> None:
     # Not the usual home: this machine sees the processes of a lab's hosts, too.
     cluster = inventory.load().model_copy(update={"home": tmp_path / "home"})
@@ -127,7 +128,7 @@ def test_only_the_clusters_own_process_that_tells_callers_is_killed(
         sys.executable,
         "-c",
         "import time; time.sleep(1000)",
-        "clusterkit.runtime.services.deadletter_notifier",
+        f"clusterkit.runtime.{module}",
     ]
     ours, others = (
         subprocess.Popen(waits, env={"CLUSTERKIT_CONFIG": f"{home}/worker/cluster.json"})

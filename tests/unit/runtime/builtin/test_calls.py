@@ -17,7 +17,7 @@ from kombu.utils import json
 from clusterkit.runtime import configure
 from clusterkit.runtime._builtin import calls
 from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, NotCallableError
 from tasks.app import app as default_app
 from tasks.compute import fibonacci, tile_pixels
 
@@ -42,14 +42,14 @@ class Thing:
     "function", [lambda: 1, functools.partial(print), Thing().method], ids=["lambda", "partial", "method"]
 )
 def test_what_no_worker_can_import_is_refused(function: Any) -> None:
-    with pytest.raises(calls.NotCallableError):
+    with pytest.raises(NotCallableError):
         calls.reference(function)
 
 
 def test_a_function_inside_a_function_is_refused() -> None:
     def inner() -> None: ...
 
-    with pytest.raises(calls.NotCallableError, match="inside a function"):
+    with pytest.raises(NotCallableError, match="nested function"):
         calls.reference(inner)
 
 
@@ -84,7 +84,7 @@ def test_public_functions_of_opted_in_modules_are_allowed() -> None:
 )
 def test_nothing_else_is_called_whatever_a_message_says(function: str) -> None:
     default_app.loader.import_default_modules()
-    with pytest.raises((calls.NotCallableError, ImportError)):
+    with pytest.raises((NotCallableError, ImportError)):
         calls.resolve(default_app, function)
 
 
@@ -93,15 +93,15 @@ def test_nothing_is_called_until_the_app_opts_in_a_module() -> None:
     for listed in (None, ["tasks"]):
         app.conf.clusterkit_callables = listed
         with pytest.raises(
-            calls.NotCallableError, match=r"add 'tasks\.compute' to app\.conf\.clusterkit_callables"
+            NotCallableError, match=r"add 'tasks\.compute' to app\.conf\.clusterkit_callables"
         ):
             calls.resolve(app, "tasks.compute:tile_pixels")
     app.conf.clusterkit_callables = ["math", "subprocess"]
     assert calls.resolve(app, "subprocess:run") is subprocess.run
     assert calls.resolve(app, "math:sqrt")(9) == 3
-    with pytest.raises(calls.NotCallableError, match="not defined in subprocess"):
+    with pytest.raises(NotCallableError, match="not defined in subprocess"):
         calls.resolve(app, "subprocess:contextlib")
-    with pytest.raises(calls.NotCallableError, match="top level"):
+    with pytest.raises(NotCallableError, match="top level"):
         calls.resolve(app, "subprocess:Popen.kill")
 
 
@@ -112,7 +112,7 @@ def test_a_value_that_json_cannot_carry_fails_its_own_call_alone() -> None:
     outcome["values"] += [1]
     text = calls._encoded(outcome)
     assert '"values": [null, 1]' in text
-    assert "JSON cannot carry" in text
+    assert "not JSON-serializable" in text
 
 
 def test_a_value_that_is_too_large_fails_its_own_call_alone() -> None:
@@ -227,7 +227,7 @@ class Told:
     ("claimed", "deliveries", "error", "words"),
     [
         (False, 0, "CancelledError", "was cancelled"),
-        (True, calls.MOST_DELIVERIES, "BrokenExecutor", "delivered 10 times"),
+        (True, calls.MAX_DELIVERIES, "BrokenExecutor", "delivered 10 times"),
     ],
 )
 def test_what_is_not_run_is_told_all_the_same(
@@ -260,7 +260,7 @@ def test_calls_that_are_too_much_for_a_message_go_in_several() -> None:
 
 
 def test_a_call_that_is_too_much_for_any_message_is_refused() -> None:
-    with pytest.raises(BadInputError, match=r"15\.0 MiB of JSON; a message may have 15"):
+    with pytest.raises(BadInputError, match=r"15\.0 MiB of JSON; the limit is 15"):
         list(calls.chunks(["x" * calls.CALL_SIZE]))
     with pytest.raises(BadInputError, match="MiB"):
         calls.check_size(calls.to_json('"' * (calls.CALL_SIZE // 2)))

@@ -137,7 +137,7 @@ def test_after_the_program_has_ended_no_call_is_taken_that_nobody_would_send(
 def test_a_cancelled_chunk_is_forgotten_by_the_thread(dispatcher: Dispatcher) -> None:
     dispatcher._app.backend.claim = lambda *_: True
     dispatcher._sent["a"] = chunk([[1]], [])
-    future = CallFuture()
+    future = CallFuture[Any]()
     future.revoke = lambda: dispatcher._revoke("a")
     dispatcher._thread = threading.current_thread()
     assert future.cancel()
@@ -171,7 +171,7 @@ def test_cancelling_stops_at_the_first_error_of_the_store(dispatcher: Dispatcher
     dispatcher._app.backend.claim = away
     for name in ("a", "b"):
         dispatcher._sent[name] = chunk([[1]], [])
-        dispatcher._sent[name].future = future = CallFuture()
+        dispatcher._sent[name].future = future = CallFuture[Any]()
         future.revoke = functools.partial(dispatcher._revoke, name)
     dispatcher.cancel_sent()
     assert len(asked) == 1

@@ -1,0 +1,38 @@
+"""Keep the stored module names of the kit's exceptions as they were before version 0.3.0 moved the modules.
+
+Celery stores an exception as module and class name, and rebuilds an unknown one as a plain `Exception`. With
+the old names, `except` clauses still match when the client and the worker run different versions.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+
+_RUNTIME: Final = "clusterkit.runtime."
+#: Class name -> its module in stored results.
+STORED_MODULES: Final = {
+    "DeliveredTooOftenError": "clusterkit.runtime.worker.rates",
+    "MalformedTaskError": "clusterkit.runtime.worker.validation",
+    "NotCallableError": "clusterkit.runtime.builtin.calls",
+    "StoreLoginError": "clusterkit.runtime.results",
+    "StoreRefusedError": "clusterkit.runtime.results",
+    "TaskExitedError": "clusterkit.runtime.worker.failures",
+    "TaskMemoryError": "clusterkit.runtime.worker.failures",
+    "UnknownQueueError": "clusterkit.runtime.publishing.routes",
+}
+
+
+def stored_module(module: str, name: str) -> str:
+    """Return the module name to store for the exception class `name` of `module`."""
+    return STORED_MODULES.get(name, module) if module.startswith(_RUNTIME) else module
+
+
+def with_current_module(stored: Any) -> Any:
+    """Return a stored exception with the module that defines its class now, if that module is imported."""
+    name = str(stored.get("exc_type")) if isinstance(stored, dict) else ""
+    if name in STORED_MODULES and stored.get("exc_module") == STORED_MODULES[name]:
+        for module_name, module in sys.modules.copy().items():
+            if module_name.startswith(_RUNTIME) and name in vars(module):
+                return {**stored, "exc_module": module_name}
+    return stored

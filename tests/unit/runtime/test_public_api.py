@@ -1,0 +1,82 @@
+"""The names that apps import, and the advice that errors give on a machine without a checkout."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import clusterkit.runtime
+from clusterkit.runtime import errors, script
+
+ROOT = Path(__file__).parents[3]
+PUBLIC = ("", ".bulk", ".client", ".errors", ".executor", ".outbox", ".outbox.database", ".script")
+#: What the documentation and the example scripts of version 0.2.0 used. Never remove a name.
+DOCUMENTED = {
+    "": "configure client outbox",
+    ".bulk": "Refused Submission SubmissionRefusedError SubmissionTimeoutError arguments submit_many",
+    ".client": "argument_parser connect known_tasks queue_of read_arguments restore run wait",
+    ".errors": "BadInputError DeadLetterError NotAllowedError PublishTimeoutError WaitTimeoutError",
+    ".executor": "ClusterExecutor",
+    ".outbox": "add",
+    ".outbox.database": "add_tables",
+}
+
+
+@pytest.mark.parametrize("module", DOCUMENTED)
+def test_imports_of_earlier_versions_still_work(module: str) -> None:
+    exec(f"from clusterkit.runtime{module} import {', '.join(DOCUMENTED[module].split())}", {})  # noqa: S102
+
+
+def test_imports_in_the_documentation_work() -> None:
+    text = "\n".join(page.read_text() for page in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
+    statements = set(re.findall(r"from clusterkit\.runtime[\w.]* import \w+(?:, \w+)*", text))
+    assert statements
+    for statement in statements:
+        exec(statement, {})  # noqa: S102
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_every_exported_name_exists_and_has_a_docstring(name: str) -> None:
+    module = importlib.import_module(f"clusterkit.runtime{name}")
+    assert all(getattr(module, export).__doc__ for export in module.__all__)
+
+
+def test_the_package_exports_every_error() -> None:
+    defined = {name for name, value in vars(errors).items() if isinstance(value, type) and "Error" in name}
+    assert defined - {"EncodeError", "OperationalError"} == {*errors.__all__} <= {*clusterkit.runtime.__all__}
+
+
+def test_importing_the_package_does_not_import_celery() -> None:
+    code = (
+        "import sys, clusterkit.runtime; sys.exit(any(name in sys.modules for name in ('celery', 'kombu')))"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("name", script.__all__)
+def test_client_still_exports_the_script_helpers(name: str) -> None:
+    assert getattr(importlib.import_module("clusterkit.runtime.client"), name) is getattr(script, name)
+
+
+@pytest.mark.parametrize(
+    ("advice", "command"),
+    [
+        ("make cluster-status shows alarms", "clusterkit cluster status shows alarms"),
+        ("make cluster-logs CLUSTER=lab TASK=a-1; b", "clusterkit cluster logs --cluster lab --task a-1; b"),
+        ("make producer-export NAME=web, and copy", "clusterkit producer export web, and copy"),
+    ],
+)
+def test_errors_advise_make_only_in_a_checkout(
+    advice: str, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert errors.RefusedError("refused", next_step=advice).next_step == advice
+    monkeypatch.setattr(errors, "IN_CHECKOUT", False)
+    error = errors.RefusedError("refused", next_step=advice)
+    assert error.next_step == f"{command} (an operator runs clusterkit on the control machine)"
+    assert error.__notes__ == [f"next: {error.next_step}"]
+    assert errors.RefusedError("refused", next_step="make it smaller").next_step == "make it smaller"
