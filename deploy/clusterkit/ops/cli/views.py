@@ -11,7 +11,7 @@ from rich.text import Text
 
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
-from clusterkit.ops.remote.problems import RETIRING
+from clusterkit.ops.remote.models import RETIRING
 from clusterkit.runtime._config.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
@@ -25,8 +25,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.rollout import KnownRelease
     from clusterkit.ops.operations.up import Deployed
+    from clusterkit.ops.remote.models import NodeStatus
     from clusterkit.ops.remote.probes import Probes
-    from clusterkit.ops.remote.status import NodeStatus, Status
+    from clusterkit.ops.remote.status import Status
     from clusterkit.ops.state.drain_marks import DrainMark
     from clusterkit.ops.state.variable_changes import Secret
 

@@ -20,8 +20,7 @@ from clusterkit.ops.config import cluster_files, routes, topology, urls
 from clusterkit.ops.operations import rollout
 from clusterkit.ops.remote import session, status
 from clusterkit.ops.remote.hooks import ReleaseHooks
-from clusterkit.ops.remote.services import Hosts
-from clusterkit.ops.remote.status import ServiceStatus
+from clusterkit.ops.remote.models import Hosts, ServiceStatus
 from clusterkit.ops.state import app_environment, releases, variable_changes
 from clusterkit.ops.state import secrets as secret_store
 from clusterkit.ops.state.lock import alone
@@ -36,8 +35,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.build.images import ComposeRelease
     from clusterkit.ops.compose.plan import Project
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.remote.models import NodeStatus
     from clusterkit.ops.remote.probes import Probes
-    from clusterkit.ops.remote.status import NodeStatus, Status
+    from clusterkit.ops.remote.status import Status
     from clusterkit.ops.state.secrets import Secrets
 
 _BUILD, _IMAGES, _SERVERS, _WORKERS = "App release", "Images", "Servers", "Workers"

@@ -21,7 +21,7 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import drain, prepare, up
 from clusterkit.ops.remote import demand, session
-from clusterkit.ops.remote.problems import NO_ANSWER
+from clusterkit.ops.remote.models import NO_ANSWER
 from clusterkit.ops.state import drain_marks, releases, scaled_hosts
 from clusterkit.ops.state.lock import alone, note
 from clusterkit.runtime._deploy.hook import run_command

@@ -33,9 +33,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.remote.models import Hosts, NodeStatus
     from clusterkit.ops.remote.playbook import Outcome
-    from clusterkit.ops.remote.services import Hosts
-    from clusterkit.ops.remote.status import NodeStatus
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.releases import Record
 

@@ -16,7 +16,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import up
 from clusterkit.ops.remote import metrics, playbook, session
-from clusterkit.ops.remote.problems import NO_ANSWER
+from clusterkit.ops.remote.models import NO_ANSWER
 from clusterkit.ops.state import drain_marks, scaled_hosts
 from clusterkit.ops.state.lock import alone, note
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.up import Deployed
-    from clusterkit.ops.remote.status import ServiceStatus
+    from clusterkit.ops.remote.models import ServiceStatus
     from clusterkit.ops.state.drain_marks import DrainMark
 
 _CONSUMING, _RUNNING = "Stop consuming", "Running tasks"

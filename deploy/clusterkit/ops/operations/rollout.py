@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.prepare import Prepared
     from clusterkit.ops.remote.management import Queue
-    from clusterkit.ops.remote.status import NodeStatus
+    from clusterkit.ops.remote.models import NodeStatus
     from clusterkit.ops.state.releases import ReleaseEntry
 
 #: By default a third of the worker hosts change at a time, and at least two. That costs no capacity: on each

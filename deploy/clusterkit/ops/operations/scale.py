@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from clusterkit.ops.inventory.model import Cluster, Pool, WorkerNode
-    from clusterkit.ops.remote.status import NodeStatus
+    from clusterkit.ops.remote.models import NodeStatus
 
 #: Pools that take another size while they run (role `worker` has the same list).
 RESIZED_POOLS: Final[frozenset[Pool]] = frozenset({"prefork", "gevent", "eventlet"})

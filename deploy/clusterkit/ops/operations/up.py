@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.prepare import Prepared
+    from clusterkit.ops.remote.models import NodeStatus
     from clusterkit.ops.remote.probes import Probes
-    from clusterkit.ops.remote.status import NodeStatus
     from clusterkit.ops.remote.timings import Ran
     from clusterkit.ops.state.releases import Record
 

@@ -1,1 +1,1 @@
-"""The ways to reach a cluster that runs: playbooks, RabbitMQ's HTTP API, control commands, probes."""
+"""Access to a running cluster: playbooks, RabbitMQ's HTTP API, control commands and probe tasks."""

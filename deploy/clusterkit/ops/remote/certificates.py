@@ -1,11 +1,7 @@
-"""Until when the certificates of a cluster on hosts are good, and which of them are due.
+"""Check when the TLS certificates of a cluster expire, and which are due for renewal.
 
-    found = look(cluster)
-    found.problems(), found.line(), found.to_json()
-    due(found, pki.stored(directory))
-
-Every server is asked, over TLS, for the certificate that it shows. The control machine's copy would not tell
-of a host that the last rotation did not reach, nor of a server that still shows its old one.
+Each server is queried over TLS. The control machine's copies would not reveal a host that missed the last
+rotation, or a server that still presents its old certificate.
 """
 
 from __future__ import annotations
@@ -33,195 +29,190 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Group
     from clusterkit.ops.state.pki import Pki
 
-    #: Host, name and port of a server that shows a certificate.
+    #: Host, server name and port.
     Server: TypeAlias = tuple[str, str, int]
 
-#: Seconds a server has to answer. A host that is down costs the status so much, once: all are asked together.
-_ANSWER: Final = 3.0
-_AT_ONCE: Final = 32
+#: Seconds that a server has to reply. Servers are queried in parallel, so a status waits this long once.
+_TIMEOUT: Final = 3.0
+_MAX_THREADS: Final = 32
 _DAY: Final = timedelta(days=1)
 
 
 @dataclass(frozen=True)
-class Shown:
-    """The certificate that a server of ``host`` shows; without an answer ``error`` says why there is none."""
+class ServedCertificate:
+    """The certificate that a server on ``host`` presents, or the ``error`` if it could not be fetched."""
 
     host: str
     server: str
-    end: datetime | None = None
+    expiry: datetime | None = None
     trusted: bool = True
-    """Whether an authority issued it that the cluster trusts."""
+    """Whether the issuer is one of the cluster's CAs."""
     error: str = ""
 
 
 @dataclass(frozen=True)
 class Certificates:
-    """What the servers of a cluster show at the moment ``now``, and when the authority ends that issues."""
+    """The certificates that a cluster's servers presented at the time ``now``."""
 
-    authority: datetime | None
-    """None: the control machine has no copy of it."""
-    shown: tuple[Shown, ...]
+    ca: datetime | None
+    """Expiry of the issuing CA; None if the control machine has no copy of it."""
+    served: tuple[ServedCertificate, ...]
     now: datetime
     command: str
-    """What replaces certificates, such as `make cluster-rotate CLUSTER=lab`."""
+    """The command that renews certificates, such as `make cluster-rotate CLUSTER=lab`."""
 
-    def ends(self) -> dict[str, datetime]:
-        """Return, per host that answered, when the first of the certificates ends that it shows."""
-        ends: dict[str, datetime] = {}
-        for one in self.shown:
-            if one.end:
-                ends[one.host] = min(one.end, ends.get(one.host, one.end))
-        return ends
+    def expiries(self) -> dict[str, datetime]:
+        """Return host -> the earliest expiry of its certificates, for each host that replied."""
+        expiries: dict[str, datetime] = {}
+        for one in self.served:
+            if one.expiry:
+                expiries[one.host] = min(one.expiry, expiries.get(one.host, one.expiry))
+        return expiries
 
-    def strangers(self) -> list[Shown]:
-        """Return what no authority issued that the cluster trusts: a rotation has not reached these."""
-        return [one for one in self.shown if not one.trusted]
+    def untrusted(self) -> list[ServedCertificate]:
+        """Return the certificates from an untrusted CA; their servers have missed a rotation."""
+        return [one for one in self.served if not one.trusted]
 
     def problems(self) -> list[str]:
-        """Return a line for each that has ended or soon will, with the way out."""
-        ending = self.authority is not None and self.authority - self.now < RENEW_BEFORE
-        # A certificate ends with its authority at the latest: a new one would be no better.
-        command = f"{self.command} AUTHORITY=1" if ending else self.command
-        found = [f"the certificate authority {_said(self.authority, self.now)}: {command}"] if ending else []
-        late = [one for one in self.shown if one.end and one.end - self.now < RENEW_BEFORE]
+        """Return a message with the fix for each certificate that is untrusted or expires within 60 days."""
+        ca_expiring = self.ca is not None and self.ca - self.now < RENEW_BEFORE
+        # A certificate cannot outlive its CA, so renewing it alone would not help.
+        command = f"{self.command} AUTHORITY=1" if ca_expiring else self.command
+        found = []
+        if self.ca and ca_expiring:
+            found.append(f"the certificate authority {_describe_expiry(self.ca, self.now)}: {command}")
+        expiring = [one for one in self.served if one.expiry and one.expiry - self.now < RENEW_BEFORE]
         found += [
-            f"the certificate of {self._names(same)} {_said(end, self.now)}: {command}"
-            for end, same in sorted(_by_end(late).items())
+            f"the certificate of {self._names(same)} {_describe_expiry(expiry, self.now)}: {command}"
+            for expiry, same in sorted(_by_expiry(expiring).items())
         ]
-        if strangers := self.strangers():
-            found.append(
-                f"{self._names(strangers)} shows a certificate of an authority that is not trusted: {command}"
-            )
+        if untrusted := self.untrusted():
+            found.append(f"{self._names(untrusted)} presents a certificate from an untrusted CA: {command}")
         return found
 
-    def _names(self, some: Iterable[Shown]) -> str:
-        """Return the hosts; those of which other servers show another certificate, with the servers."""
+    def _names(self, certificates: Iterable[ServedCertificate]) -> str:
+        """List the hosts of ``certificates``, naming the servers if not all of a host's are affected."""
         servers = defaultdict(list)
-        for one in some:
+        for one in certificates:
             servers[one.host].append(one.server)
         return ", ".join(
             host
-            if len(names) == sum(one.host == host for one in self.shown)
+            if len(names) == sum(one.host == host for one in self.served)
             else f"{host} ({', '.join(names)})"
             for host, names in servers.items()
         )
 
     def line(self) -> str:
-        """Return the earliest end, whose it is, and the authority's: one line."""
-        ends = self.ends()
+        """Return a one-line summary: the earliest expiry and its hosts, and the expiry of the CA."""
+        expiries = self.expiries()
         parts = []
-        if ends:
-            first = min(ends.values())
-            hosts = [host for host, end in ends.items() if end == first]
-            whose = "all hosts" if len(hosts) == len(ends) else ", ".join(hosts)
-            parts.append(f"good until {_date(first)} ({whose})")
-        if self.authority:
-            parts.append(f"the authority until {_date(self.authority)}")
-        unseen = [f"{one.host} {one.server}" for one in self.shown if not one.end]
-        if unseen:
-            parts.append(f"not seen: {', '.join(unseen)}")
+        if expiries:
+            first = min(expiries.values())
+            hosts = [host for host, expiry in expiries.items() if expiry == first]
+            subject = "all hosts" if len(hosts) == len(expiries) else ", ".join(hosts)
+            parts.append(f"valid until {_date(first)} ({subject})")
+        if self.ca:
+            parts.append(f"CA valid until {_date(self.ca)}")
+        unreachable = [f"{one.host} {one.server}" for one in self.served if not one.expiry]
+        if unreachable:
+            parts.append(f"unreachable: {', '.join(unreachable)}")
         return "; ".join(parts)
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values; times are ISO 8601 in UTC, days are whole ones that are left."""
+        """Return a JSON-serialisable dict. Times are ISO 8601 in UTC; ``days_left`` is rounded down."""
         return {
-            "authority": _good(self.authority, self.now),
+            "authority": _expiry_json(self.ca, self.now),
             "hosts": [
                 {
                     "host": one.host,
                     "server": one.server,
-                    **_good(one.end, self.now),
+                    **_expiry_json(one.expiry, self.now),
                     "trusted": one.trusted,
                     "error": one.error,
                 }
-                for one in self.shown
+                for one in self.served
             ],
         }
 
 
 @dataclass(frozen=True)
 class Due:
-    """What is to be replaced at the moment ``now``, and what ends first of all."""
+    """The certificates due for renewal at ``now``; ``subject`` and ``expiry`` describe the first to expire."""
 
     hosts: tuple[str, ...]
-    authority: bool
-    """The authority, and with it every certificate; also to go on with a replacement that is under way."""
-    whose: str
-    end: datetime
+    ca: bool
+    """Whether the CA, and so every certificate, must be replaced; also true during a CA rotation."""
+    subject: str
+    expiry: datetime
     now: datetime
 
     def __bool__(self) -> bool:
-        return bool(self.hosts) or self.authority
+        return bool(self.hosts) or self.ca
 
     def line(self) -> str:
-        """Return one line that says it."""
-        if self.authority:
-            return "due: the certificate authority, and with it every certificate"
+        """Return a one-line summary."""
+        if self.ca:
+            return "due: the certificate authority and every certificate"
         if self.hosts:
             return f"due: the certificate of {', '.join(self.hosts)}"
-        return (
-            f"nothing is due; first to end: {self.whose}, on {_date(self.end)}, {_left(self.end, self.now)}"
-        )
+        when = f"{_date(self.expiry)}, {_relative(self.expiry, self.now)}"
+        return f"nothing is due; first to expire: {self.subject}, on {when}"
 
 
-def due(found: Certificates, kept: Pki) -> Due:
-    """Decide what is due: what ends within ``DUE_BEFORE``, as it is shown or as the control machine keeps it.
+def due(found: Certificates, stored: Pki) -> Due:
+    """Return the certificates that are untrusted or expire within ``DUE_BEFORE``, as served or as stored.
 
-    Certificates of hosts without a server are deployed nowhere: they do not count.
+    Certificates of hosts that run no server are not deployed, and are ignored.
     """
-    ends = found.ends()
-    for host in {one.host for one in found.shown} & kept.hosts.keys():
-        ends[host] = min(kept.hosts[host].end, ends.get(host, kept.hosts[host].end))
-    late = {host for host, end in ends.items() if end - found.now < DUE_BEFORE}
-    late |= {one.host for one in found.strangers()}
-    authority = kept.step != "settled" or kept.authority_end - found.now < DUE_BEFORE
-    every = {"the authority": kept.authority_end}
-    every |= {f"the certificate of {host}": end for host, end in ends.items()}
-    whose, end = min(every.items(), key=lambda item: (item[1], item[0]))
-    return Due(tuple(sorted(late)), authority, whose, end, found.now)
+    expiries = found.expiries()
+    for host in {one.host for one in found.served} & stored.hosts.keys():
+        expiries[host] = min(stored.hosts[host].end, expiries.get(host, stored.hosts[host].end))
+    expiring = {host for host, expiry in expiries.items() if expiry - found.now < DUE_BEFORE}
+    expiring |= {one.host for one in found.untrusted()}
+    ca = stored.step != "settled" or stored.authority_end - found.now < DUE_BEFORE
+    candidates = {"the certificate authority": stored.authority_end}
+    candidates |= {f"the certificate of {host}": expiry for host, expiry in expiries.items()}
+    subject, expiry = min(candidates.items(), key=lambda item: (item[1], item[0]))
+    return Due(tuple(sorted(expiring)), ca, subject, expiry, found.now)
 
 
 def require(cluster: Cluster) -> None:
-    """Raise unless ``cluster`` has certificates.
-
-    Raises:
-        PreflightError: it is private to this machine.
-    """
+    """Raise PreflightError if ``cluster`` is private to this machine, and so has no certificates."""
     if not cluster.tls:
         raise PreflightError(
             f"cluster {cluster.name!r} is private to this machine and has no certificates",
-            next_step="CLUSTER= names another cluster",
+            next_step="select a cluster on hosts with CLUSTER=NAME",
         )
 
 
 def due_of(cluster: Cluster) -> Due:
-    """Ask what is due of ``cluster``; it takes neither Ansible nor the lock.
+    """Return the certificates of ``cluster`` that are due for renewal. Needs neither Ansible nor the lock.
 
-    The file of keys is read in any case: a timer that lacks the vault's password then fails in its first
-    week, and not a year later.
+    The key file is always read, so that a timer without the vault password fails in its first week rather
+    than a year later.
 
     Raises:
-        PreflightError: it has no certificates, or its keys cannot be read.
+        PreflightError: the cluster has no certificates, or its keys cannot be read.
     """
     require(cluster)
-    return due(_look(cluster), pki.stored(cluster.state_dir / "pki"))
+    return due(_query_all(cluster), pki.stored(cluster.state_dir / "pki"))
 
 
-def look(cluster: Cluster) -> Certificates | None:
-    """Ask every server for its certificate; return None for a private cluster, which has none."""
-    return _look(cluster) if cluster.tls else None
+def check(cluster: Cluster) -> Certificates | None:
+    """Fetch the certificate of every server. Return None for a private cluster, which has no TLS."""
+    return _query_all(cluster) if cluster.tls else None
 
 
-def _look(cluster: Cluster) -> Certificates:
-    authorities = _authorities(cluster)
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
-        shown = tuple(pool.map(lambda server: _ask(cluster, server, authorities), servers(cluster)))
-    end = authorities[0].not_valid_after_utc if authorities else None
-    return Certificates(end, shown, datetime.now(UTC), cluster.make("cluster-rotate"))
+def _query_all(cluster: Cluster) -> Certificates:
+    cas = _trusted_cas(cluster)
+    with ThreadPoolExecutor(_MAX_THREADS) as pool:
+        served = tuple(pool.map(lambda server: _query(cluster, server, cas), servers(cluster)))
+    expiry = cas[0].not_valid_after_utc if cas else None
+    return Certificates(expiry, served, datetime.now(UTC), cluster.make("cluster-rotate"))
 
 
 def servers(cluster: Cluster) -> list[Server]:
-    """Return the servers that the control machine can reach, by host."""
+    """Return the TLS servers that the control machine can reach, ordered by host."""
     ports = cluster.ports
     found: dict[Group, dict[str, int]] = {
         "brokers": {"amqp": ports.amqp, "management": ports.management},
@@ -237,69 +228,67 @@ def servers(cluster: Cluster) -> list[Server]:
     ]
 
 
-def _ask(cluster: Cluster, server: Server, authorities: list[x509.Certificate]) -> Shown:
+def _query(cluster: Cluster, server: Server, cas: list[x509.Certificate]) -> ServedCertificate:
     host, name, port = server
     try:
         certificate = _presented(cluster.listen_address(host), port)
-    except OSError as error:  # of TLS, too
-        return Shown(host, name, error=error.strerror or str(error))
-    trusted = not authorities or any(_issued(certificate, authority) for authority in authorities)
-    return Shown(host, name, certificate.not_valid_after_utc, trusted)
+    except OSError as error:  # includes ssl.SSLError
+        return ServedCertificate(host, name, error=error.strerror or str(error))
+    trusted = not cas or any(_issued(certificate, ca) for ca in cas)
+    return ServedCertificate(host, name, certificate.not_valid_after_utc, trusted)
 
 
 def _presented(address: str, port: int) -> x509.Certificate:
-    """Return a server's certificate, also one that nobody should trust any more: nothing is told to it."""
-    # Without the system's authorities, which take a while to read.
+    """Fetch a server's certificate without verifying it; no data is sent to the server."""
+    # Not create_default_context(): loading the system's CAs is slow.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with (
-        socket.create_connection((address, port), timeout=_ANSWER) as plain,
+        socket.create_connection((address, port), timeout=_TIMEOUT) as plain,
         context.wrap_socket(plain) as encrypted,
     ):
         return x509.load_der_x509_certificate(encrypted.getpeercert(binary_form=True) or b"")
 
 
-def _issued(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+def _issued(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     try:
-        certificate.verify_directly_issued_by(authority)
+        certificate.verify_directly_issued_by(ca)
     except (ValueError, TypeError, InvalidSignature):
         return False
     return True
 
 
-def _authorities(cluster: Cluster) -> list[x509.Certificate]:
-    """Return whom the cluster trusts: who issues, and, while it is replaced, the other one."""
+def _trusted_cas(cluster: Cluster) -> list[x509.Certificate]:
+    """Return the issuing CA, followed by the second trusted CA during a rotation."""
     path = cluster.state_dir / cluster_files.CA_FILE
     return x509.load_pem_x509_certificates(path.read_bytes()) if path.exists() else []
 
 
-def _by_end(some: Iterable[Shown]) -> Mapping[datetime, list[Shown]]:
-    found: dict[datetime, list[Shown]] = defaultdict(list)
-    for one in some:
-        if one.end:
-            found[one.end].append(one)
+def _by_expiry(certificates: Iterable[ServedCertificate]) -> Mapping[datetime, list[ServedCertificate]]:
+    found: dict[datetime, list[ServedCertificate]] = defaultdict(list)
+    for one in certificates:
+        if one.expiry:
+            found[one.expiry].append(one)
     return found
 
 
-def _date(end: datetime) -> str:
-    return f"{end.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+def _date(expiry: datetime) -> str:
+    return f"{expiry.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def _left(end: datetime, now: datetime) -> str:
-    """Return how long there is, or was, in words: in 12 days, 5 hours ago."""
-    between = abs(end - now)
+def _relative(expiry: datetime, now: datetime) -> str:
+    """Format the time to ``expiry``: "in 12 days", "5 hours ago"."""
+    between = abs(expiry - now)
     days, hours = between // _DAY, between // timedelta(hours=1)
     amount = f"{days} days" if days > 1 else f"{hours} hours"
-    return f"in {amount}" if end > now else f"{amount} ago"
+    return f"in {amount}" if expiry > now else f"{amount} ago"
 
 
-def _said(end: datetime | None, now: datetime) -> str:
-    if end is None:
-        return ""
-    return f"{'ends' if end > now else 'ended'} on {_date(end)}, {_left(end, now)}"
+def _describe_expiry(expiry: datetime, now: datetime) -> str:
+    return f"{'expires' if expiry > now else 'expired'} on {_date(expiry)}, {_relative(expiry, now)}"
 
 
-def _good(end: datetime | None, now: datetime) -> dict[str, Any]:
-    if end is None:
+def _expiry_json(expiry: datetime | None, now: datetime) -> dict[str, Any]:
+    if expiry is None:
         return {"good_until": None, "days_left": None}
-    return {"good_until": end.astimezone(UTC).isoformat(), "days_left": (end - now) // _DAY}
+    return {"good_until": expiry.astimezone(UTC).isoformat(), "days_left": (expiry - now) // _DAY}

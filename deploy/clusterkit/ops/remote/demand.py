@@ -1,7 +1,7 @@
-"""How many hosts the work of a worker node takes, from what nodes report and what waits at the broker.
+"""Estimate how many hosts a worker node needs, from worker reports and queue lengths.
 
-How long a task that is sent now will wait is the length of its queue over the rate at which tasks begin
-(Little's law). Hosts are taken to be alike: twice as many halve the wait.
+The expected wait of a new task is the queue length divided by the rate at which tasks start (Little's law).
+Hosts are assumed to be identical, so doubling them halves the wait.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.runtime._config.counters import Report
 
-#: Samples that are taken, one for each report of the nodes: half a minute.
+#: One sample per worker report; four span 30 seconds.
 _SAMPLES: Final = 4
-#: Share of the slots in use below which tasks wait for something else than a slot.
-_IN_USE: Final = 0.5
-#: A host is spare when the others would use this share of their slots at most, and tasks wait for this share
-#: of `target_wait`. Both are far from where a host is added, so that none comes and goes all the time.
-_ROOMY, _SOON = 0.7, 0.1
+#: Below this fraction of busy slots, tasks are waiting for something other than a free slot.
+_MIN_UTILISATION: Final = 0.5
+#: A host can be removed if the others would use at most 70 % of their slots and tasks wait at most 10 % of
+#: `target_wait`. Both are far from the thresholds for adding a host, to prevent flapping.
+_SPARE_UTILISATION, _SPARE_WAIT = 0.7, 0.1
 
 
 @dataclass(frozen=True)
 class Sample:
-    """The cluster at one time, in seconds: tasks that wait by queue, and reports by Celery's name."""
+    """Ready messages by queue and worker reports by Celery node name, at the monotonic time ``at``."""
 
     at: float
     waiting: dict[str, int]
@@ -45,35 +45,37 @@ class Sample:
 
 @dataclass(frozen=True)
 class Demand:
-    """The work of one worker node of the inventory, on all of its hosts."""
+    """The load on one worker node of the inventory, across all of its hosts."""
 
     node: str
     slots: dict[str, float]
-    """By host; of a node that sizes itself those that it can get."""
+    """Pool slots by host; for an autosizing node, the number it could grow to."""
     busy: int
-    """The most tasks that ran at once."""
+    """Peak number of tasks running at once."""
     full: bool
-    """Whether so many of its slots were in use that more would help."""
+    """Whether enough slots were busy that adding more would help."""
     waiting: int
-    """Tasks that waited in its queues all the time."""
+    """Number of messages that were ready in the node's queues in every sample."""
     wait: float
-    """Seconds until the last of them begins; infinite while no task has ever ended."""
+    """Estimated seconds until the last waiting task starts; infinite if no task has finished yet."""
 
     def more_hosts(self, target_wait: float) -> int:
-        """Return how many hosts it lacks; no more than it has, for the next look knows better."""
+        """Return how many hosts to add to meet ``target_wait`` seconds; at most double the current number."""
         if not self.full or self.wait <= target_wait:
             return 0
         hosts = len(self.slots)
         return min(math.ceil(hosts * min(self.wait / target_wait - 1, 1)), self.waiting)
 
     def can_spare(self, host: str, target_wait: float) -> bool:
-        """Return whether its other hosts have room for all of its work."""
+        """Return whether the other hosts have enough free capacity to take over from ``host``."""
         others = sum(slots for name, slots in self.slots.items() if name != host)
-        return others > 0 and self.busy <= _ROOMY * others and self.wait <= _SOON * target_wait
+        return (
+            others > 0 and self.busy <= _SPARE_UTILISATION * others and self.wait <= _SPARE_WAIT * target_wait
+        )
 
 
 def reports(cluster: Cluster) -> dict[str, Report]:
-    """Return the reports of the worker nodes that ran within the last minute, and have not stopped.
+    """Return the reports of worker nodes that reported within the last minute and have not stopped.
 
     Raises:
         ClusterUnreachableError: the result store does not answer.
@@ -88,7 +90,7 @@ def reports(cluster: Cluster) -> dict[str, Report]:
 
 
 def watch(cluster: Cluster) -> list[Demand]:
-    """Look for half a minute; return the work of each worker node that a new host would run.
+    """Sample the cluster for 30 seconds; return the demand of each worker node that a new host would run.
 
     Raises:
         ClusterUnreachableError: the broker or the result store does not answer.
@@ -111,7 +113,7 @@ def _sample(cluster: Cluster) -> Sample:
 
 
 def of(node: str, queues: Iterable[str], samples: Sequence[Sample]) -> Demand:
-    """Return the work of the worker node ``node``, which takes from ``queues``, by two or more samples."""
+    """Compute the demand of the worker node ``node``, which consumes ``queues``, from two or more samples."""
     own = [_by_host(node, sample) for sample in samples]
     busy = [sum(report.busy for report in one.values()) for one in own]
     waiting = {queue: min(sample.waiting.get(queue, 0) for sample in samples) for queue in queues}
@@ -120,14 +122,14 @@ def of(node: str, queues: Iterable[str], samples: Sequence[Sample]) -> Demand:
         node=node,
         slots={host: (one.sizing or {}).get("room", one.slots) for host, one in own[-1].items()},
         busy=max(busy),
-        full=fmean(busy) >= _IN_USE * sum(report.slots for report in own[-1].values()),
+        full=fmean(busy) >= _MIN_UTILISATION * sum(report.slots for report in own[-1].values()),
         waiting=sum(waiting.values()),
         wait=sum(waiting[queue] / rate if rate else math.inf for queue, rate in rates.items()),
     )
 
 
 def _by_host(node: str, sample: Sample) -> dict[str, Report]:
-    """Return the reports of ``node``; none of one that takes no tasks, as when it was replaced."""
+    """Return host -> report of ``node``, leaving out nodes that consume no queue, such as retiring ones."""
     return {
         name.partition("@")[2]: report
         for name, report in sample.reports.items()
@@ -136,7 +138,7 @@ def _by_host(node: str, sample: Sample) -> dict[str, Report]:
 
 
 def _rate_of_queue(queue: str, first: Sample, last: Sample) -> float:
-    """Return how many tasks a second begin at all nodes that take from ``queue``."""
+    """Return the tasks started per second by all nodes that consume ``queue``."""
     return sum(
         _rate(first.reports.get(name), report, last.at - first.at)
         for name, report in last.reports.items()
@@ -145,14 +147,14 @@ def _rate_of_queue(queue: str, first: Sample, last: Sample) -> float:
 
 
 def _rate(before: Report | None, now: Report, seconds: float) -> float:
-    """Return how many tasks a second begin at a node; by their run times if they are longer than the look."""
+    """Return the tasks started per second by a node; estimated from run times if they exceed ``seconds``."""
     started = _started(now) - (_started(before) if before else 0)
-    if started < 0:  # it began anew
+    if started < 0:  # the node restarted
         started = _started(now)
-    ended = sum(one.succeeded for one in now.tasks.values())
-    ran = sum(one.ran.sum for one in now.tasks.values())
-    run_time = ran / ended if ended else math.inf
-    if started > 0 and (run_time < seconds or not ended):
+    succeeded = sum(one.succeeded for one in now.tasks.values())
+    total_time = sum(one.total_time.sum for one in now.tasks.values())
+    run_time = total_time / succeeded if succeeded else math.inf
+    if started > 0 and (run_time < seconds or not succeeded):
         return started / seconds
     return now.busy / max(run_time, seconds)
 

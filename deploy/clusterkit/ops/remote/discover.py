@@ -1,4 +1,4 @@
-"""What the hosts have, what is in use, and what the worker nodes of the inventory make of it."""
+"""Measure the cores and memory of each host, and how much of them the worker nodes use."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster, Pool
 
-#: Seconds to look at what is in use.
+#: Default measurement period.
 SECONDS: Final = 3.0
-#: Pools whose tasks run one to a process; those of others share one core.
+#: Pools that run each task in a process; the others use a single core.
 _PROCESSES: Final[frozenset[Pool]] = frozenset({"prefork"})
-#: MiB that a pool process has with the default app, and that more processes are taken to need: measured
-#: 25 to 40 of its own once it has run tasks. An app's own may need more: `cluster tune` measures them.
+#: Assumed MiB per additional pool process. The example app's have 25 to 40 MiB of private memory after
+#: running tasks. Other apps may need more, which `cluster tune` measures.
 PROCESS_MEMORY: Final = 64
 
 
 @dataclass(frozen=True)
 class NodeUse:
-    """One worker node on one host: its slots, and what its processes used (cores; MiB of memory)."""
+    """A worker node on one host: its pool slots, and the cores and MiB of memory that it used."""
 
     name: str
     pool: Pool
@@ -37,15 +37,15 @@ class NodeUse:
 
     @property
     def wants(self) -> int:
-        """Cores that it can keep busy."""
+        """The number of cores that the node can keep busy."""
         return self.slots if self.pool in _PROCESSES else 1
 
 
 @dataclass(frozen=True)
 class HostResources:
-    """One host: cores and MiB of memory for worker nodes, and cores that were busy with anything.
+    """The cores and MiB of memory that a host offers to worker nodes; ``busy`` is all cores in use.
 
-    ``begin`` and ``end`` are when it was looked at, in seconds since 1970 by its own clock.
+    ``begin`` and ``end`` bound the measurement, as Unix times on the host's clock.
     """
 
     name: str
@@ -61,7 +61,7 @@ class HostResources:
 
     @classmethod
     def of(cls, cluster: Cluster, name: str, found: dict[str, Any]) -> Self:
-        """Take what the host said."""
+        """Create an instance from the `discover` playbook's result ``found`` for the host ``name``."""
         used = {service.partition(".")[0]: use for service, use in found["used"].items()}
         nodes = []
         for node in cluster.nodes_on(name):
@@ -82,33 +82,33 @@ class HostResources:
 
     @property
     def seconds(self) -> float:
-        """How long it was looked at."""
+        """The duration of the measurement."""
         return self.end - self.begin
 
     @property
     def unused(self) -> int:
-        """Cores minus what fully loaded worker nodes would use; negative when they want more."""
+        """The cores that fully loaded worker nodes would leave idle; negative if they need more."""
         return self.cores - sum(node.wants for node in self.nodes)
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the fields as a JSON-serialisable dict."""
         return {**asdict(self), "unused": self.unused}
 
 
 @dataclass(frozen=True)
 class Found:
-    """The hosts that answered, and why others did not."""
+    """The resources of the reachable hosts; ``away`` maps each other host to its error."""
 
     hosts: tuple[HostResources, ...]
     away: dict[str, str]
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the fields as a JSON-serialisable dict."""
         return {"hosts": [host.to_json() for host in self.hosts], "away": self.away}
 
 
 def discover(cluster: Cluster, seconds: float = SECONDS) -> Found:
-    """Look at all hosts for ``seconds``; the cluster need not be up."""
+    """Measure all hosts for ``seconds``. The cluster does not have to be running."""
     running: dict[str, dict[str, int]] = {}
     for service in session.services(cluster):
         if service.state == "running" and service.name.startswith("worker-"):
@@ -123,11 +123,11 @@ def discover(cluster: Cluster, seconds: float = SECONDS) -> Found:
 
 
 def advice(cluster: Cluster, found: Found) -> Iterator[str]:
-    """Yield, in words, what of the hosts is left unused, and where too much is asked of them."""
+    """Yield a message for each host that is underused, oversubscribed, low on memory or unreachable."""
     workers = cluster.group("workers")
     for host in found.hosts:
         if host.cores < host.host_cores:
-            yield f"{host.name} has {host.host_cores} cores, and lets worker nodes use {host.cores} of them"
+            yield f"{host.name} has {host.host_cores} cores, of which worker nodes may use {host.cores}"
         if host.name not in workers:
             if host.busy < host.cores / 2:
                 yield f"{host.name} runs no worker nodes, and has {host.cores - host.busy:.1f} cores to spare"
@@ -139,8 +139,8 @@ def advice(cluster: Cluster, found: Found) -> Iterator[str]:
             )
         if host.unused < 0:
             yield (
-                f"{host.name}: the worker nodes can keep {host.cores - host.unused} cores busy and there are"
-                f" {host.cores}; right where tasks wait more than they compute"
+                f"{host.name}: the worker nodes can keep {host.cores - host.unused} cores busy, but there are"
+                f" only {host.cores}; this is fine if the tasks mostly wait for I/O"
             )
         if host.memory_available < PROCESS_MEMORY:
             yield f"{host.name} has {host.memory_available} MiB of memory left"
@@ -149,7 +149,7 @@ def advice(cluster: Cluster, found: Found) -> Iterator[str]:
 
 
 def show(cluster: Cluster, found: Found, console: Console) -> None:
-    """Print the hosts, their worker nodes, and what follows."""
+    """Print tables of the hosts and their worker nodes, followed by advice."""
     columns = ("cores", "busy", "memory, MiB", "available", "load", "unused cores")
     hosts = new_table(f"Hosts of cluster {cluster.name}", "host", *columns, right=columns)
     for host in found.hosts:

@@ -1,11 +1,11 @@
-r"""Tells whether new worker nodes serve, before the old ones they shall replace are asked to end.
+r"""Wait until new worker nodes are ready, before the nodes that they replace are stopped.
 
     python -m clusterkit.ops.remote.handover .cluster/lab/operator.json h4 \
         '[{"name": "worker-cpu.b", "replaces": "worker-cpu"}]' '{"cpu": ["cpu", "default"]}'
 
-Role `worker` runs it on the control machine, whose operator may send control commands; no worker may. It ends
-with 0 when every new node consumes its queues and runs tasks, otherwise with 1 and what is missing; then it
-prints the services that lack something.
+The role `worker` runs this on the control machine, because only the operator may send control commands. The
+exit code is 0 if every new node consumes its queues and runs tasks. Otherwise it is 1, with the reasons on
+stderr and the names of the failed services on stdout.
 """
 
 from __future__ import annotations
@@ -36,19 +36,18 @@ if TYPE_CHECKING:
     from celery import Celery
     from kombu import Connection
 
-#: Seconds new nodes have to come up and run a task.
+#: Seconds that new nodes have to start and run a task.
 DEADLINE: Final = 120.0
-#: Seconds an answer to a control command may take.
-_ANSWER: Final = 2.0
+_REPLY_TIMEOUT: Final = 2.0
 #: Seconds between two checks. RabbitMQ logs each check of a control queue that does not exist yet.
 _POLL_INTERVAL: Final = 0.25
-#: Probes for each idle node and look; the broker gives them to all of a queue's consumers in turn.
+#: Probe tasks per idle node and check; the broker spreads them round-robin over a queue's consumers.
 _PROBES: Final = 4
 
 
 @dataclass(frozen=True)
 class Pair:
-    """A new worker node and the one it shall replace, by Celery's names, and the queues of both."""
+    """The Celery names of a new worker node and the node that it replaces, and their queues."""
 
     new: str
     old: str
@@ -56,7 +55,7 @@ class Pair:
 
 
 def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
-    """Return the pairs of ``host`` from role `worker`'s JSON: what joins, and the queues of each node."""
+    """Parse the role's JSON arguments for ``host``: the joining services, and each node's queues."""
     consumed: dict[str, list[str]] = json.loads(queues)
     pairs = []
     for one in json.loads(joining):
@@ -66,26 +65,26 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
 
 
 def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict[str, str]:
-    """Wait until the new nodes serve; return what each of them lacks, by name: nothing when all do.
+    """Wait up to ``deadline`` seconds for the new nodes; return name -> reason for those not ready.
 
-    A node serves when it consumes its queues and has begun a task since it started. An idle one is sent probe
-    tasks; behind a backlog a task of the backlog will do.
+    A node is ready when it consumes its queues and has started a task. Idle nodes are sent probe tasks;
+    behind a backlog, any task counts.
     """
     pending = {pair.new: pair for pair in pairs}
-    lacks = dict.fromkeys(pending, "does not answer")
+    reasons = dict.fromkeys(pending, "does not answer")
     with app.connection_for_write() as connection:
-        passing = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
-        began = time.monotonic()
-        while pending and (waited := time.monotonic() - began) < deadline:
+        transient = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
+        start = time.monotonic()
+        while pending and (waited := time.monotonic() - start) < deadline:
             try:
                 if started := [name for name in pending if _is_listening(app, connection, name)]:
-                    _look(app, connection, started, pending, lacks)
-            except passing as error:
+                    _check_nodes(app, connection, started, pending, reasons)
+            except transient as error:
                 connection.collect()
-                lacks.update(dict.fromkeys(pending, f"cannot be asked: {error}"))
-            # Less often as time goes by, because an idle node is sent probe tasks each time.
-            time.sleep(min(max(_POLL_INTERVAL, waited / 20), _ANSWER) if pending else 0)
-    return {name: lacks[name] for name in pending}
+                reasons.update(dict.fromkeys(pending, f"cannot be queried: {error}"))
+            # Back off, because each check sends probe tasks to idle nodes.
+            time.sleep(min(max(_POLL_INTERVAL, waited / 20), _REPLY_TIMEOUT) if pending else 0)
+    return {name: reasons[name] for name in pending}
 
 
 def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
@@ -104,20 +103,20 @@ def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
         return True
 
 
-def _look(
-    app: Celery, connection: Connection, names: list[str], pending: dict[str, Pair], lacks: dict[str, str]
+def _check_nodes(
+    app: Celery, connection: Connection, names: list[str], pending: dict[str, Pair], reasons: dict[str, str]
 ) -> None:
-    """Query the nodes ``names`` once, and remove those that serve from ``pending``."""
-    nodes = app.control.inspect(names, timeout=_ANSWER, limit=len(names), connection=connection)
+    """Query the nodes ``names`` once, and remove those that are ready from ``pending``."""
+    nodes = app.control.inspect(names, timeout=_REPLY_TIMEOUT, limit=len(names), connection=connection)
     stats: dict[str, Any] = nodes.stats() or {}
     queues: dict[str, Any] = (nodes.active_queues() or {}) if stats else {}
     for name, found in stats.items():
         pair = pending[name]
         missing = set(pair.queues) - {queue["name"] for queue in queues.get(name, ())}
         if missing:
-            lacks[name] = f"does not consume {', '.join(sorted(missing))}"
+            reasons[name] = f"does not consume {', '.join(sorted(missing))}"
         elif not found.get("total"):
-            lacks[name] = "consumes its queues, but has begun no task"
+            reasons[name] = "consumes its queues, but has not started a task"
             for _ in range(_PROBES):
                 app.send_task(PROBE, queue=pair.queues[0], ignore_result=True)
         else:
@@ -125,19 +124,19 @@ def _look(
 
 
 def main(arguments: list[str]) -> int:
-    """Wait for the nodes in ``arguments``: the operator's cluster file, and what ``pairs_of`` takes."""
+    """Run the command. ``arguments`` are the operator's cluster file and the arguments of ``pairs_of``."""
     path, *described = arguments
     try:
         app = client.connect(path=Path(path))
     except ClusterkitError as error:
-        print(error, file=sys.stderr)  # noqa: T201 - the task that runs it shows this
+        print(error, file=sys.stderr)  # noqa: T201 - the Ansible task shows this output
         return 1
-    lacking = wait(app, pairs_of(*described))
-    for name, what in lacking.items():
-        message = f"{name} {what} after {DEADLINE:.0f} s; no running node was stopped"
+    failed = wait(app, pairs_of(*described))
+    for name, reason in failed.items():
+        message = f"{name} {reason} after {DEADLINE:.0f} s; no running node was stopped"
         print(message, file=sys.stderr)  # noqa: T201 - as above
         print(f"worker-{name.partition('@')[0]}")  # noqa: T201 - as above
-    return 1 if lacking else 0
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

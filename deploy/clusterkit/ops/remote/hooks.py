@@ -1,9 +1,6 @@
-"""Runs the hooks of a release: commands of the app on one host, and notices on this machine.
+"""Run the hooks of a release: the app's commands on one host, and notifications on this machine.
 
-    with ReleaseHooks(...).around():
-        ...  # give the release to the services, and prove that it works
-
-`cluster-up`, `cluster-release`, `cluster-rollback` and `compose-up` all do it so.
+`cluster-up`, `cluster-release`, `cluster-rollback` and `compose-up` deploy inside ``ReleaseHooks.around()``.
 """
 
 from __future__ import annotations
@@ -33,16 +30,16 @@ if TYPE_CHECKING:
 
 #: Lines of a failed command's output that are shown.
 _TAIL: Final = 40
-#: Seconds a notice may take: a chat that does not answer must not hold up who releases.
-_NOTICE_DEADLINE: Final = 30
+#: Seconds that a `notify` command may take, so that an unresponsive chat service cannot block a release.
+_NOTIFY_TIMEOUT: Final = 30
 
 
 @dataclass(frozen=True)
 class ReleaseHooks:
-    """The hooks of one release on its way to a cluster.
+    """The hooks for deploying one release to a cluster.
 
-    ``run`` hands a packed order to `clusterkit.runtime.base.hook` where the release is installed, and returns
-    what that prints. ``cluster_file`` is the content of a worker node's.
+    ``run`` passes a packed ``HookOrder`` to the hook runner on a host that has the release, and returns its
+    output. ``cluster_file`` is the content of a worker node's cluster file.
     """
 
     cluster: Cluster
@@ -56,15 +53,15 @@ class ReleaseHooks:
 
     @property
     def due(self) -> bool:
-        """Whether the hooks run: with an ``up`` only when the release has yet to go through them."""
+        """Whether the hooks must run. `cluster-up` skips them if they already succeeded for this release."""
         return self.how != "up" or self.record.needs_hooks(self.release, self.cluster.hooks.steps())
 
     @contextlib.contextmanager
     def around(self) -> Iterator[None]:
-        """Run the hooks that are due before and after what is done within, and note that they ran.
+        """Run the `before_release` and `after_release` hooks around the block, and record that they ran.
 
-        At a rollback only notices are sent: what an old release makes of a newer database must not keep
-        anybody from going back.
+        A rollback runs only `notify`: an old release's hooks may fail on a newer database, and that must not
+        block the rollback.
 
         Raises:
             ReleaseError: a command of the app failed.
@@ -94,11 +91,11 @@ class ReleaseHooks:
 
     @contextlib.contextmanager
     def _on_failure(self, variables: dict[str, str]) -> Iterator[None]:
-        """Run the hook for failures when what is done within fails; its own failure is a note."""
+        """Run the `on_failure` hook if the block fails. If that hook fails too, only report it."""
         try:
             yield
         except InterruptedByUserError:
-            raise  # whoever ended it wants nothing more to run
+            raise  # run nothing more after Ctrl-C
         except ClusterkitError:
             try:
                 self._run("on_failure", variables)
@@ -131,20 +128,20 @@ class ReleaseHooks:
 
     def _failed(self, hook: AppHook, result: CommandResult) -> ReleaseError:
         state = {
-            "before_release": f"nothing was switched to release {self.release}",
-            "after_release": f"every host has release {self.release}, and it works",
-            "on_failure": f"release {self.release} failed, and what should run then did too",
+            "before_release": f"release {self.release} was not activated",
+            "after_release": f"release {self.release} is deployed and working on every host",
+            "on_failure": f"release {self.release} failed, and so did its failure hook",
         }
-        said = "\n".join(f"  {line}" for line in end_of(result.output, _TAIL))
+        output = "\n".join(f"  {line}" for line in end_of(result.output, _TAIL))
         return ReleaseError(
-            f"{state[hook]}: hook {hook}: `{result.command}` ended with exit code {result.code}:\n{said}",
-            next_step="mend it and run the command again, which runs the hooks again;"
-            " files of the app are in $CLUSTERKIT_APP_FOLDER",
+            f"{state[hook]}: hook {hook}: `{result.command}` failed with exit code {result.code}:\n{output}",
+            next_step="fix the hook and run the command again, which reruns the hooks;"
+            " the app's files are in $CLUSTERKIT_APP_FOLDER",
         )
 
     def _notify(self, variables: dict[str, str], error: ClusterkitError | None) -> None:
-        """Tell who wants to know that the release has ended, and how."""
-        happened = {
+        """Run each `notify` command with the release's outcome as JSON on stdin."""
+        event = {
             "cluster": self.cluster.name,
             "how": self.how,
             "release": self.release,
@@ -154,26 +151,26 @@ class ReleaseHooks:
             "who": audit.person(),
         }
         for command in self.cluster.hooks.notify:
-            if problem := _send(command, json.dumps(happened), variables, self.cluster):
+            if problem := _send(command, json.dumps(event), variables, self.cluster):
                 self.progress.tell(f"hook notify: `{command}` {problem}")
 
 
-def _send(command: str, happened: str, variables: dict[str, str], cluster: Cluster) -> str:
-    """Run a notice's command; return what went wrong."""
+def _send(command: str, event: str, variables: dict[str, str], cluster: Cluster) -> str:
+    """Run a `notify` command; return an error message, or "" on success."""
     try:
         done = subprocess.run(
             ["/bin/sh", "-c", command],
             cwd=cluster.root,
             env={**os.environ, **variables},
-            input=happened,
+            input=event,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
             errors="replace",
             check=False,
-            timeout=_NOTICE_DEADLINE,
+            timeout=_NOTIFY_TIMEOUT,
         )
     except subprocess.TimeoutExpired:
-        return f"did not end within {_NOTICE_DEADLINE} s"
-    said = "".join(f"\n  {line}" for line in end_of(done.stdout, _TAIL))
-    return f"ended with exit code {done.returncode}{said}" if done.returncode else ""
+        return f"timed out after {_NOTIFY_TIMEOUT} s"
+    output = "".join(f"\n  {line}" for line in end_of(done.stdout, _TAIL))
+    return f"failed with exit code {done.returncode}{output}" if done.returncode else ""

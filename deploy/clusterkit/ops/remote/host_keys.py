@@ -1,4 +1,4 @@
-"""Turns SSH's refusal of a host key into a message that says how to accept the host."""
+"""Explain an SSH host key error, and how to accept the host."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import re
 import shlex
 from typing import Final
 
-#: The next step after any refused host key.
 NEXT_STEP: Final = (
     "verify and accept the host key, then run the command again: docs/howto/hosts.md#ssh-host-keys"
 )

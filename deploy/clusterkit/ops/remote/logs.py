@@ -1,4 +1,4 @@
-"""Shows what the services of every host logged, wherever their host keeps it: the journal or a file."""
+"""Show the logs of the services on all hosts, from the journal or from log files."""
 
 from __future__ import annotations
 
@@ -21,40 +21,39 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds between two looks at the hosts.
-_INTERVAL: Final = 1.0
-#: Most lines of a service that one look fetches while following.
+_POLL_INTERVAL: Final = 1.0
+#: Maximum number of lines per service that one poll fetches when following.
 _BURST: Final = 1_000
 _COLOURS: Final = ("cyan", "magenta", "green", "yellow", "blue", "red")
 
 
 def show(cluster: Cluster, service: str, *, lines: int, follow: bool, console: Console) -> None:
-    """Print the last ``lines`` of each service's log (of ``service`` alone, if given); then go on, if asked.
+    """Print the last ``lines`` of the log of ``service``, or of all services; ``follow`` keeps printing.
 
     Raises:
         BadInputError: no host has a service of that name.
     """
-    found = _checked(_ask(cluster, service, lines), service, console)
+    found = _checked(_fetch(cluster, service, lines), service, console)
     printer = Printer(console)
     printer.show(_logs(cluster, found))
     cursors = _cursors(found)
     while follow:
-        time.sleep(_INTERVAL)
-        found = _ask(cluster, service, _BURST, cursors=cursors).of(playbook.Task.READ_LOGS)
+        time.sleep(_POLL_INTERVAL)
+        found = _fetch(cluster, service, _BURST, cursors=cursors).of(playbook.Task.READ_LOGS)
         printer.show(_logs(cluster, found))
         cursors = {host: cursors.get(host, {}) | new for host, new in _cursors(found).items()}
 
 
 def show_task(cluster: Cluster, task_id: str, service: str, *, entries: int, console: Console) -> None:
-    """Print what all hosts logged of a task, in order and with tracebacks; then what its callers are told.
+    """Print a task's log entries from all hosts in time order, then its state in the result store.
 
-    Of each service (of ``service`` alone, if given) the last ``entries`` are printed.
+    At most ``entries`` entries are printed per service. If ``service`` is given, only its log is searched.
 
     Raises:
         BadInputError: no host has a service of that name.
         ClusterUnreachableError: the result store does not answer.
     """
-    found = _checked(_ask(cluster, service, entries, task_id=task_id), service, console)
+    found = _checked(_fetch(cluster, service, entries, task_id=task_id), service, console)
     logged = [
         (entry["time"], _name(cluster, host, log), entry["lines"])
         for host, result in found.items()
@@ -64,13 +63,15 @@ def show_task(cluster: Cluster, task_id: str, service: str, *, entries: int, con
     Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
     result = session.operator_app(cluster).AsyncResult(task_id)
     if result.state == states.PENDING:
-        told = "nothing yet: it was not sent, waits in a queue, runs, or its result has expired"
+        state = "PENDING (the task was not sent, is queued or running, or its result has expired)"
     else:
-        told = result.state + (f" since {result.date_done:%Y-%m-%d %H:%M:%S} UTC" if result.date_done else "")
-    console.print(f"callers are told: {told}", highlight=False, soft_wrap=True)
+        state = result.state + (
+            f" since {result.date_done:%Y-%m-%d %H:%M:%S} UTC" if result.date_done else ""
+        )
+    console.print(f"task state: {state}", highlight=False, soft_wrap=True)
 
 
-def _ask(
+def _fetch(
     cluster: Cluster,
     service: str,
     lines: int,
@@ -88,16 +89,14 @@ def _ask(
 
 
 def _checked(outcome: playbook.Outcome, service: str, console: Console) -> dict[str, dict[str, Any]]:
-    """Return host -> what its logs have; print of the other hosts why they are not among them.
-
-    Raises:
-        BadInputError: no host has a service of that name.
-    """
+    """Return host -> logs, and print a warning for each host that failed. Reject an unknown ``service``."""
     for failure in outcome.failures:
-        console.print(Text(f"no log of {failure.host}: {failure.said}", style="yellow"), soft_wrap=True)
+        console.print(
+            Text(f"cannot read the logs of {failure.host}: {failure.said}", style="yellow"), soft_wrap=True
+        )
     found = outcome.of(playbook.Task.READ_LOGS)
     slots = {name for result in found.values() for name in result["services"]}
-    # What runs as worker-cpu.b now and then is the service worker-cpu.
+    # worker-cpu.b is the second slot of the service worker-cpu.
     known = sorted({name.partition(".")[0] for name in slots})
     if service and service not in slots.union(known):
         raise BadInputError(
@@ -127,14 +126,14 @@ def _name(cluster: Cluster, host: str, log: dict[str, Any]) -> str:
 
 
 class Printer:
-    """Prints lines behind their service's name, in a colour of its own."""
+    """Prints log lines prefixed with the service name, in one colour per service."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
         self._colours: dict[str, str] = {}
 
     def show(self, logs: Sequence[tuple[str, list[str]]]) -> None:
-        """Print lines, each with the name of what logged them."""
+        """Print ``logs``, given as (service name, lines) pairs."""
         for name, _ in logs:
             self._colours.setdefault(name, _COLOURS[len(self._colours) % len(_COLOURS)])
         width = max(map(len, self._colours), default=0)
@@ -145,7 +144,7 @@ class Printer:
 
 
 def _readable(line: str) -> list[str]:
-    """Return ``line`` as people read it: with ``log_format: json`` it is an object (``base.jsonlog``)."""
+    """Convert an entry written with ``log_format: json`` to text lines; return other lines unchanged."""
     if not line.startswith('{"time"'):
         return [line]
     try:

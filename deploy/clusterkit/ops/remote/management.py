@@ -1,4 +1,4 @@
-"""What the operator asks RabbitMQ's HTTP API."""
+"""Client for RabbitMQ's management HTTP API."""
 
 from __future__ import annotations
 
@@ -17,25 +17,24 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-#: Seconds a question may take.
+#: Default request timeout in seconds.
 _TIMEOUT = 5.0
-#: Seconds that a question has at least, for a time-out of 0 is none.
-_LEAST = 0.01
-#: Seconds that declaring may take: the broker answers when all is on its disks.
-_DECLARING = 120.0
+#: Lower bound in seconds, because a timeout of 0 does not work as one.
+_MIN_TIMEOUT = 0.01
+#: Timeout in seconds for changes: the broker replies only after writing them to disk.
+_WRITE_TIMEOUT = 120.0
 _CHECK_FAILED: Final = httpx.codes.SERVICE_UNAVAILABLE
-#: What ends an alarm, by its kind.
-ENDS_ALARM: Final = {
+ALARM_ADVICE: Final = {
     "memory": "let the workers empty the queues, or give the host more memory",
-    "disk": "free space on the host's disk",
+    "disk": "free up space on the host's disk",
 }
 
 
 @dataclass(frozen=True)
 class Queue:
-    """A queue as the broker counts it; ``ready`` and ``unacknowledged`` are messages.
+    """Statistics of a queue; ``ready`` and ``unacknowledged`` are numbers of messages.
 
-    Those that failed and wait for their next delivery (RabbitMQ 4.3) are ready, too.
+    ``ready`` includes failed messages that are waiting for a delayed redelivery (RabbitMQ 4.3).
     """
 
     name: str
@@ -44,20 +43,20 @@ class Queue:
     unacknowledged: int
     consumers: int
     members: tuple[str, ...] = ()
-    """Broker nodes that hold it; of a quorum queue, its members."""
+    """The broker nodes that have a replica of this quorum queue."""
     held: int = 0
-    """Messages that died and wait in it until the queue for them takes them."""
+    """Number of dead-lettered messages that the dead-letter queue has not accepted yet."""
     counted: bool = True
-    """False while the broker has no figures: for seconds after it was made, or went to another node."""
+    """False while the broker has no statistics: for a few seconds after a declaration or leader change."""
 
     @property
     def messages(self) -> int:
-        """All that would be lost with the queue."""
+        """The number of messages that deleting the queue would lose."""
         return self.ready + self.unacknowledged + self.held
 
     @classmethod
     def from_api(cls, item: dict[str, Any]) -> Self:
-        """Make a queue from an item of ``/api/queues``."""
+        """Create a queue from an item of ``/api/queues``."""
         ready = item.get("messages_ready", 0) + item.get("messages_delayed", 0)
         unacknowledged = item.get("messages_unacknowledged", 0)
         return cls(
@@ -72,14 +71,14 @@ class Queue:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values; figures that the broker does not have are null."""
+        """Return the fields as a JSON-serialisable dict; counts that the broker lacks are null."""
         unknown = {} if self.counted else dict.fromkeys(("ready", "unacknowledged", "consumers", "held"))
         return {**asdict(self), **unknown}
 
 
 @dataclass(frozen=True)
 class Node:
-    """A broker node: ``running`` as its peers see it; alarms hold publishers back."""
+    """A broker node. ``running`` is its state as seen by its peers; an alarm blocks publishers."""
 
     name: str
     running: bool
@@ -89,7 +88,7 @@ class Node:
 
     @classmethod
     def from_api(cls, item: dict[str, Any]) -> Self:
-        """Make a node from an item of ``/api/nodes``; of a node that is down little is known."""
+        """Create a node from an item of ``/api/nodes``, which omits most fields if the node is down."""
         return cls(
             name=item["name"],
             running=item.get("running", False),
@@ -100,26 +99,27 @@ class Node:
 
 
 @dataclass(frozen=True)
-class Holdings:
-    """What a broker holds, and RabbitMQ's version."""
+class Contents:
+    """The queues and definitions on a broker, and its RabbitMQ version."""
 
     version: str
     queues: dict[str, Queue]
     declared: dict[str, list[dict[str, Any]]]
-    """Exchanges, bindings and policies, as definitions have them."""
+    """Exchanges, bindings and policies, in the format of RabbitMQ's definitions."""
 
 
 class Broker:
-    """RabbitMQ's HTTP API as one user, at whichever of ``urls`` answers.
+    """A client of RabbitMQ's HTTP API that fails over between ``urls``.
 
-    ``ca_file`` is the certificate authority of ``https`` addresses.
+    ``ca_file`` is the CA certificate for ``https`` URLs. Requests raise ClusterUnreachableError if they fail
+    on every URL.
     """
 
     def __init__(self, urls: Sequence[str], user: str, password: str, ca_file: str = "") -> None:
         self._urls = list(urls)
-        self._give_up_at: float | None = None
-        #: What nodes were asked all at once, in threads.
-        self._asked: list[Future[httpx.Response]] = []
+        self._deadline: float | None = None
+        #: Requests sent in parallel from threads.
+        self._requests: list[Future[httpx.Response]] = []
         self._client = httpx.Client(
             auth=(user, password),
             timeout=_TIMEOUT,
@@ -131,27 +131,27 @@ class Broker:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the connections, as soon as no thread reads from one.
+        """Close the connections once no thread is reading from them.
 
-        Whatever was opened next would get the number of a socket that was closed under its reader, who would
-        take five bytes from it, as TLS begins to read.
+        Closing earlier would let the next open file reuse the socket's descriptor, and the thread would read
+        five bytes (a TLS record header) from that file.
         """
-        self._close_if_over()
-        for answer in self._asked:
-            answer.add_done_callback(self._close_if_over)
+        self._close_if_idle()
+        for future in self._requests:
+            future.add_done_callback(self._close_if_idle)
 
-    def _close_if_over(self, *_: object) -> None:
-        if all(answer.done() for answer in self._asked):
+    def _close_if_idle(self, *_: object) -> None:
+        if all(future.done() for future in self._requests):
             self._client.close()
 
     @contextlib.contextmanager
     def within(self, seconds: float) -> Iterator[None]:
-        """Give what is asked meanwhile so many seconds, all of it together."""
-        self._give_up_at = time.monotonic() + seconds
+        """Limit all requests made inside the block to ``seconds`` in total."""
+        self._deadline = time.monotonic() + seconds
         try:
             yield
         finally:
-            self._give_up_at = None
+            self._deadline = None
 
     def version(self) -> str:
         """Return RabbitMQ's version."""
@@ -163,44 +163,37 @@ class Broker:
         return {item["name"]: Queue.from_api(item) for item in found}
 
     def nodes(self) -> tuple[Node, ...]:
-        """Return every node of the broker's cluster, as one sees them that is with the majority, if any is.
+        """Return all broker nodes as seen by a node of the majority partition, if there is one.
 
-        A node that is cut off takes all others for down, and with RabbitMQ 4.3 it goes on answering. All are
-        asked at once, for one may hang. What is asked next is asked at the node whose answer this is.
-
-        Raises:
-            ClusterUnreachableError: none answers.
+        An isolated node reports all others as down, and on RabbitMQ 4.3 it keeps replying. All nodes are
+        queried in parallel because one may hang. Later requests go to the node whose reply is returned.
         """
         found: tuple[Node, ...] = ()
-        problems = []
+        errors = []
         pool = ThreadPoolExecutor(len(self._urls))
-        asked = {pool.submit(self._ask_at, url, "GET", "nodes"): url for url in self._urls}
-        self._asked += asked
-        for answer in as_completed(asked):
+        requests = {pool.submit(self._request_at, url, "GET", "nodes"): url for url in self._urls}
+        self._requests += requests
+        for future in as_completed(requests):
             try:
-                found = tuple(Node.from_api(item) for item in answer.result().json())
+                found = tuple(Node.from_api(item) for item in future.result().json())
             except httpx.HTTPError as error:
-                problems.append(f"{asked[answer]}: {error}")
+                errors.append(f"{requests[future]}: {error}")
                 continue
-            self._urls.remove(asked[answer])
-            self._urls.insert(0, asked[answer])
+            self._urls.remove(requests[future])
+            self._urls.insert(0, requests[future])
             if 2 * sum(node.running for node in found) > len(found):
                 break
         pool.shutdown(wait=False)
-        if len(problems) == len(asked):
-            raise _unanswered(problems)
+        if len(errors) == len(requests):
+            raise _unreachable(errors)
         return found
 
     def alarms(self) -> tuple[str, ...]:
-        """Return each alarm, which holds all publishers back: at which node, why, and what ends it."""
+        """Return a message for each memory or disk alarm, with the node, the cause and the fix."""
         return tuple(alarm for node in self._get("nodes") for alarm in _alarms(node))
 
     def members_down(self) -> dict[str, list[str]]:
-        """Return running node -> the quorum queues whose member on it is down at this moment.
-
-        Raises:
-            ClusterUnreachableError: no broker answers.
-        """
+        """Return running node -> the quorum queues whose replica on that node is currently down."""
         running = [node["name"] for node in self.items("nodes", "name", "running") if node.get("running")]
         return quorum_members.members_down(
             self.items("queues/%2F", "name", "members", "online"), running, self._query
@@ -208,68 +201,64 @@ class Broker:
 
     def _query(self, path: str) -> Any:
         try:
-            return self._ask_at(self._urls[0], "GET", path).json()
-        except httpx.HTTPStatusError as error:  # a health check that fails says why in its body
+            return self._request_at(self._urls[0], "GET", path).json()
+        except httpx.HTTPStatusError as error:  # a failed health check has the reason in its body
             return error.response.json() if error.response.status_code == _CHECK_FAILED else None
         except httpx.HTTPError:
             return None
 
-    def holdings(self) -> Holdings:
-        """Return what it holds."""
-        return Holdings(self.version(), self.queues(), self.declared())
+    def contents(self) -> Contents:
+        """Return the broker's version, queues, exchanges, bindings and policies."""
+        return Contents(self.version(), self.queues(), self.declared())
 
     def items(self, path: str, *names: str) -> list[dict[str, Any]]:
-        """Return what the API lists at ``path`` as it says it; of each item only what ``names`` has."""
+        """Return the items that the API lists at ``path``, with only the fields ``names``."""
         found: list[dict[str, Any]] = self._get(path, params={"columns": ",".join(names)})
         return found
 
     def declared(self) -> dict[str, list[dict[str, Any]]]:
-        """Return exchanges, bindings and policies of the virtual host ``/``, as definitions have them."""
+        """Return the exchanges, bindings and policies of the virtual host ``/``, in definitions format."""
         return {section: self._get(f"{section}/%2F") for section in ("exchanges", "bindings", "policies")}
 
     def definitions(self) -> dict[str, Any]:
-        """Return users, rights, policies, exchanges, queues and bindings; only an administrator may."""
+        """Return users, permissions, policies, exchanges, queues and bindings. Requires an administrator."""
         found: dict[str, Any] = self._get("definitions")
         return found
 
     def add_definitions(self, definitions: dict[str, Any]) -> None:
-        """Declare what is in ``definitions`` and not there; only an administrator may.
-
-        Raises:
-            ClusterUnreachableError: no broker answers, or it refuses them.
-        """
-        self._ask("POST", "definitions", json=definitions, timeout=_DECLARING)
+        """Import ``definitions``, declaring the objects that are missing. Requires an administrator."""
+        self._request("POST", "definitions", json=definitions, timeout=_WRITE_TIMEOUT)
 
     def remove_policy(self, name: str) -> None:
-        """Remove a policy that is there; only an administrator may."""
-        self._ask("DELETE", f"policies/%2F/{name}")
+        """Delete an existing policy. Requires an administrator."""
+        self._request("DELETE", f"policies/%2F/{name}")
 
     def remove_user(self, name: str) -> None:
-        """Remove a user that is there, which closes its connections; only an administrator may."""
-        self._ask("DELETE", f"users/{name}", timeout=_DECLARING)
+        """Delete an existing user, which closes its connections. Requires an administrator."""
+        self._request("DELETE", f"users/{name}", timeout=_WRITE_TIMEOUT)
 
     def _get(self, path: str, params: dict[str, str] | None = None) -> Any:
-        return self._ask("GET", path, params=params).json()
+        return self._request("GET", path, params=params).json()
 
-    def _ask(self, method: str, path: str, **options: Any) -> httpx.Response:
-        problems = []
+    def _request(self, method: str, path: str, **options: Any) -> httpx.Response:
+        errors = []
         for url in tuple(self._urls):
             try:
-                return self._ask_at(url, method, path, **options)
+                return self._request_at(url, method, path, **options)
             except httpx.HTTPError as error:
-                problems.append(f"{url}: {error}")
-                self._urls.append(self._urls.pop(0))  # the next question begins where one answers
-        raise _unanswered(problems)
+                errors.append(f"{url}: {error}")
+                self._urls.append(self._urls.pop(0))  # try the failed URL last next time
+        raise _unreachable(errors)
 
-    def _ask_at(self, url: str, method: str, path: str, **options: Any) -> httpx.Response:
-        if self._give_up_at is not None:
-            options["timeout"] = max(self._give_up_at - time.monotonic(), _LEAST)
+    def _request_at(self, url: str, method: str, path: str, **options: Any) -> httpx.Response:
+        if self._deadline is not None:
+            options["timeout"] = max(self._deadline - time.monotonic(), _MIN_TIMEOUT)
         return self._client.request(method, f"{url.rstrip('/')}/api/{path}", **options).raise_for_status()
 
 
-def _unanswered(problems: list[str]) -> ClusterUnreachableError:
+def _unreachable(errors: list[str]) -> ClusterUnreachableError:
     return ClusterUnreachableError(
-        f"RabbitMQ's HTTP API does not answer: {'; '.join(problems)}",
+        f"RabbitMQ's HTTP API does not answer: {'; '.join(errors)}",
         next_step="make cluster-logs SERVICE=rabbitmq",
     )
 
@@ -277,11 +266,11 @@ def _unanswered(problems: list[str]) -> ClusterUnreachableError:
 def _alarms(node: dict[str, Any]) -> Iterator[str]:
     if node.get("disk_free_alarm"):
         free, needed = (node[name] // 10**6 for name in ("disk_free", "disk_free_limit"))
-        yield _alarm(node, "disk", f"{free:,} MB are free, and {needed:,} MB have to be")
+        yield _alarm(node, "disk", f"{free:,} MB are free, and {needed:,} MB are required")
     if node.get("mem_alarm"):
         used, limit = (node[name] // 10**6 for name in ("mem_used", "mem_limit"))
-        yield _alarm(node, "memory", f"{used:,} MB are used, and {limit:,} MB may be")
+        yield _alarm(node, "memory", f"{used:,} MB are used, and the limit is {limit:,} MB")
 
 
 def _alarm(node: dict[str, Any], kind: str, why: str) -> str:
-    return f"{node['name']}: {kind} alarm: {why}\n    {ENDS_ALARM[kind]}; the alarm ends by itself"
+    return f"{node['name']}: {kind} alarm: {why}\n    {ALARM_ADVICE[kind]}; the alarm then clears by itself"

@@ -1,4 +1,4 @@
-"""The metrics of a cluster as Prometheus gets them, and what it needs to get them."""
+"""Read a cluster's Prometheus metrics, and export the configuration to scrape them."""
 
 from __future__ import annotations
 
@@ -24,65 +24,64 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds a monitor has to answer: as long as Prometheus waits.
-_ANSWER: Final = 10.0
-#: For Grafana, and the same for all clusters.
+#: Seconds that a monitor host has to reply; the same as Prometheus' scrape timeout.
+_TIMEOUT: Final = 10.0
+#: The Grafana dashboard, which is the same for all clusters.
 DASHBOARD: Final = "clusterkit-dashboard.json"
 
 
 def expect(cluster: Cluster, store: redis.Redis) -> None:
-    """Have the metrics tell of the worker nodes and the certificates that ``cluster`` should have."""
+    """Store the worker nodes and TLS servers that ``cluster`` should have, for the metrics exporter."""
     cluster = addresses.resolved(cluster)
     servers = certificates.servers(cluster) if cluster.tls else []
     expected = {
         "nodes": {name: node.queues for name, node in cluster.expected_nodes()},
         "servers": [(host, name, cluster.listen_address(host), port) for host, name, port in servers],
     }
-    # A store that is full, or away, keeps nobody from a drain, nor from the `up` that is to help.
+    # A full or unreachable store must not block a drain, or the `up` that would repair it.
     with contextlib.suppress(RedisError):
         store.set(EXPECTED, json.dumps(expected))
 
 
 def login(cluster: Cluster) -> tuple[str, str]:
-    """Return the user who may read the metrics, and the password; with a vault its program is run."""
+    """Return the user name and password of the metrics endpoint. May run the vault's password script."""
     return METRICS_USER, secrets.of(cluster).metrics[METRICS_USER]
 
 
 def read(cluster: Cluster, auth: tuple[str, str]) -> str:
-    """Return the metrics in Prometheus' text form, from the first monitor that answers to this `login`.
+    """Return the metrics in Prometheus' text format from the first monitor host that replies.
 
     Raises:
-        ClusterUnreachableError: none does.
+        ClusterUnreachableError: no monitor host replies.
     """
-    problems = []
+    errors = []
     ca_file = cluster.state_dir / cluster_files.CA_FILE
     verify = ssl.create_default_context(cafile=ca_file) if cluster.tls else False
     for url in urls.metrics(cluster):
         try:
-            answer = httpx.get(url, auth=auth, timeout=_ANSWER, trust_env=False, verify=verify)
-            return answer.raise_for_status().text
+            response = httpx.get(url, auth=auth, timeout=_TIMEOUT, trust_env=False, verify=verify)
+            return response.raise_for_status().text
         except httpx.HTTPError as error:
-            problems.append(f"{url}: {error}")
+            errors.append(f"{url}: {error}")
     raise ClusterUnreachableError(
-        f"no monitor has metrics: {'; '.join(problems)}",
-        next_step=f"{cluster.log_command('metrics', 'flower')} says why",
+        f"cannot read the metrics from any monitor host: {'; '.join(errors)}",
+        next_step=f"check the log with `{cluster.log_command('metrics', 'flower')}`",
     )
 
 
 def export(cluster: Cluster, folder: Path) -> Path:
-    """Write a configuration for Prometheus with the metrics and alerts, and what it names; return its path.
+    """Write a Prometheus configuration with its alert rules and credentials to ``folder``; return its path.
 
-    One file is for a Prometheus that has a configuration: it says where the metrics are, and no more.
-    Another is for Grafana.
+    Also write a file with only the scrape job, for an existing Prometheus, and a Grafana dashboard.
 
     Raises:
         BadInputError: the folder cannot be written.
     """
     name = monitoring.job_name(cluster)
     config, scrape, rules, password, ca_file = (
-        folder / f"{name}.{ending}" for ending in ("yml", "scrape.yml", "rules.yml", "password", "pem")
+        folder / f"{name}.{suffix}" for suffix in ("yml", "scrape.yml", "rules.yml", "password", "pem")
     )
-    first = urls.metrics(cluster)[0]  # each monitor says the same: with two, sums would be double
+    first = urls.metrics(cluster)[0]  # all monitors export the same values, so a second would double sums
     job = monitoring.job(cluster, first, {"password_file": password.name})
     files = {
         password: secrets.of(cluster).metrics[METRICS_USER],
@@ -103,5 +102,5 @@ def export(cluster: Cluster, folder: Path) -> Path:
             path.touch(mode=0o600)
             path.write_text(content, encoding="utf-8")
     except OSError as error:
-        raise BadInputError(f"{folder}: {error.strerror}", next_step="name another folder") from error
+        raise BadInputError(f"{folder}: {error.strerror}", next_step="choose a writable folder") from error
     return config

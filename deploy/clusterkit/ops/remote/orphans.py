@@ -1,4 +1,4 @@
-"""Stops an ``ansible-playbook`` whose command was interrupted or killed, while the lock is still held.
+"""Stop an ``ansible-playbook`` whose command was interrupted or killed, before the lock is released.
 
 ansible-runner starts the playbook in a session of its own that ignores SIGHUP, so it would keep changing
 hosts after the command has died and released the lock. A watchdog process shares the lock and runs this

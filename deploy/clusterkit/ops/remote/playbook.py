@@ -1,4 +1,4 @@
-"""Runs the kit's playbooks through ansible-runner, with live progress and errors a person can use."""
+"""Run the kit's playbooks through ansible-runner, with live progress and readable errors."""
 
 from __future__ import annotations
 
@@ -40,14 +40,13 @@ if TYPE_CHECKING:
 
 #: Python script that runs ansible-playbook.
 _LAUNCHER = Path(__file__).resolve().parents[4] / "ansible" / "bin" / "ansible-playbook"
-#: Runs whose output is kept for a look afterwards.
+#: Number of runs whose output is kept for debugging.
 _RUNS_KEPT = 10
-#: Actions that only steer the playbook: nothing a person waits for.
-_NO_WORK = {"include_role", "include_tasks", "set_fact", "assert", "validate_argument_spec"}
+#: Control-flow actions, which the progress display leaves out.
+_CONTROL_ACTIONS = {"include_role", "include_tasks", "set_fact", "assert", "validate_argument_spec"}
 _FAILED = {"runner_on_failed", "runner_on_unreachable"}
-#: Events after which a host has ended its step.
-_ENDED = {"runner_on_ok", "runner_on_skipped", *_FAILED}
-#: Tells the callback `kept_modules` where hosts keep the code of Ansible's modules.
+_FINISHED = {"runner_on_ok", "runner_on_skipped", *_FAILED}
+#: Environment variable with the directory where hosts cache Ansible's modules (callback `kept_modules`).
 _KEPT_MODULES = "CLUSTERKIT_KEPT_MODULES"
 #: Marks the result of a host whose SSH key was refused.
 _HOST_KEY_REFUSED = "host_key_refused"
@@ -55,12 +54,11 @@ _HOST_KEY_REFUSED = "host_key_refused"
 _TAIL = 40
 #: What Python raises on a full disk. `tempfile` reports the second when it cannot write to any candidate.
 _DISK_FULL = re.compile(r"No space left on device|No usable temporary directory")
-#: What to do about a full disk.
 FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tail` show what uses it"
 
 
 class Task(StrEnum):
-    """Tasks whose results are read here, by their names in the playbooks; a test sees that they are there."""
+    """Names of the Ansible tasks whose results the kit reads. A test checks them against the playbooks."""
 
     ASK_FOR_UNITS = "Query the systemd units"
     CHECK_QUEUES = "Check that the queues of the release's tasks exist"
@@ -82,7 +80,7 @@ class Task(StrEnum):
 
 
 class MissingTasksError(ReleaseError):
-    """The release lacks one of `cluster_required_tasks`; ``tasks`` is what it has, name -> queue."""
+    """The release lacks one of `cluster_required_tasks`; ``tasks`` maps the tasks it has to their queues."""
 
     def __init__(self, message: str, tasks: dict[str, str | None]) -> None:
         super().__init__(message)
@@ -90,7 +88,7 @@ class MissingTasksError(ReleaseError):
 
 
 class PlaybookError(DeployError):
-    """A playbook failed after ``plays`` plays or batches had begun."""
+    """A playbook failed; ``plays`` is the number of plays or `serial` batches that had started."""
 
     def __init__(self, message: str, plays: int, *, next_step: str = "") -> None:
         super().__init__(message, next_step=next_step)
@@ -99,39 +97,31 @@ class PlaybookError(DeployError):
 
 @dataclass
 class Outcome:
-    """What a playbook run left behind: results by task name and host, what failed, and what took how long."""
+    """The results of a playbook run by task name and host, with its failures and task timings."""
 
     results: dict[str, dict[str, dict[str, Any]]] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
     ran: list[Ran] = field(default_factory=list)
     plays: int = 0
-    """Number of plays that began before the first failure; each `serial` batch counts as one."""
+    """Number of plays that started before the first failure; each `serial` batch counts as one."""
 
     def all(self) -> list[dict[str, Any]]:
         """Return every result of every task on every host."""
         return [result for by_host in self.results.values() for result in by_host.values()]
 
     def changed_hosts(self) -> tuple[str, ...]:
-        """Return the hosts on which something was changed."""
-        return tuple(
-            sorted(
-                {
-                    host
-                    for by_host in self.results.values()
-                    for host, result in by_host.items()
-                    if result.get("changed")
-                }
-            )
-        )
+        """Return the hosts on which a task reported a change."""
+        results = (item for by_host in self.results.values() for item in by_host.items())
+        return tuple(sorted({host for host, result in results if result.get("changed")}))
 
     def manifest(self) -> dict[str, Any]:
-        """Return what the release has to offer that was installed, or found installed."""
+        """Return the manifest of the release that the playbook installed or found installed."""
         found = next(iter(self.of(Task.INSTALL_RELEASE).values()))
         manifest: dict[str, Any] = found["manifest"]
         return manifest
 
     def of(self, task: Task) -> dict[str, dict[str, Any]]:
-        """Return the results of ``task``, host -> result; none of hosts that skipped it."""
+        """Return host -> result of ``task``, leaving out hosts that skipped it."""
         return self.results.get(task, {})
 
     def retried(self, hosts: list[str], again: Outcome) -> Outcome:
@@ -166,7 +156,7 @@ class Failure:
 
     @property
     def said(self) -> str:
-        """What the task said of it."""
+        """The failure message, followed by the last lines of the task's output."""
         if self.disk_full:
             return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
         lines = [str(self.result.get("msg") or "failed")]
@@ -175,25 +165,25 @@ class Failure:
         return "\n".join(lines)
 
 
-def told_once(failures: list[Failure]) -> list[Failure]:
-    """Return ``failures`` without those that another one repeats.
+def deduplicate(failures: list[Failure]) -> list[Failure]:
+    """Return ``failures`` without repetitions.
 
-    Who rescues a task and fails then begins with what the task said. Several hosts may fail alike, but for
-    numbers such as times: they become one failure.
+    A failure is dropped if a later one on the same host starts with its message, as a `rescue` block's does.
+    Failures on several hosts that differ only in host names and numbers, such as times, are merged.
     """
-    told: dict[tuple[str, str], Failure] = {}
+    unique: dict[tuple[str, str], Failure] = {}
     for number, failure in enumerate(failures):
         later = (one for one in failures[number + 1 :] if one.host == failure.host)
         if any(one.said.startswith(failure.said) for one in later):
             continue
         key = (failure.task, re.sub(r"[0-9]+", "", failure.said.replace(failure.host, "")))
-        known = told.get(key)
-        told[key] = replace(known, host=f"{known.host}, {failure.host}") if known else failure
-    return list(told.values())
+        known = unique.get(key)
+        unique[key] = replace(known, host=f"{known.host}, {failure.host}") if known else failure
+    return list(unique.values())
 
 
 def phases(cluster: Cluster, playbook: str) -> list[str]:
-    """Return the names of a playbook's plays, those of imported ones too: they are its phases."""
+    """Return the names of a playbook's plays, including imported ones, for use as progress phases."""
     names: list[str] = []
     for play in yaml.safe_load(_path(cluster, playbook).read_text(encoding="utf-8")):
         imported = play.get("ansible.builtin.import_playbook")
@@ -209,21 +199,21 @@ def run(
     *,
     partial: bool = False,
 ) -> Outcome:
-    """Run ``playbook`` (a name without ending) on the cluster's hosts with ``variables``.
+    """Run ``playbook`` (a file name without `.yml`) on the cluster's hosts with ``variables``.
 
-    With ``partial``, hosts that fail or cannot be reached are in the outcome's ``failures`` and no error.
+    With ``partial``, failed and unreachable hosts are returned in the outcome's ``failures``, not raised.
 
     Raises:
         InterruptedByUserError: Ctrl-C.
         PreflightError: a check before any change found problems, or a host belongs to another checkout.
-        ReleaseError: the release's app cannot be imported, or has tasks for queues that are not there.
+        ReleaseError: the release's app cannot be imported, or routes tasks to queues that do not exist.
         PlaybookError: another task failed; the message has its output.
     """
     if not partial:
         _check_hosts(cluster, playbook, variables)
-    given: Future[str] = Future()
-    given.set_result(json.dumps(variables))
-    return _run(cluster, playbook, given, progress, partial=partial)
+    pending: Future[str] = Future()
+    pending.set_result(json.dumps(variables))
+    return _run(cluster, playbook, pending, progress, partial=partial)
 
 
 @contextlib.contextmanager
@@ -234,28 +224,28 @@ def preloaded(
 
     Ansible takes about a second to load. It then waits for its variables, and without them it does nothing.
     """
-    given: Future[str] = Future()
+    pending: Future[str] = Future()
     interrupted = threading.Event()
 
-    def go(variables: dict[str, Any]) -> Outcome:
+    def start(variables: dict[str, Any]) -> Outcome:
         _check_hosts(cluster, playbook, variables)
         in_main = threading.current_thread() is threading.main_thread()
         numbers = (signal.SIGINT, signal.SIGTERM) if in_main else ()
         handlers = {number: signal.signal(number, lambda *_: interrupted.set()) for number in numbers}
         try:
-            given.set_result(json.dumps(variables))
+            pending.set_result(json.dumps(variables))
             return running.result()
         finally:
             for number, handler in handlers.items():
                 signal.signal(number, handler)
 
-    work = functools.partial(_run, cluster, playbook, given, progress, canceled=interrupted.is_set)
+    call = functools.partial(_run, cluster, playbook, pending, progress, canceled=interrupted.is_set)
     with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(contextvars.copy_context().run, work)  # the context has the cluster's lock
+        running = pool.submit(contextvars.copy_context().run, call)  # the context has the cluster's lock
         try:
-            yield go
+            yield start
         finally:
-            given.cancel()
+            pending.cancel()
 
 
 def _check_hosts(cluster: Cluster, playbook: str, variables: dict[str, Any]) -> None:
@@ -273,13 +263,13 @@ def _run(  # noqa: PLR0913 - options by name
     partial: bool = False,
     canceled: Callable[[], bool] | None = None,
 ) -> Outcome:
-    """Do what :func:`run` does. Without ``canceled``, ansible-runner handles SIGINT and SIGTERM itself."""
-    import ansible_runner  # noqa: PLC0415 - a third of a second that other commands need not wait for
+    """Run a playbook. Without ``canceled``, ansible-runner handles SIGINT and SIGTERM itself."""
+    import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
 
-    outcome, mark = Outcome(), uuid.uuid4().hex
+    outcome, run_id = Outcome(), uuid.uuid4().hex
     listener = _Listener(cluster, outcome, progress)
     work = cluster.state_dir / "ansible"
-    artifacts = work / "artifacts" / mark
+    artifacts = work / "artifacts" / run_id
     artifacts.mkdir(mode=0o700, parents=True)
     command = [str(_LAUNCHER), str(_path(cluster, playbook))]
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
@@ -287,11 +277,11 @@ def _run(  # noqa: PLR0913 - options by name
         with orphans.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
             runner = ansible_runner.run(
                 private_data_dir=str(work),
-                ident=mark,
+                ident=run_id,
                 binary=sys.executable,
                 inventory=str(cluster.directory),
                 cmdline=shlex.join([*command, "--extra-vars", f"@{pipe}"]),
-                envvars={**_environment(cluster), orphans.RUN: mark},
+                envvars={**_environment(cluster), orphans.RUN: run_id},
                 event_handler=listener.handle,
                 cancel_callback=canceled,
                 # Just before the playbook starts, ansible-runner writes the whole environment to this file.
@@ -301,18 +291,18 @@ def _run(  # noqa: PLR0913 - options by name
                 suppress_env_files=True,
                 quiet=True,
             )
-            if runner.status == "canceled":  # Ctrl-C, which ansible-runner takes and ends the playbook for
+            if runner.status == "canceled":  # ansible-runner caught Ctrl-C and stopped the playbook
                 raise InterruptedByUserError(
                     f"interrupted in the middle of {playbook}",
-                    next_step="running it again goes on where it stopped",
+                    next_step="run the command again to resume",
                 )
     finally:
         # Left by a killed command of an earlier version: its variables, and its environment.
         for left in (*work.glob("variables-*.json"), *work.glob("artifacts/*/command")):
             left.unlink(missing_ok=True)
-        _forget_old_runs(work)
+        _prune_artifacts(work)
         lock.note(outcome.changed_hosts())
-        # ansible-runner puts its own in their place for good: Ctrl-C would do nothing any more.
+        # ansible-runner never restores the signal handlers, so Ctrl-C would stop working.
         if threading.current_thread() is threading.main_thread():
             for number, handler in handlers.items():
                 signal.signal(number, handler)
@@ -352,15 +342,15 @@ def _piped(path: Path, variables: Future[str]) -> Iterator[Path]:
             os.close(reader)
 
 
-def _forget_old_runs(work: Path) -> None:
-    """Remove the output of all runs but the last ones that have ended.
+def _prune_artifacts(work: Path) -> None:
+    """Delete the artifacts of all finished runs except the newest.
 
-    ansible-runner would also take them from one that is under way, which then fails: an `up` can take longer
-    than ten looks at the cluster.
+    ansible-runner's own rotation would also delete those of a run in progress and make it fail: one `up`
+    can outlast ten status queries.
     """
-    with contextlib.suppress(FileNotFoundError):  # another command is at it, too
-        ended = sorted(work.glob("artifacts/*/rc"), key=lambda path: path.stat().st_mtime)
-        for path in ended[:-_RUNS_KEPT]:
+    with contextlib.suppress(FileNotFoundError):  # another command is pruning too
+        finished = sorted(work.glob("artifacts/*/rc"), key=lambda path: path.stat().st_mtime)
+        for path in finished[:-_RUNS_KEPT]:
             shutil.rmtree(path.parent)
 
 
@@ -378,8 +368,8 @@ def _environment(cluster: Cluster) -> dict[str, str]:
         "ANSIBLE_HOST_KEY_CHECKING": "True",
         "ANSIBLE_SSH_HOST_KEY_CHECKING": "True",
         "PATH": path,
-        # Many images set these two. With one Python reads each module that Ansible hands it byte by byte, and
-        # with the other it compiles the module anew for each task on this machine.
+        # Many images set these two. The first makes Python read each Ansible module byte by byte; the
+        # second makes it recompile the module for each local task.
         "PYTHONUNBUFFERED": "",
         "PYTHONDONTWRITEBYTECODE": "",
         # ansible-runner silently replaces a result of more than 700,000 characters, such as a log, with {}.
@@ -391,14 +381,14 @@ def _environment(cluster: Cluster) -> dict[str, str]:
 
 
 class _Listener:
-    """Hears what ansible-runner tells: keeps it in the outcome, and passes it on to who watches."""
+    """Records ansible-runner's events in an outcome and forwards them to the progress display."""
 
     def __init__(self, cluster: Cluster, outcome: Outcome, progress: Progress | None) -> None:
         self._cluster = cluster
         self._outcome = outcome
         self._progress = progress
-        self._ending: dict[str, str] = {}
-        """What the next step waits for that stops services, by host."""
+        self._stop_hints: dict[str, str] = {}
+        """Host -> progress hint for its next task that stops services."""
 
     def handle(self, event: dict[str, Any]) -> bool:
         """Record an event. Return False, so that ansible-runner does not store it: it may hold secrets."""
@@ -424,21 +414,21 @@ class _Listener:
         if kind == "playbook_on_play_start":
             progress.start(data["name"])
         elif kind == "runner_on_start":
-            progress.begin(host, task, self._ending.get(host, "") if action in stopping.ACTIONS else "")
-        elif kind in _ENDED:
+            progress.begin(host, task, self._stop_hints.get(host, "") if action in stopping.ACTIONS else "")
+        elif kind in _FINISHED:
             progress.end(host)
             if action in stopping.ACTIONS and kind != "runner_on_skipped":
-                self._ending.pop(host, None)  # it was for this step
+                self._stop_hints.pop(host, None)  # a hint applies to one task only
         if kind == "runner_on_ok":
             facts = data["res"].get("ansible_facts") or {}
             if stopping.FACT in facts:
-                self._ending[host] = stopping.hint(self._cluster, facts[stopping.FACT])
-            if action not in _NO_WORK:
+                self._stop_hints[host] = stopping.hint(self._cluster, facts[stopping.FACT])
+            if action not in _CONTROL_ACTIONS:
                 progress.done(f"{host}: {task}", changed=bool(data["res"].get("changed")))
 
 
 def _secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
-    """Return the app's secrets that a playbook has got: a traceback of the app may have them in it."""
+    """Return the values of the app's secrets in ``variables``, so that they can be redacted from errors."""
     names = {
         name
         for secrets in (cluster.secrets, *(node.secrets for node in cluster.worker_nodes))
@@ -475,21 +465,21 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         problems += [f"{failure.host}: {failure.said}" for failure in outcome.failures if failure.disk_full]
     if problems:
         return PreflightError(
-            "nothing was changed; to be mended first:",
+            "nothing was changed; fix these problems first:",
             problems,
-            next_step="mend them and run the command again",
+            next_step="fix them and run the command again",
         )
     if any(failure.result.get("import_failed") for failure in outcome.failures):
         return ReleaseError(
-            "the app cannot be used, so nothing was switched to it:\n"
+            "the app failed to load, so the release was not activated:\n"
             + redacted(str(outcome.failures[0]), secrets),
             next_step=routes.CORRECT_APP,
         )
     if refusal := _refused_manifest(cluster, outcome):
         return refusal
     return PlaybookError(
-        redacted("\n".join(map(str, told_once(outcome.failures))), secrets),
+        redacted("\n".join(map(str, deduplicate(outcome.failures))), secrets),
         outcome.plays,
-        next_step="running it again goes on where it stopped;"
-        f" {cluster.make('cluster-logs')} shows the services' logs",
+        next_step="run the command again to resume;"
+        f" to see the services' logs, run `{cluster.make('cluster-logs')}`",
     )

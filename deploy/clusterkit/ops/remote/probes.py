@@ -1,7 +1,7 @@
-"""Proves that a cluster works: a task through every queue of every worker node, and back.
+"""Check that a cluster works by sending a probe task through every queue to every worker node.
 
-Behind a backlog or long tasks a probe may wait for hours, and just then somebody adds a host. So for a
-deployment it is proof enough that a node is seen to run the app's own tasks.
+Behind a backlog or long tasks a probe can wait for hours, which is exactly when hosts get added. So a
+deployment also accepts a node that is seen running the app's own tasks.
 """
 
 from __future__ import annotations
@@ -25,23 +25,22 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds until probes that were not enough are followed by more.
-_ROUND = 1.0
+_RESEND_INTERVAL = 1.0
 _POLL_INTERVAL = 0.05
-#: Seconds between two looks at what nodes report: each that runs has written a report in between.
-_LOOK = 1.5 * counters.INTERVAL
+#: Long enough for every running node to write a new report between two checks.
+_REPORT_CHECK_INTERVAL = 1.5 * counters.INTERVAL
 
 Report = Callable[[str], None]
 
 
 @dataclass
 class Probes:
-    """Which worker nodes answered: queue -> node -> milliseconds from sending to result."""
+    """The result of probing; ``answers`` is queue -> node -> round-trip time in milliseconds."""
 
     answers: dict[str, dict[str, float]]
     missing: dict[str, list[str]] = field(default_factory=dict)
     busy: dict[str, list[str]] = field(default_factory=dict)
-    """Queue -> nodes that did not answer, because they run other tasks."""
+    """Queue -> nodes that did not answer because they are busy with other tasks."""
 
     @property
     def complete(self) -> bool:
@@ -68,29 +67,29 @@ def probe(  # noqa: PLR0913 - options by name
 ) -> Probes:
     """Send probe tasks to every queue until each of its worker nodes has answered, or ``deadline`` s passed.
 
-    The broker gives a queue's messages to its consumers in turn, so a few probes reach every node; more
-    are sent every second to the queues that are not through. Those in ``but`` are left out. With
-    ``busy_will_do`` nobody waits for a node that other tasks keep from its probes.
+    The broker delivers round-robin, so a few probes reach every node; more are sent each second to queues
+    with nodes still missing. Queues in ``but`` are skipped. With ``busy_will_do``, nodes that are busy with
+    other tasks are not waited for.
     """
     run = _Run(app, cluster, but)
-    give_up_at = time.monotonic() + deadline
-    next_round = next_look = 0.0
-    total = run.left()
-    while run.left() and time.monotonic() < give_up_at:
+    expires = time.monotonic() + deadline
+    next_round = next_check = 0.0
+    total = run.remaining()
+    while run.remaining() and time.monotonic() < expires:
         if time.monotonic() >= next_round:
             run.send()
-            next_round = time.monotonic() + _ROUND
-            report(f"{total - run.left()} of {total} answered")
+            next_round = time.monotonic() + _RESEND_INTERVAL
+            report(f"{total - run.remaining()} of {total} answered")
         run.gather()
-        if busy_will_do and time.monotonic() >= next_look:
-            run.look()
-            next_look = time.monotonic() + _LOOK
+        if busy_will_do and time.monotonic() >= next_check:
+            run.skip_busy_nodes()
+            next_check = time.monotonic() + _REPORT_CHECK_INTERVAL
         time.sleep(_POLL_INTERVAL)
-    return run.end()
+    return run.finish()
 
 
 class _Run:
-    """Probes on their way, and the nodes that are still waited for."""
+    """The probes in flight, and the nodes that have not answered yet."""
 
     def __init__(self, app: Celery, cluster: Cluster, but: Collection[str]) -> None:
         self._app = app
@@ -102,10 +101,10 @@ class _Run:
         self._found = Probes({queue: {} for queue in self._missing})
         self._sent: dict[AsyncResult, tuple[str, float]] = {}
         self._full: set[str] = set()
-        #: By Celery's name: when a node had last reported at the last look, and what.
+        #: Celery node name -> time and content of its report at the last check.
         self._seen: dict[str, tuple[float, counters.Report]] = {}
 
-    def left(self) -> int:
+    def remaining(self) -> int:
         return sum(map(len, self._missing.values()))
 
     def send(self) -> None:
@@ -129,28 +128,29 @@ class _Run:
                 self._missing[queue].discard(node)
             result.forget()
 
-    def look(self) -> None:
-        """Wait no more for the nodes that have been at other tasks since the last look."""
+    def skip_busy_nodes(self) -> None:
+        """Stop waiting for nodes that have been busy with other tasks since the last check."""
         store = self._app.backend.client
         written = {name.decode(): at for name, at in store.zrange(counters.INDEX, 0, -1, withscores=True)}
         before, self._seen = (
             self._seen,
             {name: (written.get(name, 0), one) for name, one in counters.read(store).items()},
         )
-        backlogs = self._full | {queue for queue, at in self._sent.values() if time.monotonic() - at >= _LOOK}
-        self._full.clear()  # it may have room by now
+        backlogs = self._full | {
+            queue for queue, at in self._sent.values() if time.monotonic() - at >= _REPORT_CHECK_INTERVAL
+        }
+        self._full.clear()  # a full queue may accept messages again by now
         for name in before.keys() & self._seen.keys():
             (then, earlier), (now, report), node = before[name], self._seen[name], logical(name)
-            for queue in (
-                report.queues if now > then else ()
-            ):  # the report of one that hangs stays for a while
-                if node in self._missing.get(queue, ()) and is_busy(
-                    earlier, report, backlog=queue in backlogs
-                ):
+            if now <= then:  # a hung node's last report stays in the store for a while
+                continue
+            for queue in report.queues:
+                waiting = node in self._missing.get(queue, ())
+                if waiting and is_busy(earlier, report, backlog=queue in backlogs):
                     self._missing[queue].remove(node)
                     self._found.busy.setdefault(queue, []).append(node)
 
-    def end(self) -> Probes:
+    def finish(self) -> Probes:
         for result in self._sent:
             result.forget()
         self._found.missing = {queue: sorted(nodes) for queue, nodes in self._missing.items() if nodes}
@@ -158,7 +158,7 @@ class _Run:
 
 
 def is_busy(before: counters.Report, now: counters.Report, *, backlog: bool) -> bool:
-    """Return whether a node works off a ``backlog``, or other tasks than probes have all of its slots."""
+    """Return whether a node is working through a ``backlog``, or non-probe tasks fill all of its slots."""
     earlier, tasks = ([one for name, one in each.tasks.items() if name != PROBE] for each in (before, now))
     started = sum(one.started for one in tasks)
     if backlog and started > sum(one.started for one in earlier):

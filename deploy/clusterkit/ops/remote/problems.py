@@ -1,4 +1,4 @@
-"""What is wrong with brokers, worker nodes and services, each with what to type next."""
+"""Detect problems with brokers, worker nodes, services and hosts, and give the next step for each."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import topology
-from clusterkit.ops.remote.management import ENDS_ALARM
+from clusterkit.ops.remote.management import ALARM_ADVICE
+from clusterkit.ops.remote.models import NO_ANSWER, RETIRING, TIMED_OUT, UNREACHABLE, UNRESPONSIVE
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import lock, releases
 
@@ -16,37 +17,29 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster, Group
     from clusterkit.ops.remote.management import Node
+    from clusterkit.ops.remote.models import NodeStatus, ServiceStatus
     from clusterkit.ops.remote.probes import Probes
-    from clusterkit.ops.remote.status import NodeStatus, ServiceStatus
     from clusterkit.runtime.errors import ClusterUnreachableError
     from clusterkit.runtime.outbox.backlog import Backlog
 
-#: The state of a service that was replaced and finishes what it has (role service).
-RETIRING: Final = "retiring"
-#: The states of a host whose services are unknown: the connection failed, or the query timed out.
-UNREACHABLE: Final = "unreachable"
-TIMED_OUT: Final = "no answer in time"
-NO_ANSWER: Final = (UNREACHABLE, TIMED_OUT)
-#: The problem of a worker node that answers no control command.
-SILENT: Final = "does not answer"
-#: What runs on every host of a group. Worker nodes that are missing do not answer, which the status tells.
-OF_GROUP: Final[dict[Group, str]] = {
+#: The service that runs on every host of a group. A missing worker node is reported as unresponsive instead.
+GROUP_SERVICES: Final[dict[Group, str]] = {
     "brokers": "rabbitmq",
     "results": "valkey",
     "schedulers": "scheduler",
     "monitors": "flower",
 }
-#: Who is silent may be busy.
-_IF_IT_STAYS: Final = "if it stays so for more than a minute"
-#: Seconds after which a task should have left the outbox: a relay that died is followed after 15.
-_OLD: Final = 60
-#: Seconds that a host's clock may differ, as before a deployment (ansible/playbooks/preflight.yml).
+#: An unresponsive component may only be busy.
+_IF_PERSISTENT: Final = "if this lasts more than a minute"
+#: Seconds that a task may wait in the outbox. A standby relay takes over after 15 s.
+_MAX_OUTBOX_AGE: Final = 60
+#: Allowed clock offset in seconds; the same as in ansible/playbooks/preflight.yml.
 _CLOCK_TOLERANCE: Final = 30
 
 
 @dataclass(frozen=True)
 class Problem:
-    """What is wrong, and what helps: nobody reads one without the other."""
+    """A problem and the step that the operator should take next."""
 
     what: str
     next_step: str
@@ -56,35 +49,36 @@ class Problem:
 
 
 def up(cluster: Cluster) -> str:
-    """Return the command that starts what is down and declares what is missing."""
+    """Return the command that starts stopped services and declares missing queues."""
     return "make compose-up" if cluster.service_backend == "compose" else cluster.make("cluster-up")
 
 
-def _anew(cluster: Cluster) -> str:
+def _restart_cluster(cluster: Cluster) -> str:
     down = "make compose-down" if cluster.service_backend == "compose" else cluster.make("cluster-down")
-    return f"{down}, then {up(cluster)}; messages and results stay"
+    return f"run `{down}`, then `{up(cluster)}` (messages and results are kept)"
 
 
 def restart(cluster: Cluster, *services: str) -> str:
-    """Return the commands that help when ``services`` run and do not work."""
+    """Return advice for ``services`` that are running but not working: check the log, then restart."""
     if cluster.service_backend == "compose":
-        return _anew(cluster)
+        return _restart_cluster(cluster)
     logs = cluster.make("cluster-logs", SERVICE=services[0])
-    return f"{logs} says why, {cluster.make('cluster-restart', SERVICE=' '.join(services))} helps"
+    command = cluster.make("cluster-restart", SERVICE=" ".join(services))
+    return f"check the log with `{logs}`, then restart with `{command}`"
 
 
 def restart_broker(cluster: Cluster, node: str = "") -> str:
-    """Return the command that restarts the broker node with the Erlang name ``node``, or all of them."""
+    """Return advice to restart the broker node with the Erlang name ``node``, or all nodes if it is empty."""
     if cluster.service_backend == "compose":
-        return _anew(cluster)
+        return _restart_cluster(cluster)
     if not node:
-        return cluster.make("broker-restart")
+        return f"run `{cluster.make('broker-restart')}`"
     hosts = [member["name"] for member in topology.members(cluster) if member["node"] == node]
-    return cluster.make("broker-restart", HOST=hosts[0]) if hosts else up(cluster)
+    return f"run `{cluster.make('broker-restart', HOST=hosts[0]) if hosts else up(cluster)}`"
 
 
 def of_missing(cluster: Cluster, probes: Probes) -> str:
-    """Return what helps when worker nodes did not answer ``probes``; to control commands they may answer."""
+    """Return advice for the worker nodes that did not run their probe tasks."""
     names = {node.partition("@")[0] for nodes in probes.missing.values() for node in nodes}
     return restart(cluster, *(f"worker-{name}" for name in sorted(names)))
 
@@ -92,7 +86,7 @@ def of_missing(cluster: Cluster, probes: Probes) -> str:
 def of_brokers(
     cluster: Cluster, brokers: tuple[Node, ...], services: tuple[ServiceStatus, ...] = ()
 ) -> list[Problem]:
-    """Return what is wrong with the broker's nodes, as the larger part of them sees it."""
+    """Return the broker's problems: alarms, stopped or partitioned nodes, and a wrong number of nodes."""
     members = topology.members(cluster)
     hosts = {member["node"]: member["name"] for member in members}
     up_on = {one.host for one in services if (one.name, one.state) == ("rabbitmq", "running")}
@@ -103,87 +97,89 @@ def of_brokers(
     ]
     if len(brokers) != len(members):
         names = ", ".join(node.name for node in brokers)
-        what = f"the broker has {len(brokers)} nodes ({names}), the inventory {len(members)}"
-        helps = f"{up(cluster)} has the others join"
+        what = f"the broker has {len(brokers)} nodes ({names}), but the inventory has {len(members)}"
+        advice = f"run `{up(cluster)}` to join the missing nodes"
         if len(brokers) > len(members):
             gone = next(node.name for node in brokers if node.name not in hosts)
-            # Not up to the first dot: a host's own name may have some.
+            # Do not split at the first dot: the host name may contain dots.
             host = gone.partition("@")[2].removesuffix(cluster.internal_name(""))
-            helps = cluster.make("broker-remove", HOST=host)
-        problems.append(Problem(what, helps))
+            advice = cluster.make("broker-remove", HOST=host)
+        problems.append(Problem(what, advice))
     return problems
 
 
 def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -> list[Problem]:
     alarms = [kind for kind, on in (("memory", node.memory_alarm), ("disk", node.disk_alarm)) if on]
     problems = [
-        Problem(f"the broker holds publishers back: {node.name}: {kind} alarm", ENDS_ALARM[kind])
+        Problem(f"the broker is blocking publishers: {node.name}: {kind} alarm", ALARM_ADVICE[kind])
         for kind in alarms
     ]
     if not node.running and alive:
         problems.append(
             Problem(
-                f"broker node {node.name} runs, but the others do not see it, and it takes no clients",
-                "it comes back by itself when it has started and they reach each other: look at the network",
+                f"broker node {node.name} is running, but its peers cannot see it and it refuses clients",
+                "check the network between the brokers; the node rejoins once it is up and reaches them",
             )
         )
     elif not node.running:
-        lost = f"; if its host is lost: {cluster.make('broker-replace', HOST=host)}" if host else ""
+        lost = f"; if its host is lost, run `{cluster.make('broker-replace', HOST=host)}`" if host else ""
         problems.append(
             Problem(
                 f"broker node {node.name} is down, or cut off from the others",
-                f"{up(cluster)} starts it{lost}",
+                f"start it with `{up(cluster)}`{lost}",
             )
         )
     elif node.partitioned_from:
         problems.append(
             Problem(
-                f"broker node {node.name} saw a partition from {', '.join(node.partitioned_from)}",
-                "it comes back when they reach each other: look at the network",
+                f"broker node {node.name} reports a partition from {', '.join(node.partitioned_from)}",
+                "check the network between the brokers; the node rejoins once it reaches them",
             )
         )
     return problems
 
 
 def of_node(cluster: Cluster, node: NodeStatus) -> Problem:
-    """Return the problem of a worker node that has one."""
-    helps = restart(cluster, f"worker-{node.name.partition('@')[0]}")
-    if node.problem == SILENT:
-        helps = f"{_IF_IT_STAYS}: {helps}"
+    """Return ``node.problem`` with its next step."""
+    advice = restart(cluster, f"worker-{node.name.partition('@')[0]}")
+    if node.problem == UNRESPONSIVE:
+        advice = f"{_IF_PERSISTENT}, {advice}"
     else:
-        helps = f"{up(cluster)} if the inventory changed; if not: {helps}"
-    return Problem(f"worker node {node.name}: {node.problem}", helps)
+        advice = f"if the inventory changed, run `{up(cluster)}`; otherwise {advice}"
+    return Problem(f"worker node {node.name}: {node.problem}", advice)
 
 
 def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Problem]:
-    """Return a problem per service that does not run."""
+    """Return a problem for each service that is neither running nor retiring."""
     return [
-        Problem(f"service {service.name} on {service.host}: {service.state}", _start(cluster, service))
+        Problem(
+            f"service {service.name} on {service.host}: {service.state}", _service_advice(cluster, service)
+        )
         for service in services
         if service.state not in {"running", RETIRING}
     ]
 
 
-def _start(cluster: Cluster, service: ServiceStatus) -> str:
+def _service_advice(cluster: Cluster, service: ServiceStatus) -> str:
     if service.state == TIMED_OUT:
         return "the host or this machine is overloaded, or the host hangs; check their load and try again"
     if service.state == UNREACHABLE:
-        return f"{cluster.make('cluster-preflight')} says why"
+        return f"run `{cluster.make('cluster-preflight')}` to find the cause"
     if cluster.service_backend == "compose" or service.state == "missing":
         return up(cluster)
-    name = service.name.partition(".")[0]
-    return f"{cluster.make('cluster-logs', SERVICE=name)} says why, {up(cluster)} starts it"
+    logs = cluster.make("cluster-logs", SERVICE=service.name.partition(".")[0])
+    return f"check the log with `{logs}`, then start the service with `{up(cluster)}`"
 
 
 def of_clocks(clocks: dict[str, int]) -> list[Problem]:
-    """Return a problem per host whose clock is too many seconds ahead, or behind when negative."""
+    """Return a problem for each host whose clock is off by more than 30 s; ``clocks`` has the offsets."""
     return [
         Problem(
-            f"the clock of {host} is {abs(ahead)} s {'ahead' if ahead > 0 else 'behind'}",
-            "set it, and keep it right: apt-get install systemd-timesyncd (or chrony)",
+            f"the clock of {host} is {abs(offset)} s {'ahead' if offset > 0 else 'behind'}",
+            "synchronise it with NTP: apt-get install systemd-timesyncd (or chrony)",
         )
-        for host, ahead in clocks.items()
-        if abs(ahead) > _CLOCK_TOLERANCE
+        for host, offset in clocks.items()
+        if abs(offset) > _CLOCK_TOLERANCE
     ]
 
 
@@ -196,73 +192,77 @@ def of_disks(full: dict[tuple[str, str], int]) -> list[Problem]:
 
 
 def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
-    """Return a problem per reason for which the inventory's collector takes no logs of hosts."""
+    """Return a problem for each distinct log shipping error; ``unsent`` maps hosts to their error."""
     hosts = defaultdict(list)
     for host, why in unsent.items():
         hosts[why].append(host)
     logs = cluster.make("cluster-logs", SERVICE="logs")
-    helps = f"look at `logs:` in the inventory, and at the collector; {logs} says more"
+    advice = f"check the collector and `logs:` in the inventory; for details, run `{logs}`"
     return [
-        Problem(f"{', '.join(names)}: the collector {cluster.logs} {why}", helps)
+        Problem(f"{', '.join(names)}: the collector {cluster.logs} {why}", advice)
         for why, names in hosts.items()
     ]
 
 
 def of_dev(source: str) -> list[Problem]:
-    """Return a remark if `make dev` runs the app from the folder ``source``; empty means that it does not."""
+    """Return a remark that `make dev` is running the app from the folder ``source``, unless it is empty."""
     what = f"make dev runs the worker nodes and the scheduler from {source}"
-    return [Problem(what, "its terminal shows their errors, and Ctrl-C there ends it")] if source else []
+    return [Problem(what, "see its terminal for errors, and press Ctrl-C there to stop it")] if source else []
 
 
-def of_silence(
+def of_unreachable(
     cluster: Cluster, services: tuple[ServiceStatus, ...], errors: Mapping[Group, ClusterUnreachableError]
 ) -> list[Problem]:
-    """Return what is wrong when `brokers` or `results` do not answer; ``errors`` say how they did not."""
-    return [Problem(str(error), _wake(cluster, services, group)) for group, error in errors.items()]
+    """Return a problem for each host group in ``errors`` (`brokers`, `results`) that is unreachable."""
+    return [
+        Problem(str(error), _unreachable_advice(cluster, services, group)) for group, error in errors.items()
+    ]
 
 
-def _wake(cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group) -> str:
+def _unreachable_advice(cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group) -> str:
     own = tuple(
         one
         for one in services
         if one.host in cluster.group(group)
-        # With Compose a server is a host of its own, and has that name.
-        and (one.name.startswith(OF_GROUP[group]) or one.name == one.host or one.state in NO_ANSWER)
+        # With Compose, each server is a host of the same name.
+        and (one.name.startswith(GROUP_SERVICES[group]) or one.name == one.host or one.state in NO_ANSWER)
     )
-    # `up` starts what is down and leaves alone what runs; a server that hangs is restarted by nothing else.
+    # `up` starts stopped services but does not restart one that hangs.
     down = of_services(cluster, own)
-    return down[0].next_step if down else f"{_IF_IT_STAYS}: {_anew(cluster)}"
+    return down[0].next_step if down else f"{_IF_PERSISTENT}, {_restart_cluster(cluster)}"
 
 
 def of_release(cluster: Cluster) -> list[Problem]:
-    """Return a problem when a release got to some hosts alone, and no command is at it now."""
+    """Return a problem if a release reached only some hosts and no command is still deploying it."""
     record = releases.Record.load(cluster)
-    stuck = record.unfinished
-    if not stuck or lock.holder(cluster):
+    unfinished = record.unfinished
+    if not unfinished or lock.holder(cluster):
         return []
-    if stuck.how == "rollback":
-        go_on = cluster.make("cluster-rollback", RELEASE=stuck.id)
-    else:  # pinned: built from another source than the inventory's
-        go_on = cluster.make("cluster-release", **({"APP_SOURCE": stuck.source} if stuck.pinned else {}))
-    helps = f"{go_on} goes on with the others"
-    if record.current and record.current.id != stuck.id:
-        helps += f", {cluster.make('cluster-rollback', RELEASE=record.current.id)} takes it back"
-    return [Problem(f"release {stuck.id} did not get to all worker hosts", helps)]
+    if unfinished.how == "rollback":
+        resume = cluster.make("cluster-rollback", RELEASE=unfinished.id)
+    else:  # a pinned release was built from a source other than the inventory's
+        resume = cluster.make(
+            "cluster-release", **({"APP_SOURCE": unfinished.source} if unfinished.pinned else {})
+        )
+    advice = f"run `{resume}` to finish it"
+    if record.current and record.current.id != unfinished.id:
+        advice += f", or `{cluster.make('cluster-rollback', RELEASE=record.current.id)}` to roll back"
+    return [Problem(f"release {unfinished.id} did not reach all worker hosts", advice)]
 
 
-def of_store(refusal: str) -> list[Problem]:
-    """Return a problem when the result store takes no results; ``refusal`` is what it says then."""
-    what = f"the result store takes no results, so tasks cannot end: {refusal}"
-    return [Problem(what, "docs/troubleshooting.md has what helps")] if refusal else []
+def of_store(write_error: str) -> list[Problem]:
+    """Return a problem if the result store rejected a test write with the message ``write_error``."""
+    what = f"the result store rejects writes, so tasks cannot finish: {write_error}"
+    return [Problem(what, "see docs/troubleshooting.md")] if write_error else []
 
 
 def of_outbox(cluster: Cluster, waiting: Backlog | None) -> list[Problem]:
-    """Return a problem when tasks stay in the outbox, or when no relay has told what ``waiting`` there is."""
-    if not cluster.outbox or (waiting and waiting.oldest < _OLD):
+    """Return a problem if a task has waited in the outbox for 60 s, or no relay has reported the backlog."""
+    if not cluster.outbox or (waiting and waiting.oldest < _MAX_OUTBOX_AGE):
         return []
     if waiting:
         logs = cluster.log_command("outbox", "scheduler")
         what = f"{waiting.tasks} tasks wait in the outbox, the oldest for {waiting.oldest:.0f} s"
-        return [Problem(what, f"{logs} says why")]
-    what = "no relay tells what waits in the outbox"
-    return [Problem(what, f"{_IF_IT_STAYS}: {restart(cluster, 'outbox')}")]
+        return [Problem(what, f"check the relay's log with `{logs}`")]
+    what = "no outbox relay is reporting the backlog"
+    return [Problem(what, f"{_IF_PERSISTENT}, {restart(cluster, 'outbox')}")]

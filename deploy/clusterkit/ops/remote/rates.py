@@ -1,7 +1,7 @@
-"""The metrics as a person watches them: what a cluster does each second, and since when.
+"""Turn a cluster's Prometheus counters into per-second rates and trends for display.
 
-Prometheus gets counters. Worker nodes report theirs every ten seconds and the broker counts every five, so
-how fast they grow is told of the last half minute, by readings five seconds apart.
+Worker nodes report every 10 s and the broker every 5 s, so rates are averaged over the last 30 s, from
+readings taken 5 s apart.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from clusterkit.ops.remote.problems import SILENT
+from clusterkit.ops.remote.models import UNRESPONSIVE
 from clusterkit.runtime._config.counters import BOUNDS
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime.services.metrics import SOURCES
@@ -25,16 +25,14 @@ if TYPE_CHECKING:
 
 #: Seconds between two readings.
 INTERVAL: Final = 5.0
-#: Readings of the last half minute.
-_LATELY: Final = 6
-#: Readings that a trend goes back: ten minutes.
+#: Number of readings that a rate is averaged over: 30 seconds.
+_WINDOW: Final = 6
+#: Number of readings in a trend: 10 minutes.
 _TREND: Final = 120
-#: Seconds after which it is told that a worker node has no free slot.
-_LONG: Final = 60
-#: Share of tasks whose longest wait is told.
-_MOST: Final = 0.95
-#: How the names of counters end; all others also fall.
-_COUNTERS: Final = ("_total", "_count", "_sum", "_bucket")
+#: Seconds without a free slot after which a worker node is reported as full.
+_FULL_AFTER: Final = 60
+_QUANTILE: Final = 0.95
+_COUNTER_SUFFIXES: Final = ("_total", "_count", "_sum", "_bucket")
 
 Labels = tuple[tuple[str, str], ...]
 #: Metric -> labels -> value.
@@ -43,7 +41,7 @@ Samples = dict[str, dict[Labels, float]]
 
 @dataclass(frozen=True)
 class QueueFigures:
-    """A queue: messages, and how many came and were finished each second, once that is known."""
+    """A queue's message counts, and its incoming and acknowledged messages per second (None until known)."""
 
     name: str
     ready: int
@@ -52,50 +50,50 @@ class QueueFigures:
     came: float | None
     finished: float | None
     trend: tuple[float, ...]
-    """How many were ready, the last at the end."""
+    """Recent values of ``ready``, oldest first."""
 
     @property
     def is_left_alone(self) -> bool:
-        """Whether tasks wait and nobody takes them; dead letters are to wait."""
+        """Whether the queue has messages but no consumer. Always false for the dead-letter queue."""
         return self.ready > 0 and not self.consumers and self.name != DEAD_LETTERS
 
 
 @dataclass(frozen=True)
 class NodeFigures:
-    """A worker node; ``problem`` is empty when it takes tasks."""
+    """The load of a worker node; ``problem`` is empty while it accepts tasks."""
 
     name: str
     busy: int
     slots: int
     began: float | None
-    """Tasks a second."""
+    """Tasks started per second."""
     waited: float | None
-    """Seconds that 95 % of the tasks waited at most which began lately; None if none did."""
+    """95th percentile of the queue wait of recently started tasks, in seconds; None if none started."""
     problem: str
     trend: tuple[float, ...]
-    """How many of its slots were busy."""
+    """Recent values of ``busy``, oldest first."""
 
 
 @dataclass(frozen=True)
 class TaskFigures:
-    """The tasks of one name, on all worker nodes. Failures and retries are counted since the nodes began."""
+    """Totals for one task name over all worker nodes. ``failed`` and ``retried`` count from node start."""
 
     name: str
     began: float | None
-    """Tasks a second."""
+    """Tasks started per second."""
     failed: int
     failed_lately: int
     retried: int
     retried_lately: int
     ran: float | None
-    """Seconds that each took that returned, on average: of the last ones, or of all if none did lately."""
+    """Mean run time in seconds of the tasks that succeeded recently, or of all if none did."""
     trend: tuple[float, ...]
-    """How many began each second."""
+    """Recent start rates, oldest first."""
 
 
 @dataclass(frozen=True)
 class Figures:
-    """All of it; ``silent`` are the sources that did not answer, as in `runtime.services.metrics.SOURCES`."""
+    """The rates of all queues, nodes and tasks, and the metric sources (``SOURCES``) that are down."""
 
     queues: tuple[QueueFigures, ...] = ()
     nodes: tuple[NodeFigures, ...] = ()
@@ -105,86 +103,85 @@ class Figures:
 
     @property
     def dead_letters(self) -> int:
-        """Tasks that no worker could run, and that wait for a person."""
+        """The number of messages in the dead-letter queue."""
         return sum(queue.ready for queue in self.queues if queue.name == DEAD_LETTERS)
 
 
 class Watch:
-    """Makes figures of the metrics that it is given again and again."""
+    """Computes rates and trends from successive readings of the metrics."""
 
     def __init__(self) -> None:
         self._at = 0.0
         self._last: Samples = {}
-        #: By how much all grew from one reading to the next, and in how many seconds.
-        self._steps: deque[tuple[float, Samples]] = deque(maxlen=_LATELY)
+        #: For each pair of consecutive readings: the seconds between them and each sample's increase.
+        self._steps: deque[tuple[float, Samples]] = deque(maxlen=_WINDOW)
         self._trends: dict[tuple[str, str], deque[float]] = defaultdict(lambda: deque(maxlen=_TREND))
-        #: Since when a worker node has had no free slot and begun no task.
+        #: Node -> the time since which it has had no free slot and started no task.
         self._full: dict[str, float] = {}
 
     def take(self, text: str, at: float, drained: Collection[str] = ()) -> Figures:
-        """Return the figures with what the metrics say in Prometheus' ``text`` form.
+        """Add a reading in Prometheus' ``text`` format, and return the current rates.
 
-        ``at`` is in seconds, by a clock that only goes forward; ``drained`` are the worker nodes that are to
-        run no tasks.
+        ``at`` is a monotonic time in seconds; ``drained`` names the worker nodes on drained hosts.
         """
         now = _parsed(text)
         silent = tuple(
             source for source, up in _sums(now, "clusterkit_source_up", "source").items() if not up
         )
-        if silent:  # what it counts meanwhile comes in one go, when it is back
+        if silent:  # its counters will jump when the source returns
             self._steps.clear()
         elif self._last:
-            self._steps.append((at - self._at, _grown(now, self._last)))
+            self._steps.append((at - self._at, _increase(now, self._last)))
         self._at, self._last = at, {} if silent else now
         # Worker nodes report at every other reading.
         steps = list(self._steps)[len(self._steps) % 2 :]
-        lately = _Growth(sum(seconds for seconds, _ in steps), _added(grown for _, grown in steps))
+        recent = _Increase(sum(seconds for seconds, _ in steps), _total(grown for _, grown in steps))
         return Figures(
-            tuple(self._queues(now, lately)),
-            tuple(self._nodes(now, lately, drained)),
-            tuple(self._tasks(now, lately)),
+            tuple(self._queues(now, recent)),
+            tuple(self._nodes(now, recent, drained)),
+            tuple(self._tasks(now, recent)),
             silent,
-            round(sum(lately.of("clusterkit_dead_letters_total", "queue").values())),
+            round(sum(recent.of("clusterkit_dead_letters_total", "queue").values())),
         )
 
     def _trend(self, kind: str, name: str, value: float) -> tuple[float, ...]:
         self._trends[kind, name].append(value)
         return tuple(self._trends[kind, name])
 
-    def _queues(self, now: Samples, lately: _Growth) -> Iterable[QueueFigures]:
-        ready, held, consumers = (
+    def _queues(self, now: Samples, recent: _Increase) -> Iterable[QueueFigures]:
+        ready, unacknowledged, consumers = (
             _sums(now, f"clusterkit_queue_{what}", "queue")
             for what in ("messages_ready", "messages_unacknowledged", "consumers")
         )
-        finished = lately.of("clusterkit_queue_messages_acknowledged_total", "queue")
+        finished = recent.of("clusterkit_queue_messages_acknowledged_total", "queue")
         more = [
-            lately.of(f"clusterkit_queue_messages_{what}", "queue") for what in ("ready", "unacknowledged")
+            recent.of(f"clusterkit_queue_messages_{what}", "queue") for what in ("ready", "unacknowledged")
         ]
-        counted = "clusterkit_queue_messages_acknowledged_total" in now  # not by an older release
+        counted = "clusterkit_queue_messages_acknowledged_total" in now  # older releases lack this metric
         for name, messages in ready.items():
             came = max(finished[name] + sum(one[name] for one in more), 0)
             yield QueueFigures(
                 name,
                 int(messages),
-                int(held[name]),
+                int(unacknowledged[name]),
                 int(consumers[name]),
-                lately.a_second(came) if counted else None,
-                lately.a_second(finished[name]) if counted else None,
+                recent.per_second(came) if counted else None,
+                recent.per_second(finished[name]) if counted else None,
                 self._trend("queue", name, messages),
             )
 
-    def _nodes(self, now: Samples, lately: _Growth, drained: Collection[str]) -> Iterable[NodeFigures]:
+    def _nodes(self, now: Samples, recent: _Increase, drained: Collection[str]) -> Iterable[NodeFigures]:
         up, consuming, busy, slots = (
             _sums(now, f"clusterkit_{what}", "node")
             for what in ("node_up", "node_consuming", "worker_busy_slots", "worker_slots")
         )
-        began = lately.of("clusterkit_tasks_started_total", "node")
-        waited = lately.buckets("clusterkit_task_wait_seconds_bucket", "node")
-        at_last = (
+        began = recent.of("clusterkit_tasks_started_total", "node")
+        waited = recent.buckets("clusterkit_task_wait_seconds_bucket", "node")
+        just_started = (
             _sums(self._steps[-1][1], "clusterkit_tasks_started_total", "node") if self._steps else began
         )
         for name in dict.fromkeys((*up, *busy, *drained)):
-            if slots[name] and busy[name] >= slots[name] and not at_last[name]:
+            if slots[name] and busy[name] >= slots[name] and not just_started[name]:
                 self._full.setdefault(name, self._at)
             else:
                 self._full.pop(name, None)
@@ -192,56 +189,57 @@ class Watch:
             if name in drained:
                 problem = "drained"
             elif not up[name]:
-                problem = SILENT
+                problem = UNRESPONSIVE
             elif not consuming[name]:
                 problem = "takes no tasks"
             else:
-                problem = f"full for {full // 60:.0f}m" if full >= _LONG else ""
+                problem = f"full for {full // 60:.0f}m" if full >= _FULL_AFTER else ""
             yield NodeFigures(
                 name,
                 int(busy[name]),
                 int(slots[name]),
-                lately.a_second(began[name]),
-                _within(waited[name]),
+                recent.per_second(began[name]),
+                _quantile(waited[name]),
                 problem,
                 self._trend("node", name, busy[name]),
             )
 
-    def _tasks(self, now: Samples, lately: _Growth) -> Iterable[TaskFigures]:
+    def _tasks(self, now: Samples, recent: _Increase) -> Iterable[TaskFigures]:
         failed, retried = (
             _sums(now, f"clusterkit_tasks_{what}_total", "task") for what in ("failed", "retried")
         )
         began, fails, retries = (
-            lately.of(f"clusterkit_tasks_{what}_total", "task") for what in ("started", "failed", "retried")
+            recent.of(f"clusterkit_tasks_{what}_total", "task") for what in ("started", "failed", "retried")
         )
         ran = [
             [_sums(samples, f"clusterkit_task_run_seconds_{what}", "task") for what in ("sum", "count")]
-            for samples in (lately.samples, now)
+            for samples in (recent.samples, now)
         ]
         for name, ever in _sums(now, "clusterkit_tasks_started_total", "task").items():
             if not ever:
                 continue
-            a_second = lately.a_second(began[name])
+            per_second = recent.per_second(began[name])
             yield TaskFigures(
                 name,
-                a_second,
+                per_second,
                 int(failed[name]),
                 round(fails[name]),
                 int(retried[name]),
                 round(retries[name]),
                 next((sums[name] / counts[name] for sums, counts in ran if counts[name]), None),
-                self._trend("task", name, a_second or 0),
+                self._trend("task", name, per_second or 0),
             )
 
 
 def silence(cluster: Cluster, source: str) -> str:
-    """Return what there is to say when metrics lack what one of their sources has."""
-    return f"no figures of the {SOURCES[source]}: {cluster.log_command('metrics', 'flower')} says why"
+    """Return the message to show when ``source``, a source of the metrics, is down."""
+    logs = cluster.log_command("metrics", "flower")
+    return f"no metrics from the {SOURCES[source]}: check the log with `{logs}`"
 
 
 @dataclass(frozen=True)
-class _Growth:
-    """By how much all grew in so many ``seconds``; 0 when that is not known yet."""
+class _Increase:
+    """The increase of each sample over ``seconds``, which is 0 until there are enough readings."""
 
     seconds: float
     samples: Samples
@@ -249,11 +247,11 @@ class _Growth:
     def of(self, metric: str, label: str) -> dict[str, float]:
         return _sums(self.samples, metric, label)
 
-    def a_second(self, growth: float) -> float | None:
+    def per_second(self, growth: float) -> float | None:
         return growth / self.seconds if self.seconds else None
 
     def buckets(self, metric: str, label: str) -> dict[str, dict[float, float]]:
-        """Return how many were at most so long, by the value of ``label``."""
+        """Return value of ``label`` -> upper bound -> cumulative count, for the histogram ``metric``."""
         found: dict[str, dict[float, float]] = defaultdict(lambda: defaultdict(float))
         for labels, value in self.samples.get(metric, {}).items():
             of = dict(labels)
@@ -270,32 +268,32 @@ def _parsed(text: str) -> Samples:
 
 
 def _sums(samples: Samples, metric: str, label: str) -> dict[str, float]:
-    """Return the sum of a metric for each value of ``label``, and 0 for others."""
+    """Sum a metric by the value of ``label``; missing values default to 0."""
     found: dict[str, float] = defaultdict(float)
     for labels, value in samples.get(metric, {}).items():
         found[dict(labels)[label]] += value
     return found
 
 
-def _grown(now: Samples, before: Samples) -> Samples:
-    """Return by how much all grew that did.
+def _increase(now: Samples, before: Samples) -> Samples:
+    """Return the change of each sample that changed between two readings.
 
-    A counter that is new counts from 0 if its worker was there: a worker that was silent comes back with all
-    that it ever counted.
+    A new counter counts from 0 only if its worker was in the earlier reading: a worker that was unresponsive
+    returns with its lifetime totals.
     """
     known = _sums(before, "clusterkit_worker_slots", "worker").keys()
     grown: Samples = defaultdict(dict)
     for metric, samples in now.items():
-        earlier, falls = before.get(metric, {}), not metric.endswith(_COUNTERS)
+        earlier, is_gauge = before.get(metric, {}), not metric.endswith(_COUNTER_SUFFIXES)
         for labels, value in samples.items():
             start = earlier.get(labels, 0.0 if dict(labels).get("worker") in known else value)
-            growth = value - start if falls or value >= start else value  # it began anew
+            growth = value - start if is_gauge or value >= start else value  # the counter was reset
             if growth:
                 grown[metric][labels] = growth
     return grown
 
 
-def _added(all_samples: Iterable[Samples]) -> Samples:
+def _total(all_samples: Iterable[Samples]) -> Samples:
     total: Samples = defaultdict(lambda: defaultdict(float))
     for samples in all_samples:
         for metric, values in samples.items():
@@ -304,9 +302,9 @@ def _added(all_samples: Iterable[Samples]) -> Samples:
     return total
 
 
-def _within(buckets: dict[float, float]) -> float | None:
-    """Return the seconds within which 95 % were, as Prometheus' ``histogram_quantile`` has it."""
-    wanted = _MOST * max(buckets.values(), default=0)
+def _quantile(buckets: dict[float, float]) -> float | None:
+    """Return the 95th percentile, interpolated like Prometheus' ``histogram_quantile``."""
+    wanted = _QUANTILE * max(buckets.values(), default=0)
     start = below = 0.0
     for end in (*BOUNDS, math.inf):
         count = buckets.get(end, 0)

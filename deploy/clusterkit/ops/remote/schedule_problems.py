@@ -1,4 +1,4 @@
-"""Finds entries of the schedule in the result store that are not sent when they should be."""
+"""Detect periodic tasks that the scheduler does not send on time."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ if TYPE_CHECKING:
 
 #: Well above the 35 s that a standby scheduler needs to take over.
 _OVERDUE: Final = timedelta(minutes=5)
-#: Names in one message.
-_LISTED: Final = 3
+_MAX_NAMES: Final = 3
 
 
 def look(cluster: Cluster, store: Any) -> list[Problem]:
@@ -33,20 +32,20 @@ def look(cluster: Cluster, store: Any) -> list[Problem]:
     if not cluster.group("schedulers"):
         return []
     now, found = datetime.now(UTC), []
-    # Schedules of the app's own classes always have the time BEGIN.
+    # Entries with a custom schedule class always have the due time BEGIN.
     late = store.zrangebyscore(DUE, f"({BEGIN.timestamp()}", (now - _OVERDUE).timestamp(), withscores=True)
     if late and not store.exists(LOCK):
         names = _listed([bytes_to_str(key).removeprefix(PREFIX) for key, _ in late])
         minutes = (now.timestamp() - late[0][1]) / 60
         what = f"the schedule is overdue by {minutes:.0f} min ({names}), and no scheduler is active"
         found.append(Problem(what, restart(cluster, "scheduler")))
-    if ahead := last_run_in_future(store, now):
-        what = f"the schedule has last runs in the future ({_listed(ahead)}), so these entries are not sent"
-        helps = "correct the clocks of the scheduler hosts; the schedule then recovers within a minute"
-        found.append(Problem(what, helps))
+    if future := last_run_in_future(store, now):
+        what = f"the schedule has last runs in the future ({_listed(future)}), so these entries are not sent"
+        advice = "correct the clocks of the scheduler hosts; the schedule then recovers within a minute"
+        found.append(Problem(what, advice))
     return found
 
 
 def _listed(names: list[str]) -> str:
-    more = len(names) - _LISTED
-    return ", ".join(names[:_LISTED]) + (f" and {more} more" if more > 0 else "")
+    more = len(names) - _MAX_NAMES
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -1,4 +1,4 @@
-"""Reaches a cluster that runs: its Celery app, RabbitMQ's HTTP API, playbooks that only look, its state."""
+"""Entry points to a running cluster: its Celery app, RabbitMQ's HTTP API, read-only playbooks and status."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ from celery import Celery
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config import cluster_files, routes, urls
-from clusterkit.ops.remote import metrics, playbook, status
-from clusterkit.ops.remote import probes as probing
+from clusterkit.ops.remote import metrics, playbook, probes, status
 from clusterkit.ops.remote.management import Broker
-from clusterkit.ops.remote.services import ANSWER, Hosts, of_supervisor, of_systemd, timed_out
-from clusterkit.ops.state import secrets as secret_store
+from clusterkit.ops.remote.services import TIMEOUT, of_supervisor, of_systemd, timed_out
+from clusterkit.ops.state import secrets
 from clusterkit.runtime import client, configure
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -29,30 +28,29 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.probes import Probes
-    from clusterkit.ops.remote.status import ServiceStatus, Status
+    from clusterkit.ops.remote.models import Hosts, ServiceStatus
     from clusterkit.ops.state.secrets import Role
 
-#: The last phase of a deployment.
+#: Name of the last phase of a deployment.
 PROBE: Final = "Probe tasks"
 #: Seconds within which every worker node has to answer a probe on each of its queues.
 PROBE_DEADLINE: Final = 180.0
-#: Seconds that a host has to answer when a command needs to know, and not a person who looks.
-_PATIENCE: Final = 30
-#: Seconds that the second attempt to ask a host may take to connect.
-_RECONNECT: Final = 10
-#: Seconds that the result store may be silent while the status asks; each of its Sentinels, one by one.
-_STORE: Final = 1.3
+#: Seconds that a host has to reply when a command depends on the result; the status waits less.
+_HOST_TIMEOUT: Final = 30
+#: Connection timeout in seconds for the second attempt to query a host.
+_RECONNECT_TIMEOUT: Final = 10
+#: Seconds that the status waits for the result store, and for each of its Sentinels in turn.
+_STORE_TIMEOUT: Final = 1.3
 
 
 def ask(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Outcome:
-    """Run a playbook that only looks; hosts that cannot be reached are in the outcome's failures."""
+    """Run the read-only playbook ``name``. Unreachable hosts are returned in the outcome's ``failures``."""
     return playbook.run(cluster, name, {**base_variables(cluster), **variables}, partial=True)
 
 
 def services(cluster: Cluster) -> tuple[ServiceStatus, ...]:
-    """Return the services of every host as its service manager sees them; a host that is away is one line."""
-    return _hosts(cluster, _PATIENCE).services
+    """Return the services of every host. An unreachable host gets a single entry named `host`."""
+    return _hosts(cluster, _HOST_TIMEOUT).services
 
 
 def _hosts(cluster: Cluster, seconds: int) -> Hosts:
@@ -61,13 +59,13 @@ def _hosts(cluster: Cluster, seconds: int) -> Hosts:
     A short timeout also expires when this machine or the host is only busy. Hosts that time out are therefore
     queried again with a long one.
     """
-    if cluster.service_backend == "supervisor":  # this machine's, and nobody else's
+    if cluster.service_backend == "supervisor":
         return of_supervisor(cluster)
     # The task outlasts the connection's timeout, so that ssh can report a host that is down.
     limits = {"status_connect_seconds": seconds, "status_seconds": seconds + 2}
     outcome = ask(cluster, "status", limits)
     if slow := timed_out(outcome):
-        limits = {"status_connect_seconds": _RECONNECT, "status_seconds": _PATIENCE}
+        limits = {"status_connect_seconds": _RECONNECT_TIMEOUT, "status_seconds": _HOST_TIMEOUT}
         # A shared connection to a host that lost power hangs; a new one fails.
         again = ask(cluster, "status", {"status_hosts": slow, "ansible_control_path": "none", **limits})
         outcome = outcome.retried(slow, again)
@@ -75,50 +73,50 @@ def _hosts(cluster: Cluster, seconds: int) -> Hosts:
 
 
 def operator_app(cluster: Cluster) -> Celery:
-    """Return a bare Celery app with the operator's identity.
+    """Return a Celery app without tasks, connected with the operator's credentials.
 
     Raises:
-        NoClusterError, ClusterUnreachableError: not brought up, or it does not answer.
+        NoClusterError, ClusterUnreachableError: the cluster was never deployed, or is unreachable.
     """
     return client.connect(path=cluster.state_dir / "operator.json")
 
 
-def status_of(cluster: Cluster, ask_hosts: Callable[[], Hosts] | None = None) -> Status:
-    """Return the state of ``cluster``, as far as it answers within seconds.
+def status_of(cluster: Cluster, query_hosts: Callable[[], Hosts] | None = None) -> status.Status:
+    """Return the status of ``cluster``, waiting only a few seconds for unresponsive components.
 
-    ``ask_hosts`` is for a cluster whose services no host of the inventory has.
+    ``query_hosts`` replaces the default query of the hosts, as for a Compose cluster.
 
     Raises:
-        NoClusterError: it was never brought up.
+        NoClusterError: the cluster was never deployed.
     """
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     app = join(configure(Celery("clusterkit")), file)
     apps.hold(app, clusterkit_publish_deadline=status.DEADLINE)  # a control command is published, too
     with (
         monitor(cluster) as broker,
-        contextlib.closing(backend.client(file, patience=0, timeout=_STORE)) as store,
+        contextlib.closing(backend.client(file, patience=0, timeout=_STORE_TIMEOUT)) as store,
     ):
-        return status.collect(cluster, app, broker, store, ask_hosts or partial(_hosts, cluster, ANSWER))
+        return status.collect(cluster, app, broker, store, query_hosts or partial(_hosts, cluster, TIMEOUT))
 
 
 def monitor(cluster: Cluster) -> Broker:
-    """Return RabbitMQ's HTTP API as the user that may look and change nothing."""
+    """Return a client of RabbitMQ's HTTP API, logged in as the read-only user."""
     return _broker(cluster, "monitor")
 
 
 def administrator(cluster: Cluster) -> Broker:
-    """Return RabbitMQ's HTTP API as the user that may change everything."""
+    """Return a client of RabbitMQ's HTTP API, logged in as the administrator."""
     return _broker(cluster, "operator")
 
 
 def _broker(cluster: Cluster, role: Role) -> Broker:
-    password = secret_store.of(cluster).broker[role]
+    password = secrets.of(cluster).broker[role]
     ca_file = str(cluster.state_dir / cluster_files.CA_FILE) if cluster.tls else ""
     return Broker(urls.brokers(cluster), role, password, ca_file)
 
 
 def store_master(cluster: Cluster) -> str:
-    """Return the host whose result store is the master; the cluster's addresses are resolved.
+    """Return the host of the result store's master. The addresses of ``cluster`` must be resolved.
 
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or none knows a master.
@@ -131,24 +129,24 @@ def store_master(cluster: Cluster) -> str:
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
-    """Return what to tell whoever deploys a release: what its app says and does not count here."""
+    """Return warnings about the settings of a release's app that have no effect on this cluster."""
     found = routes.remarks(cluster, manifest)
     if manifest.get("urgent"):
-        # A remark ends no deployment: whatever needs the broker says itself that it is away.
+        # A warning must not fail the deployment; the steps that need the broker report an outage.
         with contextlib.suppress(ClusterUnreachableError), monitor(cluster) as broker:
             found += routes.ignored_priorities(manifest["urgent"], broker.version())
     return found
 
 
-def check(cluster: Cluster, deadline: float) -> Probes:
+def check(cluster: Cluster, deadline: float) -> probes.Probes:
     """Probe every queue of every worker node; each has ``deadline`` seconds to answer."""
-    return probing.probe(operator_app(cluster), cluster, deadline=deadline)
+    return probes.probe(operator_app(cluster), cluster, deadline=deadline)
 
 
-def prove(cluster: Cluster, progress: Progress, advice: Callable[[Probes], str]) -> Probes:
+def prove(cluster: Cluster, progress: Progress, advice: Callable[[probes.Probes], str]) -> probes.Probes:
     """Probe every queue of every worker node, as the last phase of a deployment.
 
-    ``advice`` says what helps when some did not answer.
+    ``advice`` returns the next step to show if some nodes did not answer.
 
     Raises:
         ClusterUnhealthyError: a worker node did not answer.
@@ -156,13 +154,13 @@ def prove(cluster: Cluster, progress: Progress, advice: Callable[[Probes], str])
     progress.start(PROBE)
     app = operator_app(cluster)
     metrics.expect(cluster, app.backend.client)
-    probes = probing.probe(app, cluster, deadline=PROBE_DEADLINE, report=progress.doing, busy_will_do=True)
-    if not probes.complete:
+    result = probes.probe(app, cluster, deadline=PROBE_DEADLINE, report=progress.doing, busy_will_do=True)
+    if not result.complete:
         raise ClusterUnhealthyError(
-            "not every worker node answered:\n  " + "\n  ".join(probes.describe_missing()),
-            next_step=advice(probes),
+            "not every worker node answered:\n  " + "\n  ".join(result.describe_missing()),
+            next_step=advice(result),
         )
-    return probes
+    return result
 
 
 def base_variables(cluster: Cluster) -> dict[str, Any]:
@@ -175,7 +173,7 @@ def base_variables(cluster: Cluster) -> dict[str, Any]:
         "service_supervisor_bin": str(Path(sys.executable).parent),
     }
     if cluster.service_backend == "supervisor":
-        # Private to the checkout means Ansible's scratch files too.
+        # A private cluster keeps Ansible's temporary files inside the checkout too.
         variables["ansible_remote_tmp"] = str(cluster.state_dir / "ansible" / "tmp")
     else:
         variables["ansible_become"] = True

@@ -1,4 +1,4 @@
-"""The state of a cluster: what the inventory wants beside what Celery, RabbitMQ and the hosts say."""
+"""Collect a cluster's status by comparing the inventory with what Celery, RabbitMQ and the hosts report."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.remote import certificates, problems, queue_problems, schedule_problems
-from clusterkit.ops.remote.problems import RETIRING, SILENT
+from clusterkit.ops.remote.models import RETIRING, UNRESPONSIVE, NodeStatus
 from clusterkit.ops.state import audit, drain_marks
 from clusterkit.runtime import client
 from clusterkit.runtime._config.node_name import logical, pool_of
@@ -24,7 +24,7 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
     from concurrent.futures import Future
 
     from celery import Celery
@@ -32,113 +32,65 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
     from clusterkit.ops.remote.certificates import Certificates
-    from clusterkit.ops.remote.management import Broker, Holdings, Node, Queue
-    from clusterkit.ops.remote.services import Hosts
+    from clusterkit.ops.remote.management import Broker, Contents, Node, Queue
+    from clusterkit.ops.remote.models import Hosts, ServiceStatus
     from clusterkit.ops.state.drain_marks import DrainMark
     from clusterkit.runtime.outbox.backlog import Backlog
 
 T = TypeVar("T")
 
-#: Seconds that a status waits for who is silent.
+#: Seconds that the status waits for an unresponsive component.
 DEADLINE: Final = 3.5
-#: Seconds more for what is asked of worker nodes that have just answered: they are there, and may be busy.
-_MORE: Final = 3.0
-#: Seconds that worker nodes have to answer each question of a command that has to know.
-_PATIENCE: Final = 5.0
-#: A key of the result store that is written to see whether it can be.
-_TRIAL: Final = "clusterkit:trial"
-#: What a worker node says of itself in numbers.
-_FIGURES: Final = ("concurrency", "processes", "running", "done", "uptime")
-
-
-@dataclass(frozen=True)
-class NodeStatus:
-    """One worker node; ``problem`` is empty when it is as the inventory says. Times in seconds.
-
-    ``name`` is the inventory's, ``celery_name`` that of the slot it runs in. One that is ``retiring`` was
-    replaced, and only finishes the tasks it has. ``stuck`` is what the node held for nothing and has given
-    back since it started: numbers of messages and slots, the last messages (``runtime._worker.leaks``).
-    ``replaced`` counts its pool processes that were, by reason (``runtime._worker.recycling``). ``sizing``
-    is what one goes by that sizes itself: its bounds, the slots that it needs, why it has its size, and since
-    when, in seconds since 1970 (``runtime._worker.resize``).
-    """
-
-    name: str
-    pool: str
-    concurrency: int
-    queues: tuple[str, ...]
-    processes: int
-    running: int
-    done: int
-    uptime: int
-    problem: str
-    celery_name: str = ""
-    retiring: bool = False
-    stuck: dict[str, Any] = field(default_factory=dict)
-    replaced: dict[str, int] = field(default_factory=dict)
-    sizing: dict[str, Any] = field(default_factory=dict)
-
-    @property
-    def answers(self) -> bool:
-        """Whether it says anything of itself; if not, its figures are unknown."""
-        return self.problem != SILENT
-
-    def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values; figures of one that does not answer are null."""
-        return {**asdict(self), **({} if self.answers else dict.fromkeys(_FIGURES))}
-
-
-@dataclass(frozen=True)
-class ServiceStatus:
-    """One service as its host's service manager sees it; ``uptime`` in seconds."""
-
-    host: str
-    name: str
-    state: str
-    pid: int
-    uptime: int
+#: Extra seconds for follow-up queries to worker nodes that have just replied: they are up, but may be busy.
+_FOLLOW_UP_TIMEOUT: Final = 3.0
+#: Seconds to wait for each control command if the caller sets no timeout.
+_INSPECT_TIMEOUT: Final = 5.0
+_WRITE_TEST_KEY: Final = "clusterkit:trial"
 
 
 @dataclass(frozen=True)
 class Status:
-    """All of it; healthy when there is no problem. Without an answer of the broker there is no version."""
+    """The state of a cluster. It is healthy if ``problems`` is empty."""
 
     cluster: str
     broker_version: str
+    """Empty if the broker is unreachable."""
     brokers: tuple[Node, ...]
     nodes: tuple[NodeStatus, ...]
     queues: tuple[Queue, ...]
     services: tuple[ServiceStatus, ...]
     urls: dict[str, str]
     problems: tuple[str, ...]
-    """What is wrong, each with what helps."""
+    """Each problem, followed by its next step."""
     remarks: tuple[str, ...] = ()
-    """What is worth a look although nothing is wrong, likewise."""
+    """Findings that deserve attention but do not make the cluster unhealthy."""
     drained: tuple[DrainMark, ...] = ()
     certificates: Certificates | None = None
     outbox: Backlog | None = None
-    """What waits in the app's outbox; None without one, and when no relay has told."""
+    """The outbox backlog; None if the app has no outbox, or no relay has reported it."""
     unknown: tuple[str, ...] = ()
-    """Parts of which nobody could be asked."""
+    """The parts of the status that could not be queried."""
     clocks: dict[str, int] = field(default_factory=dict)
-    """How many seconds each host's clock is ahead of the control machine's; behind when negative."""
+    """Host -> clock offset from the control machine in seconds, positive if the host is ahead."""
     backup: str = ""
-    """When the last backup was made from here, in ISO 8601; empty for never."""
+    """Time of the last backup made from this checkout, in ISO 8601; empty if there is none."""
     store_master: str = ""
-    """Host or address of the result store's master; empty without replicas, and when none answers."""
+    """Host or address of the result store's master; empty if it has no replicas or is unreachable."""
 
     @property
     def dead_letters(self) -> int:
-        """Messages that no worker could run, and that wait for a person."""
+        """The number of messages in the dead-letter queue."""
         return sum(queue.ready for queue in self.queues if queue.name == DEAD_LETTERS)
 
     @property
     def next_step(self) -> str:
-        """What to do about the problems."""
-        return "what the problem says" if len(self.problems) == 1 else "what each problem says"
+        """The next step to print after the list of problems."""
+        return "follow the advice given with " + (
+            "the problem" if len(self.problems) == 1 else "each problem"
+        )
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the status as a JSON-serialisable dict."""
         return {
             **asdict(self),
             "nodes": [node.to_json() for node in self.nodes],
@@ -149,28 +101,26 @@ class Status:
         }
 
     def with_certificates(self, found: Certificates | None) -> Status:
-        """Return it with what the servers show; first of all problems, for they may be why nobody answers."""
-        ending = tuple(found.problems()) if found else ()
-        return replace(self, certificates=found, problems=(*ending, *self.problems))
+        """Return a copy with ``found`` added. Certificate problems come first: they may cause the others."""
+        expiring = tuple(found.problems()) if found else ()
+        return replace(self, certificates=found, problems=(*expiring, *self.problems))
 
 
 @dataclass(frozen=True)
 class _Store:
-    """What a result store says that answers: what waits in the outbox, its master, why it takes nothing."""
-
     outbox: Backlog | None
     master: str
-    refusal: str = ""
+    write_error: str = ""
     schedule: tuple[problems.Problem, ...] = ()
 
 
 @dataclass(frozen=True)
-class _Answers:
-    """What everybody said; None is for who did not answer, and ``errors`` say why, by group of hosts."""
+class _Replies:
+    """The reply of each component, or None if it is unreachable; ``errors`` has the reason by host group."""
 
     hosts: Hosts
     brokers: tuple[Node, ...] | None
-    holdings: Holdings | None
+    contents: Contents | None
     nodes: tuple[NodeStatus, ...] | None
     store: _Store | None
     certificates: Certificates | None
@@ -178,39 +128,43 @@ class _Answers:
 
 
 def collect(
-    cluster: Cluster, app: Celery, broker: Broker, store: Redis, ask_hosts: Callable[[], Hosts]
+    cluster: Cluster, app: Celery, broker: Broker, store: Redis, query_hosts: Callable[[], Hosts]
 ) -> Status:
-    """Ask everybody at the same time, and compare with the inventory; who is silent holds nobody up."""
-    said = _ask(cluster, app, broker, store, ask_hosts)
-    services, held = said.hosts.services, said.holdings
-    found = said.nodes or ()
+    """Query the brokers, worker nodes, result store and hosts in parallel; compare with the inventory."""
+    replies = _query_all(cluster, app, broker, store, query_hosts)
+    services, contents = replies.hosts.services, replies.contents
+    found = replies.nodes or ()
     consumed = {queue for node in found if not node.problem and not node.retiring for queue in node.queues}
-    queues = held.queues if held else {}
-    seen = queue_problems.look(cluster, broker, held, consumed) if held else queue_problems.Found([], [])
-    wrong = [
-        *problems.of_silence(cluster, services, said.errors),
-        *(problems.of_brokers(cluster, said.brokers, services) if said.brokers is not None else ()),
+    queues = contents.queues if contents else {}
+    findings = (
+        queue_problems.check(cluster, broker, contents, consumed)
+        if contents
+        else queue_problems.Findings([], [])
+    )
+    all_problems = [
+        *problems.of_unreachable(cluster, services, replies.errors),
+        *(problems.of_brokers(cluster, replies.brokers, services) if replies.brokers is not None else ()),
         *(problems.of_node(cluster, node) for node in found if node.problem),
         *problems.of_services(cluster, services),
-        *problems.of_disks(said.hosts.full_disks),
-        *problems.of_clocks(said.hosts.clocks),
-        *seen.problems,
+        *problems.of_disks(replies.hosts.full_disks),
+        *problems.of_clocks(replies.hosts.clocks),
+        *findings.problems,
         *problems.of_release(cluster),
-        *(problems.of_store(said.store.refusal) if said.store else ()),
-        *(problems.of_outbox(cluster, said.store.outbox) if said.store else ()),
-        *(said.store.schedule if said.store else ()),
+        *(problems.of_store(replies.store.write_error) if replies.store else ()),
+        *(problems.of_outbox(cluster, replies.store.outbox) if replies.store else ()),
+        *(replies.store.schedule if replies.store else ()),
     ]
-    parts = {"brokers": said.brokers, "worker nodes": said.nodes, "queues": held}
-    remarks = [*seen.remarks, *problems.of_logs(cluster, said.hosts.unsent)]
-    remarks += problems.of_dev(said.hosts.dev_source)
+    parts = {"brokers": replies.brokers, "worker nodes": replies.nodes, "queues": contents}
+    remarks = [*findings.remarks, *problems.of_logs(cluster, replies.hosts.unsent)]
+    remarks += problems.of_dev(replies.hosts.dev_source)
     backup = audit.last(cluster, "cluster backup")
     return Status(
         cluster.name,
-        held.version if held else "",
-        said.brokers or (),
+        contents.version if contents else "",
+        replies.brokers or (),
         found,
         tuple(
-            # A figure of before the queue went to another broker node: who consumes knows better.
+            # A worker consumes it, so the broker's statistics predate a change of the queue's leader.
             replace(queues[name], counted=False)
             if name in consumed and not queues[name].consumers
             else queues[name]
@@ -219,66 +173,65 @@ def collect(
         ),
         services,
         urls.pages(cluster),
-        tuple(map(str, wrong)),
+        tuple(map(str, all_problems)),
         tuple(map(str, remarks)),
         drain_marks.marks(cluster),
-        outbox=said.store.outbox if said.store else None,
+        outbox=replies.store.outbox if replies.store else None,
         unknown=tuple(name for name, answer in parts.items() if answer is None),
-        clocks=said.hosts.clocks,
+        clocks=replies.hosts.clocks,
         backup=backup.since if backup else "",
-        store_master=said.store.master if said.store else "",
-    ).with_certificates(said.certificates)
+        store_master=replies.store.master if replies.store else "",
+    ).with_certificates(replies.certificates)
 
 
-def _ask(
-    cluster: Cluster, app: Celery, broker: Broker, store: Redis, ask_hosts: Callable[[], Hosts]
-) -> _Answers:
+def _query_all(
+    cluster: Cluster, app: Celery, broker: Broker, store: Redis, query_hosts: Callable[[], Hosts]
+) -> _Replies:
     with ThreadPoolExecutor() as pool, broker.within(DEADLINE):
         brokers = pool.submit(broker.nodes)
-        holdings = pool.submit(_holdings, broker, brokers)
+        contents = pool.submit(_query_contents, broker, brokers)
         workers = pool.submit(nodes, cluster, app, seconds=DEADLINE)
-        kept = pool.submit(_ask_store, cluster, store)
-        shown = pool.submit(certificates.look, cluster)
-        hosts = ask_hosts()  # not in the pool: only the main thread hears of Ctrl-C
+        store_reply = pool.submit(_query_store, cluster, store)
+        served = pool.submit(certificates.check, cluster)
+        hosts = query_hosts()  # not in the pool: only the main thread receives Ctrl-C
         if retiring := sum(service.state == RETIRING for service in hosts.services):
             workers = pool.submit(nodes, cluster, app, retiring=retiring, seconds=DEADLINE)
-    members = _said(brokers)
-    # In an alarm a control command is held back like any publish, so nobody could answer.
+    members = _result_or_none(brokers)
+    # An alarm blocks control commands like any other publish, so no worker node could reply.
     alarmed = any(node.memory_alarm or node.disk_alarm for node in members or ())
     errors: dict[Group, ClusterUnreachableError] = {}
-    for asked in (holdings, brokers, *(() if alarmed else (workers,))):
-        if error := _silence(asked):
-            errors["brokers"] = error  # once is enough; the last says most
-    if error := _silence(kept):
+    for future in (contents, brokers, *(() if alarmed else (workers,))):
+        if error := _unreachable_error(future):
+            errors["brokers"] = error  # report only the last error, which is the most specific
+    if error := _unreachable_error(store_reply):
         errors["results"] = error
-    return _Answers(
+    return _Replies(
         hosts,
         members,
-        _said(holdings),
-        None if alarmed else _said(workers),
-        _said(kept),
-        shown.result(),
+        _result_or_none(contents),
+        None if alarmed else _result_or_none(workers),
+        _result_or_none(store_reply),
+        served.result(),
         errors,
     )
 
 
-def _silence(asked: Future[Any]) -> ClusterUnreachableError | None:
-    """Return why there was no answer, if there was none."""
-    error = asked.exception()
+def _unreachable_error(future: Future[Any]) -> ClusterUnreachableError | None:
+    error = future.exception()
     return error if isinstance(error, ClusterUnreachableError) else None
 
 
-def _said(asked: Future[T]) -> T | None:
-    return None if _silence(asked) else asked.result()
+def _result_or_none(future: Future[T]) -> T | None:
+    return None if _unreachable_error(future) else future.result()
 
 
-def _holdings(broker: Broker, brokers: Future[Any]) -> Holdings:
-    brokers.result()  # what is asked next is asked at the node whose answer this is
-    return broker.holdings()
+def _query_contents(broker: Broker, brokers: Future[Any]) -> Contents:
+    brokers.result()  # selects the broker node that further requests go to
+    return broker.contents()
 
 
-def _ask_store(cluster: Cluster, store: Redis) -> _Store:
-    """Ask the result store, also whether it takes results: one that is full answers, and no task can end.
+def _query_store(cluster: Cluster, store: Redis) -> _Store:
+    """Query the result store and test a write: a full store still replies, but tasks cannot finish.
 
     Raises:
         ClusterUnreachableError: the result store does not answer.
@@ -287,19 +240,19 @@ def _ask_store(cluster: Cluster, store: Redis) -> _Store:
         store.ping()
         waiting = backlog.read(store) if cluster.outbox else None
         master = master_of(cluster, store) if cluster.sentinel else ""
-        schedule = tuple(schedule_problems.look(cluster, store))
+        schedule = tuple(schedule_problems.check(cluster, store))
     except RedisError as error:
         why = str(error).partition(" : <")[0]  # redis-py adds its connections
         raise ClusterUnreachableError(f"the result store did not answer: {why}") from error
     try:
-        store.set(_TRIAL, "", px=1)
+        store.set(_WRITE_TEST_KEY, "", px=1)
     except RedisError as error:
         return _Store(waiting, master, str(error))
     return _Store(waiting, master, schedule=schedule)
 
 
 def master_of(cluster: Cluster, store: Redis) -> str:
-    """Return the host of a replicated ``store``'s master, or its address if no host is known by that.
+    """Return the inventory host of a replicated ``store``'s master, or its address if no host matches.
 
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or none knows a master.
@@ -314,102 +267,90 @@ def master_of(cluster: Cluster, store: Redis) -> str:
 def nodes(
     cluster: Cluster, app: Celery, *, retiring: int = 0, seconds: float | None = None
 ) -> tuple[NodeStatus, ...]:
-    """Return every worker node of the inventory with what it says of itself, then those that are retiring.
+    """Return the status of every worker node in the inventory, followed by the retiring nodes.
 
-    ``retiring`` is how many of these there are, as far as that is known. Who says nothing for ``seconds`` is
-    silent.
+    ``retiring`` is the number of retiring nodes to expect, if known. A node that does not reply within
+    ``seconds`` (default: 5) is reported as unresponsive.
 
     Raises:
         ClusterUnreachableError: the broker does not answer.
     """
     expected = cluster.expected_nodes()
-    give_up_at = time.monotonic() + seconds if seconds else None
-    # A connection of its own: one of the pool may be from before a broker went away.
-    connection = client.connect_broker(app, app.conf.clusterkit_cluster_file, seconds or _PATIENCE)
+    deadline = time.monotonic() + seconds if seconds else None
+    # Use a new connection: a pooled one may point to a broker that has since gone down.
+    connection = client.connect_broker(app, app.conf.clusterkit_cluster_file, seconds or _INSPECT_TIMEOUT)
     try:
-        options = {"timeout": seconds or _PATIENCE, "connection": connection}
-        with connecting.until(connection, give_up_at):
-            # Waiting ends when all have answered, so the limit only costs when one is missing.
+        options = {"timeout": seconds or _INSPECT_TIMEOUT, "connection": connection}
+        with connecting.until(connection, deadline):
+            # `limit` stops the wait once all nodes have replied.
             stats = app.control.inspect(limit=len(expected) + retiring, **options).stats() or {}
-        with connecting.until(connection, give_up_at and give_up_at + _MORE):
+        with connecting.until(connection, deadline and deadline + _FOLLOW_UP_TIMEOUT):
             alive = app.control.inspect([*stats], limit=len(stats), **options)
             queues = (alive.active_queues() or {}) if stats else {}
             active = (alive.active() or {}) if stats else {}
             connection.release()
     except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
-        raise ClusterUnreachableError(f"worker nodes could not be asked: {error}") from error
+        raise ClusterUnreachableError(f"cannot query the worker nodes: {error}") from error
     finally:
-        connection.collect()  # whatever state it is in, without waiting
-    answers = [
-        _Answer(name, stats[name], _names(queues[name]), len(active[name]))
+        connection.collect()  # closes it in any state, without blocking
+    replies = [
+        _NodeReply(
+            name, stats[name], tuple(sorted(queue["name"] for queue in queues[name])), len(active[name])
+        )
         for name in stats
         if name in queues and name in active
     ]
-    serving = {name: _serving(name, node, answers) for name, node in expected}
-    chosen = [answer for answer in serving.values() if answer]
-    others = [answer for answer in answers if answer not in chosen and logical(answer.name) in serving]
+    serving = {name: _active_reply(name, node, replies) for name, node in expected}
+    chosen = [reply for reply in serving.values() if reply]
+    others = [reply for reply in replies if reply not in chosen and logical(reply.name) in serving]
     return (
         *(_node(name, node, serving[name]) for name, node in expected),
-        *(_retired(answer) for answer in others),
+        *(replace(_node_status(logical(reply.name), reply, ""), retiring=True) for reply in others),
     )
 
 
 @dataclass(frozen=True)
-class _Answer:
-    """What a worker node says of itself: its statistics, the queues it consumes, how many tasks it runs."""
-
+class _NodeReply:
     name: str
     stats: dict[str, Any]
     queues: tuple[str, ...]
     running: int
 
 
-def _names(queues: Iterable[dict[str, Any]]) -> tuple[str, ...]:
-    return tuple(sorted(queue["name"] for queue in queues))
-
-
-def _serving(name: str, wanted: WorkerNode, answers: list[_Answer]) -> _Answer | None:
-    """Return the answer of the slot that is the node ``name``: the one that consumes, of several."""
-    own = [answer for answer in answers if logical(answer.name) == name]
-    own.sort(key=lambda answer: (answer.queues != _sorted(wanted.queues), not answer.queues))
+def _active_reply(name: str, wanted: WorkerNode, replies: list[_NodeReply]) -> _NodeReply | None:
+    """Return the reply of the node ``name``. If both of its slots replied, prefer the one that consumes."""
+    own = [reply for reply in replies if logical(reply.name) == name]
+    own.sort(key=lambda reply: (list(reply.queues) != sorted(wanted.queues), not reply.queues))
     return own[0] if own else None
 
 
-def _sorted(names: Iterable[str]) -> tuple[str, ...]:
-    return tuple(sorted(names))
-
-
-def _node(name: str, wanted: WorkerNode, answer: _Answer | None) -> NodeStatus:
-    if answer is None:
-        return NodeStatus(name, wanted.pool, 0, wanted.queues, 0, 0, 0, 0, SILENT)
-    kind = pool_of(answer.stats["pool"].get("implementation", ""))
+def _node(name: str, wanted: WorkerNode, reply: _NodeReply | None) -> NodeStatus:
+    if reply is None:
+        return NodeStatus(name, wanted.pool, 0, wanted.queues, 0, 0, 0, 0, UNRESPONSIVE)
+    kind = pool_of(reply.stats["pool"].get("implementation", ""))
     problem = ""
     if kind != wanted.pool:
-        problem = f"runs the pool {kind}, the inventory says {wanted.pool}"
-    elif answer.queues != _sorted(wanted.queues):
-        consumed = ", ".join(answer.queues) or "nothing"
-        problem = f"consumes {consumed}, the inventory says {', '.join(wanted.queues)}"
-    return _described(name, answer, problem)
+        problem = f"runs the {kind} pool, but the inventory specifies {wanted.pool}"
+    elif list(reply.queues) != sorted(wanted.queues):
+        consumed = ", ".join(reply.queues) or "nothing"
+        problem = f"consumes {consumed}, but the inventory specifies {', '.join(wanted.queues)}"
+    return _node_status(name, reply, problem)
 
 
-def _retired(answer: _Answer) -> NodeStatus:
-    return replace(_described(logical(answer.name), answer, ""), retiring=True)
-
-
-def _described(name: str, answer: _Answer, problem: str) -> NodeStatus:
-    pool = answer.stats["pool"]
+def _node_status(name: str, reply: _NodeReply, problem: str) -> NodeStatus:
+    pool = reply.stats["pool"]
     return NodeStatus(
         name=name,
         pool=pool_of(pool.get("implementation", "")),
         concurrency=pool.get("max-concurrency") or 1,
-        queues=answer.queues,
+        queues=reply.queues,
         processes=len(pool.get("processes", ())) or 1,
-        running=answer.running,
-        done=sum(answer.stats.get("total", {}).values()),
-        uptime=answer.stats.get("uptime", 0),
+        running=reply.running,
+        done=sum(reply.stats.get("total", {}).values()),
+        uptime=reply.stats.get("uptime", 0),
         problem=problem,
-        celery_name=answer.name,
-        stuck=answer.stats.get(STATS, {}),
-        replaced=answer.stats.get(recycling.STATS, {}),
-        sizing=answer.stats.get(resize.STATS, {}),
+        celery_name=reply.name,
+        stuck=reply.stats.get(STATS, {}),
+        replaced=reply.stats.get(recycling.STATS, {}),
+        sizing=reply.stats.get(resize.STATS, {}),
     )

@@ -1,4 +1,4 @@
-"""What a step that stops services waits for, in words: a worker node may take its running tasks' time."""
+"""Progress hint for Ansible tasks that stop services, which can be slow while Celery tasks finish."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Modules that stop services, or restart them.
+#: Ansible modules that stop or restart services.
 ACTIONS: Final = {"services", "service_control"}
-#: The fact in which the role `service` says which services these are (tasks/stop.yml, restart.yml).
+#: The fact in which the role `service` lists the services it will stop (tasks/stop.yml, restart.yml).
 FACT: Final = "service_ending"
 
 
 def hint(cluster: Cluster, services: Sequence[str]) -> str:
-    """Return which services have to end, and how long the slowest may take; nothing without services."""
+    """Return a hint that names the stopping ``services`` and the longest stop timeout; "" without any."""
     if not services:
         return ""
-    said = f"to end: {', '.join(services)}"
-    # One that runs in a second slot is called worker-cpu.b.
+    text = f"stopping: {', '.join(services)}"
+    # A node in its second slot is named like worker-cpu.b.
     bases = {service.partition(".")[0] for service in services}
     limits = [
         cluster.stop_timeout_of(node) for node in cluster.worker_nodes if f"worker-{node.name}" in bases
     ]
     if limits:
-        said += f"; a worker node when its running tasks have, {max(limits)} s at most"
-    return f"{said}; what is left: {cluster.make('cluster-status')}"
+        text += f"; worker nodes first finish their running tasks, {max(limits)} s at most"
+    return f"{text}; to see what is left, run `{cluster.make('cluster-status')}`"

@@ -1,4 +1,4 @@
-"""Where a playbook's time went, task by task."""
+"""Report how long each task of a playbook took."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
     from rich.table import Table
 
-#: Tasks that a table has a line for; the others share one.
-_LINES = 20
+#: Number of tasks that get their own table row; the rest share one.
+_MAX_ROWS = 20
 
 
 @dataclass(frozen=True)
 class Ran:
-    """A task on a host, from ``began`` to ``ended`` (seconds since the epoch)."""
+    """One run of an Ansible task on one host; times are Unix times."""
 
     phase: str
     task: str
@@ -27,50 +27,50 @@ class Ran:
     began: float
     ended: float
     uuid: str
-    """Ansible's for the task: two of a phase may have one name."""
+    """Ansible's task id. Names are not unique within a play."""
 
     @classmethod
     def of(cls, event: dict[str, Any]) -> Self:
-        """Make one of the data of ansible-runner's event ``runner_on_ok``."""
+        """Create a run from the data of ansible-runner's ``runner_on_ok`` event."""
         began, ended = (datetime.fromisoformat(event[key]).timestamp() for key in ("start", "end"))
         return cls(event["play"], event["task"], event["host"], began, ended, event["task_uuid"])
 
 
 @dataclass(frozen=True)
 class TaskTime:
-    """A task on all hosts of a phase."""
+    """The duration of an Ansible task across all hosts of a play."""
 
     phase: str
     task: str
     hosts: int
     seconds: float
-    """From its begin on the first host to its end on the last."""
+    """From the task's start on the first host to its end on the last."""
     slowest: str
-    """The host that ended last."""
+    """The host that finished last."""
 
 
 def by_task(ran: Sequence[Ran]) -> list[TaskTime]:
-    """Return what ran by task, in the order in which each was first begun."""
+    """Group the runs by task and return each task's duration, in order of start time."""
     found: dict[str, list[Ran]] = {}
-    for each in sorted(ran, key=lambda each: each.began):
-        found.setdefault(each.uuid, []).append(each)
+    for run in sorted(ran, key=lambda run: run.began):
+        found.setdefault(run.uuid, []).append(run)
     times = []
     for runs in found.values():
-        first, last = runs[0], max(runs, key=lambda each: each.ended)
-        hosts = len({each.host for each in runs})
+        first, last = runs[0], max(runs, key=lambda run: run.ended)
+        hosts = len({run.host for run in runs})
         times.append(TaskTime(first.phase, first.task, hosts, last.ended - first.began, last.host))
     return times
 
 
 def table(ran: Sequence[Ran], total: float) -> Table:
-    """Return the tasks that took longest, and what is left of ``total`` seconds."""
-    times = sorted(by_task(ran), key=lambda each: -each.seconds)
-    shown = new_table("Where the time went", "phase", "task", "hosts", "s", "last on", right=("hosts", "s"))
-    for each in times[:_LINES]:
-        shown.add_row(each.phase, each.task, str(each.hosts), f"{each.seconds:.1f}", each.slowest)
-    rest = sum(each.seconds for each in times[_LINES:])
-    if len(times) > _LINES:
-        shown.add_row("", f"{len(times) - _LINES} other tasks", "", f"{rest:.1f}", "")
-    between = total - sum(each.seconds for each in times)
-    shown.add_row("", "between tasks, and on this machine", "", f"{max(between, 0):.1f}", "")
-    return shown
+    """Return a table of the slowest tasks, with a last row for the remainder of ``total`` seconds."""
+    times = sorted(by_task(ran), key=lambda task: -task.seconds)
+    result = new_table("Where the time went", "phase", "task", "hosts", "s", "last on", right=("hosts", "s"))
+    for task in times[:_MAX_ROWS]:
+        result.add_row(task.phase, task.task, str(task.hosts), f"{task.seconds:.1f}", task.slowest)
+    rest = sum(task.seconds for task in times[_MAX_ROWS:])
+    if len(times) > _MAX_ROWS:
+        result.add_row("", f"{len(times) - _MAX_ROWS} other tasks", "", f"{rest:.1f}", "")
+    between = total - sum(task.seconds for task in times)
+    result.add_row("", "between tasks, and on this machine", "", f"{max(between, 0):.1f}", "")
+    return result

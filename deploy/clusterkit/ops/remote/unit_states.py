@@ -1,7 +1,7 @@
-"""How a unit of systemd is, in the words that supervisor has for it.
+"""Translate the state of a systemd unit into supervisord's state names.
 
-Ansible's modules import the same file as ``ansible.module_utils.clusterkit_unitstates``. So it imports
-nothing of the kit.
+Ansible modules import this file as ``ansible.module_utils.clusterkit_unitstates``, so it must not import
+anything from the kit.
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# ActiveState -> the word that supervisor has for it.
-_WORDS = {
+_STATES = {
     "active": "RUNNING",
     "reloading": "RUNNING",
     "activating": "STARTING",
@@ -22,8 +21,8 @@ _WORDS = {
 }
 
 
-def word(shown: Mapping[str, str]) -> str:
-    """Return the state of a unit, of which ``systemctl show`` says ActiveState and SubState."""
-    if shown["SubState"].startswith("auto-restart"):
+def word(properties: Mapping[str, str]) -> str:
+    """Return supervisord's name for the ActiveState and SubState that ``systemctl show`` reports."""
+    if properties["SubState"].startswith("auto-restart"):
         return "BACKOFF"
-    return _WORDS.get(shown["ActiveState"], "UNKNOWN")
+    return _STATES.get(properties["ActiveState"], "UNKNOWN")

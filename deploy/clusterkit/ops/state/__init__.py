@@ -1,1 +1,1 @@
-"""What the control machine remembers of a cluster, in `.cluster/<name>`."""
+"""The state of a cluster that the control machine stores in `.cluster/<name>`."""

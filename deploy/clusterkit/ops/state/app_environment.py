@@ -1,11 +1,6 @@
-"""The app's environment variables with their values: from the inventory, and secret ones from where it says.
+"""Resolve the app's environment variables and secrets, and the secrets of alert receivers.
 
-Beside them are the secrets of who gets alerts.
-
-    found = load(cluster)
-    found.services["worker-cpu"]["DATABASE_URL"]
-
-Secrets are read anew at each deployment. None is kept on the control machine.
+Secrets are read from their sources at each deployment and are never stored on the control machine.
 """
 
 from __future__ import annotations
@@ -30,59 +25,59 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.app_variables import SecretSource
     from clusterkit.ops.inventory.model import Cluster, Settings, WorkerNode
 
-#: The service that has the variables of all, and none besides. A release is tried with them, too.
+#: The service that has only the cluster-wide variables. A release's import check uses them too.
 COMMON: Final = "scheduler"
-#: Characters that a service's variables may have together, packed: Linux takes 131,072 bytes for a variable
-#: with its name (MAX_ARG_STRLEN, execve(2)).
-_LONGEST: Final = 131_000
+#: Maximum length of a service's packed variables. Linux allows 131,072 bytes per variable, including its
+#: name (MAX_ARG_STRLEN, execve(2)).
+_MAX_LENGTH: Final = 131_000
 _READABLE_BY_OTHERS: Final = 0o077
 
 
 @dataclass(frozen=True)
 class AppEnvironment:
-    """Variables with their values, by service: `scheduler`, and `worker-NAME` for each worker node."""
+    """Environment variables by service: `scheduler`, and `worker-NAME` for each worker node."""
 
     services: Mapping[str, Mapping[str, str]] = field(repr=False)
     alerts: Mapping[str, str] = field(repr=False, default_factory=dict)
-    """Values of the secrets in `alerts`, by key. No service of the app has them."""
+    """Values of the secrets under `alerts` in the inventory, by key. The app's services do not get them."""
 
     def to_ansible(self) -> dict[str, str]:
-        """Return each service's variables as the role that runs it hands them on."""
+        """Return each service's variables packed into one string, as the Ansible roles expect."""
         return {service: packed(variables) for service, variables in self.services.items()}
 
 
 class Origin(NamedTuple):
-    """Where a secret's value comes from, and the key of the inventory that says so."""
+    """The source of a secret's value, and the inventory key that declares it."""
 
     source: SecretSource
     key: str
 
 
-def given(cluster: Cluster) -> dict[str, dict[str, str | Origin]]:
-    """Return who gets what: service -> name of a variable -> its value, or the origin of a secret one."""
-    common = _own(cluster, "")
+def declared(cluster: Cluster) -> dict[str, dict[str, str | Origin]]:
+    """Return service -> variable name -> its value, or its ``Origin`` if it is a secret."""
+    common = _declared_in(cluster, "")
     nodes = enumerate(cluster.worker_nodes)
     return {COMMON: common} | {
-        f"worker-{node.name}": common | _own(node, f"worker_nodes[{index}].") for index, node in nodes
+        f"worker-{node.name}": common | _declared_in(node, f"worker_nodes[{index}].") for index, node in nodes
     }
 
 
-def _own(settings: Settings | WorkerNode, path: str) -> dict[str, str | Origin]:
+def _declared_in(settings: Settings | WorkerNode, path: str) -> dict[str, str | Origin]:
     secrets = {name: Origin(source, f"{path}secrets.{name}") for name, source in settings.secrets.items()}
     return {**settings.environment, **secrets}
 
 
 def load(cluster: Cluster) -> AppEnvironment:
-    """Return the variables of ``cluster``'s app. A command that prints a secret may ask for a passphrase.
+    """Return the app's variables with all secrets resolved. A secret's command may prompt for a passphrase.
 
     Raises:
-        PreflightError: secrets that are not to be had, each with its place in the inventory and what helps.
+        PreflightError: secrets cannot be read; each is listed with its inventory location and a fix.
     """
     reader = _Reader(cluster)
     found = AppEnvironment(
         {
             service: {name: reader.value(name, one) for name, one in variables.items()}
-            for service, variables in given(cluster).items()
+            for service, variables in declared(cluster).items()
         },
         {
             key: reader.value(key, Origin(source, f"alerts.{key}"))
@@ -90,21 +85,21 @@ def load(cluster: Cluster) -> AppEnvironment:
         },
     )
     reader.problems += [
-        f"the variables of {service} are too long together: put large values into files of the app"
+        f"the variables of {service} exceed {_MAX_LENGTH:,} characters in total: move large values into files"
         for service, text in found.to_ansible().items()
-        if len(text) > _LONGEST
+        if len(text) > _MAX_LENGTH
     ]
     if reader.problems:
         raise PreflightError(
-            "nothing was changed; variables and secrets are not complete:",
+            "nothing was changed; some variables or secrets cannot be used:",
             reader.problems,
-            next_step="mend them and run the command again",
+            next_step="fix them and run the command again",
         )
     return found
 
 
 class _Reader:
-    """Reads the variables of one cluster; what is wrong is in `problems`."""
+    """Resolves the variables of one cluster, collecting errors in ``problems``."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.problems: list[str] = []
@@ -112,11 +107,11 @@ class _Reader:
         self._files: dict[Path, dict[str, Any]] = {}
         self._secrets: dict[str, str] = {}
 
-    def value(self, name: str, written: str | Origin) -> str:
-        """Return the value of a variable. A secret is read once, whoever gets it."""
-        if isinstance(written, str):
-            return written
-        source, key = written
+    def value(self, name: str, declaration: str | Origin) -> str:
+        """Return the value of a variable. Each secret is read once, even if several services use it."""
+        if isinstance(declaration, str):
+            return declaration
+        source, key = declaration
         if key not in self._secrets:
             self._secrets[key] = ""
             try:
@@ -128,37 +123,37 @@ class _Reader:
     def _secret(self, name: str, source: SecretSource) -> str:
         if source.variable:
             value = os.environ.get(source.variable, "")
-            missing = f"the variable {source.variable} has no value here: export it"
+            missing = f"the environment variable {source.variable} is unset or empty: export it"
         elif source.command:
-            value = _printed(source.command, self._cluster.root)
+            value = _command_output(source.command, self._cluster.root)
             missing = f"`{source.command}` prints nothing"
         else:
             path = self._cluster.directory / Path(source.file or "").expanduser()
             value = self._in_file(path, name)
-            missing = f"{path} has no value for it: add it there"
+            missing = f"{path} has no value for {name}: add it there"
         if not value:
             raise ValueError(missing)
         return value
 
     def _in_file(self, path: Path, name: str) -> str:
         if path not in self._files:
-            self._files[path] = _content(path)
+            self._files[path] = _read_secrets_file(path)
         value = self._files[path].get(name, "")
         if isinstance(value, str):
             return value
-        raise ValueError(f"{path} has something else than text for it: put it in quotes")
+        raise ValueError(f"the value of {name} in {path} is not a string: put it in quotes")
 
 
-def _printed(command: str, directory: Path) -> str:
-    # Its input and its errors are the terminal's: it may ask for a passphrase.
+def _command_output(command: str, directory: Path) -> str:
+    # stdin and stderr stay on the terminal, so that the command can prompt for a passphrase.
     done = subprocess.run(["/bin/sh", "-c", command], cwd=directory, stdout=subprocess.PIPE, check=False)
     if done.returncode:
-        raise ValueError(f"`{command}` ended with exit code {done.returncode}: run it by hand")
+        raise ValueError(f"`{command}` failed with exit code {done.returncode}: run it by hand to see why")
     return done.stdout.decode(errors="surrogateescape").removesuffix("\n")
 
 
-def _content(path: Path) -> dict[str, Any]:
-    """Return what a file of secrets holds. No message quotes any of it."""
+def _read_secrets_file(path: Path) -> dict[str, Any]:
+    """Parse a YAML file of secrets, decrypting it if needed. Errors never quote its content."""
     try:
         stored, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
     except OSError as error:
@@ -169,11 +164,11 @@ def _content(path: Path) -> dict[str, Any]:
             raise ValueError(f"{path} is encrypted: export {VAULT_VARIABLE}=<the file with its password>")
         stored = vault.decrypt(stored, path)
     elif mode & _READABLE_BY_OTHERS:
-        raise ValueError(f"others on this machine can read {path}: chmod 600 {path}")
+        raise ValueError(f"other users on this machine can read {path}: chmod 600 {path}")
     try:
         content = yaml.safe_load(stored)
     except (yaml.YAMLError, UnicodeDecodeError):
         content = None
     if isinstance(content, dict):
         return content
-    raise ValueError(f"{path} has no `NAME: value` lines in YAML")
+    raise ValueError(f"{path} is not a YAML mapping: write one `NAME: value` per line")

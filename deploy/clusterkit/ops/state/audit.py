@@ -1,7 +1,7 @@
-"""The record of what was done to a cluster: a line per changing command, kept on the control machine.
+"""The audit log: one JSON line for each command that changed a cluster, kept on the control machine.
 
-It lies beside the cluster's state directory, not in it, so that it outlives ``cluster destroy``: who took a
-cluster away is what is asked most. Lines are only ever added. ``clusterkit.ops.state.lock`` writes them.
+The file is next to the state directory, not in it, so that it still shows who ran ``cluster destroy``. It is
+append-only, and written through ``clusterkit.ops.state.lock``.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: `running` is shown of the command that holds the lock; in the file there are only the others. A command
-#: that was killed could write nothing: the next one that takes the lock writes its line.
+#: `running` describes the current lock holder and is never written to the log. A `killed` entry is written
+#: by the next command that takes the lock.
 Result = Literal["running", "ok", "failed", "interrupted", "killed"]
 
 _HIDDEN = "***"
@@ -40,30 +40,30 @@ _LOGIN_IN_URL = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 
 @dataclass
 class AuditEntry:
-    """One changing command; ``since`` is ISO 8601 with the offset from UTC, ``seconds`` how long it took."""
+    """One command in the audit log; ``since`` is its start in ISO 8601, ``seconds`` its duration."""
 
     since: str
     who: str
-    """The person, as `user@host`, where host is the control machine."""
+    """The operator, as `user@host` of the control machine."""
     pid: int
     command: str
-    """What was typed after `clusterkit`, without secrets."""
+    """The arguments of `clusterkit`, with secrets masked."""
     outcome: Result = "running"
     code: int | None = None
-    """What the command ended with; None while it runs, and when it was killed."""
+    """The exit code; None while the command runs, and if it was killed."""
     seconds: float | None = None
     hosts: list[str] = field(default_factory=list)
-    """Hosts on which something was changed."""
+    """The hosts that the command changed."""
     release: str = ""
     """The release that was deployed."""
     error: str = ""
-    """The first line of what went wrong."""
+    """The first line of the error message."""
     hooks: list[dict[str, Any]] = field(default_factory=list)
-    """The commands of the release's hooks, each with its exit code and what it printed, without secrets."""
+    """The hook commands that ran, each with its exit code and output, with secrets masked."""
 
     @classmethod
     def from_json(cls, text: str) -> Self | None:
-        """Return the entry in ``text``; None when there is none, as in a line cut off by a full disk."""
+        """Parse one line of the log. Return None if it is invalid, as when a full disk truncated it."""
         try:
             values = json.loads(text)
             return cls(**{name: value for name, value in values.items() if name in _FIELDS})
@@ -71,11 +71,11 @@ class AuditEntry:
             return None
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the fields as a JSON-serialisable dict."""
         return asdict(self)
 
     def end(self, error: BaseException | None, seconds: float) -> None:
-        """Note how the command ended."""
+        """Set the outcome, exit code and duration; ``error`` is None on success."""
         self.seconds = round(seconds, 1)
         if error is None:
             self.outcome, self.code = "ok", 0
@@ -87,7 +87,7 @@ class AuditEntry:
             self.error = summary(error)
 
     def changed(self, hosts: Iterable[str] = (), release: str = "") -> None:
-        """Note hosts on which something was changed, and the release that was deployed."""
+        """Add changed hosts, and set the deployed release if one is given."""
         self.hosts = sorted({*self.hosts, *hosts})
         self.release = release or self.release
 
@@ -96,49 +96,49 @@ _FIELDS = {one.name for one in fields(AuditEntry)}
 
 
 def person() -> str:
-    """Return who runs this, as `user@host`; behind sudo the person who typed it."""
+    """Return the current operator as `user@host`; under sudo, the user who invoked it."""
     return f"{os.environ.get('SUDO_USER') or getpass.getuser()}@{socket.gethostname()}"
 
 
 def without_secrets(arguments: list[str]) -> str:
-    """Return a command's arguments as one line; passwords and the like, and logins in URLs, are hidden."""
-    shown, hide = [], False
+    """Join command-line arguments into one line, masking passwords, tokens and credentials in URLs."""
+    masked, hide = [], False
     for argument in arguments:
         name, equals, _ = argument.partition("=")
         if hide:
-            shown.append(_HIDDEN)
+            masked.append(_HIDDEN)
         elif equals and _SECRET_OPTION.match(name):
-            shown.append(f"{name}={_HIDDEN}")
+            masked.append(f"{name}={_HIDDEN}")
         else:
-            shown.append(hide_logins(argument))
+            masked.append(hide_logins(argument))
         hide = not hide and not equals and argument.startswith("-") and bool(_SECRET_OPTION.match(argument))
-    return " ".join(shown)
+    return " ".join(masked)
 
 
 def hide_logins(text: str) -> str:
-    """Return ``text`` without user and password of the URLs in it."""
+    """Mask the user name and password of each URL in ``text``."""
     return _LOGIN_IN_URL.sub(_HIDDEN, text)
 
 
 def summary(error: BaseException) -> str:
-    """Return the first line of what went wrong, without logins."""
+    """Return the first line of the error message, with credentials in URLs masked."""
     return hide_logins(next(iter(str(error).splitlines()), type(error).__name__))
 
 
 def path(cluster: Cluster) -> Path:
-    """Return where the record of ``cluster`` is."""
+    """Return the path of the cluster's audit log."""
     return cluster.state_dir.with_name(f"{cluster.name}.audit.jsonl")
 
 
 def write(cluster: Cluster, entry: AuditEntry) -> None:
-    """Add a line to the record, in one write at its end: commands without the lock may do so at once."""
+    """Append ``entry`` in a single write, because commands without the lock may append concurrently."""
     descriptor = os.open(path(cluster), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     with os.fdopen(descriptor, "a", encoding="utf-8") as file:
         file.write(json.dumps(entry.to_json()) + "\n")
 
 
 def entries(cluster: Cluster, last: int) -> list[AuditEntry]:
-    """Return the ``last`` entries, the oldest first."""
+    """Return the ``last`` entries of the audit log, oldest first."""
     lines: list[str] = []
     with contextlib.suppress(FileNotFoundError):
         lines = path(cluster).read_text(encoding="utf-8").splitlines()[-last:]
@@ -146,10 +146,10 @@ def entries(cluster: Cluster, last: int) -> list[AuditEntry]:
 
 
 def last(cluster: Cluster, command: str) -> AuditEntry | None:
-    """Return the last entry of a ``command`` that went well, such as `cluster backup`; None without one."""
+    """Return the latest successful entry of ``command``, such as `cluster backup`, or None."""
     with contextlib.suppress(FileNotFoundError):
         for line in reversed(path(cluster).read_text(encoding="utf-8").splitlines()):
-            # Most lines are of others, and reading JSON takes longer than looking for a word.
+            # The substring test avoids parsing most lines, which is slower.
             entry = AuditEntry.from_json(line) if command in line else None
             if entry and entry.outcome == "ok" and entry.command.startswith(command):
                 return entry
@@ -157,7 +157,7 @@ def last(cluster: Cluster, command: str) -> AuditEntry | None:
 
 
 def last_backup(cluster: Cluster) -> float | None:
-    """Return when the last backup of ``cluster`` was made, in seconds since the epoch; None without one."""
+    """Return the Unix time of the cluster's last backup, or None if there is none."""
     backup = last(cluster, "cluster backup")
     return datetime.fromisoformat(backup.since).timestamp() if backup else None
 

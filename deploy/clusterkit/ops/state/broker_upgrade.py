@@ -1,6 +1,6 @@
-"""An upgrade for which all brokers stop at once: how far it is, remembered on the control machine.
+"""The progress of a full-stop upgrade, in which all brokers stop at once.
 
-As long as there is one, clients may be shut out, and nothing but the upgrade itself may start a broker.
+Until the upgrade finishes, clients may be blocked and no other command may start a broker.
 """
 
 from __future__ import annotations
@@ -18,44 +18,43 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: In the cluster's state directory.
 FILE = "broker-upgrade.json"
-#: What is to be done next. Each can be begun again.
+#: The next stage to run. Each stage can safely be repeated.
 Stage = Literal["close", "exchange", "open"]
 
 
 @dataclass(frozen=True)
 class Holdings:
-    """What the brokers hold: what is declared, as it is called in messages, and messages by queue."""
+    """The contents of the brokers: descriptions of the declared objects, and message counts by queue."""
 
     declared: tuple[str, ...]
     messages: dict[str, int]
 
     @property
     def total(self) -> int:
-        """Messages in all queues: those with a delay go from queue to queue."""
+        """The number of messages in all queues; delayed messages move between queues."""
         return sum(self.messages.values())
 
 
 @dataclass(frozen=True)
 class BrokerUpgrade:
-    """From which version to which, and which release has the package: without one the hosts' own."""
+    """An unfinished upgrade of RabbitMQ from version ``before`` to the package version ``after``."""
 
     before: str
     after: str
-    """The package's version."""
     release: str = ""
+    """The release that provides the package; empty for the hosts' own package."""
     stage: Stage = "close"
     held: Holdings = field(default=Holdings((), {}))
-    """What the brokers held when the last client had gone."""
+    """The brokers' contents after the last client disconnected."""
     since: float = 0.0
-    """When clients were shut out, in seconds since the epoch."""
+    """The Unix time at which clients were blocked."""
     left: Holdings | None = None
-    """What they held when a run last said that something is missing."""
+    """The brokers' contents when a run last reported missing messages or definitions."""
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
-        """Return the upgrade that is not finished; None when there is none.
+        """Return the unfinished upgrade, or None if there is none.
 
         Raises:
             PreflightError: the file is damaged.
@@ -68,32 +67,28 @@ class BrokerUpgrade:
             return None
         except (ValueError, TypeError, KeyError) as error:
             raise PreflightError(
-                f"{_path(cluster)} does not say how far the upgrade of the brokers is: {error}",
-                next_step="docs/howto/brokers.md says what the stages are",
+                f"cannot read the progress of the broker upgrade from {_path(cluster)}: {error}",
+                next_step="repair the file; docs/howto/brokers.md describes the stages",
             ) from error
 
     def at(self, cluster: Cluster, stage: Stage, held: Holdings | None = None) -> Self:
-        """Remember that ``stage`` is next, and return it so; called with the lock held."""
+        """Save ``stage`` as the next stage and return the updated upgrade. The caller holds the lock."""
         found = replace(self, stage=stage, held=held or self.held, since=self.since or time.time())
         write_private(_path(cluster), json.dumps(asdict(found)).encode())
         return found
 
 
 def forget(cluster: Cluster) -> None:
-    """Forget the upgrade: it is finished, or was taken back."""
+    """Delete the record of an upgrade that has finished or was rolled back."""
     _path(cluster).unlink(missing_ok=True)
 
 
 def refuse(cluster: Cluster) -> None:
-    """Raise while an upgrade is not finished: a broker must not be started or restarted by anything else.
-
-    Raises:
-        PreflightError: says what finishes it.
-    """
+    """Raise PreflightError if an upgrade is unfinished; no other command may then start a broker."""
     if BrokerUpgrade.load(cluster):
         raise PreflightError(
-            f"the brokers of cluster {cluster.name!r} are being upgraded, and clients are shut out",
-            next_step=f"{cluster.make('broker-upgrade')} goes on with it",
+            f"the brokers of cluster {cluster.name!r} are being upgraded, and clients are blocked",
+            next_step=f"run `{cluster.make('broker-upgrade')}` to finish the upgrade",
         )
 
 

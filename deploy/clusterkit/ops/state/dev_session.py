@@ -12,7 +12,6 @@ from clusterkit.ops.state import lock
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
-#: In the state directory.
 _FILE: Final = "dev.json"
 
 

@@ -1,4 +1,4 @@
-"""Which hosts of a cluster are drained: remembered on the control machine, by whom, since when and why."""
+"""The record of drained hosts: who drained each, when and why."""
 
 from __future__ import annotations
 
@@ -15,13 +15,12 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: In the cluster's state directory.
 FILE = "drained.json"
 
 
 @dataclass(frozen=True)
 class DrainMark:
-    """That a host is to run no worker nodes; ``since`` is ISO 8601 with the offset from UTC."""
+    """Marks a host that must run no worker nodes; ``since`` is ISO 8601 with a UTC offset."""
 
     host: str
     since: str
@@ -38,10 +37,10 @@ def _path(cluster: Cluster) -> Path:
 
 
 def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
-    """Return the marks of hosts that are in the inventory.
+    """Return the marks of the drained hosts that are still in the inventory.
 
     Raises:
-        PreflightError: the file is damaged; to ignore it would start workers on drained hosts.
+        PreflightError: the file is damaged. Ignoring it would start workers on drained hosts.
     """
     try:
         content: dict[str, Any] = json.loads(_path(cluster).read_text(encoding="utf-8"))
@@ -50,14 +49,14 @@ def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
         return ()
     except (ValueError, TypeError, AttributeError) as error:
         raise PreflightError(
-            f"{_path(cluster)} does not say which hosts are drained: {error}",
-            next_step="correct it, or remove it when no host is",
+            f"cannot read which hosts are drained from {_path(cluster)}: {error}",
+            next_step="repair the file, or delete it if no host is drained",
         ) from error
     return tuple(mark for mark in found if mark.host in cluster.hosts)
 
 
 def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
-    """Remember that ``host`` is drained; called with the lock held. An earlier mark stays as it is."""
+    """Mark ``host`` as drained and return its mark; an existing mark is kept. The caller holds the lock."""
     found = {one.host: one for one in marks(cluster)}
     new = DrainMark(host, datetime.now().astimezone().isoformat(timespec="seconds"), audit.person(), reason)
     _write(cluster, {**found, host: found.get(host, new)})
@@ -65,15 +64,12 @@ def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
 
 
 def unmark(cluster: Cluster, host: str) -> None:
-    """Forget that ``host`` is drained; called with the lock held."""
+    """Remove the drain mark of ``host``. The caller holds the lock."""
     _write(cluster, {one.host: one for one in marks(cluster) if one.host != host})
 
 
 def forget_gone(cluster: Cluster) -> None:
-    """Forget the hosts that left the inventory; called with the lock held.
-
-    A new one of the same name is to work.
-    """
+    """Drop the marks of removed hosts, so that a new host can reuse the name. The caller holds the lock."""
     if _path(cluster).exists():
         _write(cluster, {one.host: one for one in marks(cluster)})
 
@@ -83,16 +79,15 @@ def _write(cluster: Cluster, found: dict[str, DrainMark]) -> None:
         host: {name: value for name, value in asdict(one).items() if name != "host"}
         for host, one in found.items()
     }
-    unfinished = _path(cluster).with_suffix(".part")
-    unfinished.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-    unfinished.rename(_path(cluster))
+    partial = _path(cluster).with_suffix(".part")
+    partial.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+    partial.rename(_path(cluster))
 
 
 def without(cluster: Cluster, but: str = "") -> Cluster:
-    """Return ``cluster`` as it is while hosts are drained: no worker node runs on those.
+    """Return ``cluster`` without the worker nodes of drained hosts, except for those of the host ``but``.
 
-    So nothing that goes by the model starts them, waits for them, or misses them. The host ``but`` is taken
-    for one that is not drained.
+    Code that uses the result neither starts those nodes, nor waits for them, nor reports them missing.
     """
     hosts = {one.host for one in marks(cluster)} - {but}
     if not hosts:

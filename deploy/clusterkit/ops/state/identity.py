@@ -1,4 +1,4 @@
-"""Checks that an inventory, the state in `.cluster/<name>/` and the hosts belong to the same cluster.
+"""Check that an inventory, the state in `.cluster/<name>/` and the hosts belong to the same cluster.
 
 The name does not prove it: another checkout, or an inventory in another folder, can use the same one.
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 #: In the state directory: the path of the inventory, relative to the checkout if it is inside.
 INVENTORY_FILE: Final = "inventory-path"
 #: In the state's `pki/`: a digest of every CA that the cluster has had. A host may have missed a rotation.
-_AUTHORITIES_FILE: Final = "authorities"
+_CA_DIGESTS_FILE: Final = "authorities"
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
 _HELP: Final = "docs/howto/operate.md#only-one-control-machine"
 
@@ -36,11 +36,7 @@ _checked: set[tuple[Path, frozenset[str]]] = set()
 
 
 def check_inventory(cluster: Cluster) -> None:
-    """Check that the state of this name was not created from an inventory in another folder.
-
-    Raises:
-        PreflightError: it was.
-    """
+    """Raise PreflightError if the cluster's state was created from an inventory in another folder."""
     record = cluster.state_dir / INVENTORY_FILE
     owner = _read(record).rstrip("\n")
     if owner and _has_secrets(cluster) and (cluster.root / owner).resolve() != cluster.directory:
@@ -69,18 +65,18 @@ def claim(cluster: Cluster, *, state_only: bool = False) -> None:
         write_private(cluster.state_dir / INVENTORY_FILE, f"{path}\n".encode())
 
 
-def check_hosts(cluster: Cluster, authorities: Mapping[str, str]) -> None:
+def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
     """Check that each host has no CA yet, or one of this checkout.
 
-    ``authorities`` maps host names to the content of their `ca.pem`, empty for a blank host.
+    ``host_cas`` maps host names to the content of their `ca.pem`, empty for a blank host.
 
     Raises:
         PreflightError: lists the hosts that have another CA.
     """
     pki = cluster.state_dir / "pki"
-    recorded = set(_read(pki / _AUTHORITIES_FILE).split())
+    recorded = set(_read(pki / _CA_DIGESTS_FILE).split())
     known = recorded | _digests(_read(pki / "ca.pem"))
-    found = {host: _digests(pem) for host, pem in sorted(authorities.items())}
+    found = {host: _digests(pem) for host, pem in sorted(host_cas.items())}
     if foreign := [host for host, digests in found.items() if digests and not digests & known]:
         raise PreflightError(
             "no host was changed; these hosts were deployed from another checkout:",
@@ -89,7 +85,7 @@ def check_hosts(cluster: Cluster, authorities: Mapping[str, str]) -> None:
             f" {cluster.make('cluster-restore')} FILE=...; if both are lost, see {_HELP}",
         )
     if known != recorded:
-        write_private(pki / _AUTHORITIES_FILE, "".join(f"{one}\n" for one in sorted(known)).encode())
+        write_private(pki / _CA_DIGESTS_FILE, "".join(f"{one}\n" for one in sorted(known)).encode())
     _checked.add((cluster.state_dir, frozenset(cluster.hosts)))
 
 

@@ -1,4 +1,4 @@
-"""Changes one value of an inventory in place: comments, order and style of the file stay as they are."""
+"""Edit one value of an inventory in place, preserving the file's comments, order and style."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
-    """Write the ``key`` of the worker node ``node`` (`concurrency`, ...); return the cluster as it is then.
+    """Set ``key`` (such as `concurrency`) of the worker node ``node``; return the reloaded cluster.
 
-    Drained hosts stay without worker nodes in it.
+    The result leaves out the worker nodes of drained hosts.
 
     Raises:
-        InventoryError: the place could not be found, or what came of it is not right; the file is as it was.
+        InventoryError: the node was not found, or the edited inventory is invalid. The file is unchanged.
     """
-    for file in reversed(_files(cluster)):  # the last file that has a key is the one that counts
+    for file in reversed(_files(cluster)):  # in Ansible, the last file that defines a key wins
         text = file.read_text(encoding="utf-8")
         entry = _entry(text, node)
         if entry is None:
@@ -39,11 +39,11 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
             file.write_text(text, encoding="utf-8")
             raise InventoryError(
                 f"{file}: {key} of worker node {node!r} cannot be changed by this command: {error}",
-                next_step=f"write {key}: {value} there yourself, then {cluster.make('cluster-up')}",
+                next_step=f"set `{key}: {value}` there by hand, then run `{cluster.make('cluster-up')}`",
             ) from error
     raise InventoryError(
-        f"{cluster.directory}: worker node {node!r} is not found below group_vars",
-        next_step=f"write {key}: {value} yourself, then {cluster.make('cluster-up')}",
+        f"{cluster.directory}: worker node {node!r} was not found in group_vars/all",
+        next_step=f"set `{key}: {value}` by hand, then run `{cluster.make('cluster-up')}`",
     )
 
 
@@ -54,7 +54,7 @@ def _files(cluster: Cluster) -> list[Path]:
 
 
 def _entry(text: str, node: str) -> CommentedMap | None:
-    """Return the node's entry in ``worker_nodes``, which knows where in ``text`` it stands."""
+    """Return the node's entry in ``worker_nodes``, which carries its line and column in ``text``."""
     document: Any = YAML(typ="rt").load(text)
     nodes = document.get("worker_nodes") if isinstance(document, CommentedMap) else None
     entries: Iterator[Any] = (entry for entry in nodes or () if isinstance(entry, CommentedMap))
@@ -79,7 +79,7 @@ def _changed(text: str, entry: CommentedMap, key: str, value: int) -> str:
 
 def _reloaded(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
     changed = loader.load(cluster.directory, cluster.root)
-    has = next(getattr(one, key) for one in changed.worker_nodes if one.name == node)
-    if has != value:
-        raise InventoryError(f"it is {has} afterwards, not {value}")
+    actual = next(getattr(one, key) for one in changed.worker_nodes if one.name == node)
+    if actual != value:
+        raise InventoryError(f"after the edit its value is {actual}, not {value}")
     return drain_marks.without(changed)

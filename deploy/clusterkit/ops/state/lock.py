@@ -1,10 +1,7 @@
-"""One changing command at a time on a cluster, and a line of each in its record.
+"""The cluster lock, which allows one changing command at a time and records each in the audit log.
 
-Commands that only move messages leave a line as well, at any time.
-
-The lock is the kernel's (flock): it is gone with the process that held it, however that ended, so there is
-never a stale one to remove. Only a running playbook extends it (``ops.remote.orphans``).
-What the file holds says who has it.
+It is an flock, so the kernel releases it when its process exits and it never goes stale. Only a running
+playbook extends it (``ops.remote.orphans``). The lock file contains the holder's audit entry.
 """
 
 from __future__ import annotations
@@ -34,21 +31,20 @@ _FILE: Final = "lock"
 #: Seconds to wait for a killed command's playbook, whose running tasks get 60 (``ops.remote.orphans``).
 _KILLED_TIMEOUT: Final = 120.0
 _POLL_INTERVAL: Final = 0.2
-#: What the command that holds the lock will leave in the record.
+#: The audit entry of the command that holds the lock.
 _entry: ContextVar[AuditEntry | None] = ContextVar("entry", default=None)
 _descriptors: ContextVar[tuple[int, ...]] = ContextVar("descriptors", default=())
 
 
 @contextlib.contextmanager
 def alone(cluster: Cluster, *, state_only: bool = False) -> Iterator[AuditEntry]:
-    """Keep two commands from changing a cluster at the same time; leave a line of this one in its record.
+    """Hold the cluster's lock during the block, and append the command to the audit log afterwards.
 
-    Yields what the record will say, so that the command may add to it; playbooks add the hosts they changed.
-    Within itself it does nothing: a command may be made of others. See `identity.claim` for ``state_only``.
+    Yield the audit entry, so that the command can add to it. The lock is re-entrant: nested calls share one
+    entry. See `identity.claim` for ``state_only``.
 
     Raises:
-        PreflightError: another one is at it; the message says who, since when and with what. Or the
-            state belongs to another inventory (`identity.claim`).
+        PreflightError: another command holds the lock, or the state belongs to another inventory.
     """
     held = _entry.get()
     if held:
@@ -82,7 +78,7 @@ def _acquire(cluster: Cluster, file: IO[str]) -> None:
         except BlockingIOError:
             other = _read(file)
             if not other or _is_running(other.pid) or time.monotonic() > deadline:
-                raise _taken(cluster, other) from None
+                raise _locked_error(cluster, other) from None
             if not attempt:
                 sys.stderr.write(
                     f"waiting for the last step of a killed command: clusterkit {other.command}\n"
@@ -106,10 +102,10 @@ def descriptors() -> tuple[int, ...]:
 
 @contextlib.contextmanager
 def recorded(cluster: Cluster) -> Iterator[None]:
-    """Leave a line in the record of a command that moves messages, without keeping others from the cluster.
+    """Append the command to the audit log without taking the lock; for commands that only move messages.
 
-    Messages have to be moved just when a release or a drain goes on for hours, and neither has to wait for a
-    dump. A command that is killed leaves no line: nobody else looks after one without the lock.
+    Messages may have to be moved during a release or drain that lasts hours, and neither should wait for a
+    dump. Without the lock, a killed command leaves no entry.
     """
     with _recorded(cluster, _this_command()):
         yield
@@ -126,20 +122,20 @@ def _this_command() -> AuditEntry:
 
 @contextlib.contextmanager
 def _recorded(cluster: Cluster, entry: AuditEntry) -> Iterator[None]:
-    began = time.monotonic()
+    start = time.monotonic()
     try:
         yield
     except BaseException as error:
-        entry.end(error, time.monotonic() - began)
+        entry.end(error, time.monotonic() - start)
         raise
     else:
-        entry.end(None, time.monotonic() - began)
+        entry.end(None, time.monotonic() - start)
     finally:
         audit.write(cluster, entry)
 
 
 def note(hosts: Iterable[str] = (), release: str = "", hooks: Iterable[dict[str, Any]] = ()) -> None:
-    """Add to what the record will say of the command that holds the lock; nothing without one."""
+    """Add changed hosts, a release or hook results to the lock holder's audit entry, if the lock is held."""
     entry = _entry.get()
     if entry:
         entry.changed(hosts, release)
@@ -152,7 +148,7 @@ def is_held() -> bool:
 
 
 def holder(cluster: Cluster) -> AuditEntry | None:
-    """Return the command that is changing ``cluster`` now; None when there is none."""
+    """Return the audit entry of the command that holds the cluster's lock, or None."""
     try:
         file = (cluster.state_dir / _FILE).open("r+", encoding="utf-8")
     except FileNotFoundError:
@@ -160,7 +156,7 @@ def holder(cluster: Cluster) -> AuditEntry | None:
     with file:
         entry = _read(file)
         try:
-            # Only where somebody is named, or a look would now and then get in the way of a change.
+            # Test the lock only if a holder is named, or this check could make another command fail.
             if entry:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -168,21 +164,20 @@ def holder(cluster: Cluster) -> AuditEntry | None:
     return None
 
 
-def _taken(cluster: Cluster, other: AuditEntry | None) -> PreflightError:
-    if other is None:  # between taking the lock and saying so
+def _locked_error(cluster: Cluster, other: AuditEntry | None) -> PreflightError:
+    if other is None:  # the holder has not written its entry yet
         return PreflightError(
-            f"another command has just begun to change cluster {cluster.name!r}",
-            next_step="wait for it to end",
+            f"another command has just started to change cluster {cluster.name!r}",
+            next_step="wait for it to finish",
         )
     return PreflightError(
         f"another command is changing cluster {cluster.name!r}: {other.who} since {other.since},"
         f" process {other.pid}: clusterkit {other.command}",
-        next_step=f"wait for it to end; to end it: Ctrl-C in its terminal, or kill -INT {other.pid}",
+        next_step=f"wait for it to finish, or stop it with Ctrl-C in its terminal or kill -INT {other.pid}",
     )
 
 
 def _record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
-    """Record a command that took the lock and did not live to say how it ended."""
     if earlier:
         earlier.outcome = "killed"
         audit.write(cluster, earlier)

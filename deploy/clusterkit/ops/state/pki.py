@@ -1,29 +1,24 @@
-"""The certificates of a cluster: a private authority on the control machine, one certificate per host.
+"""A cluster's private certificate authority (CA) on the control machine, and one certificate per host.
 
-    pki = ensure(cluster.state_dir / "pki", {"h1": Identity(("h1.lab.internal", "h1"), ("198.18.0.1",))})
-    pki.to_ansible(), pki.ca_path, pki.expires()
+A host's certificate is valid for both client and server use, because broker nodes connect to each other.
+All keys and certificates are in one file that is replaced atomically, so a crash cannot mismatch them.
 
-A host's certificate serves as both ends of a connection: broker nodes call each other. What is made is
-kept in one file that is replaced in one step, so no crash leaves a key beside another key's certificate.
-
-The authority itself is replaced in steps, each deployed to every host before the next, so that at any
-time everybody trusts whatever certificate anybody shows:
+The CA is rotated in steps. Each is deployed to every host before the next, so that every host always trusts
+every certificate in use. The step is saved, so the same code resumes an interrupted rotation:
 
     pki = rotate(directory, identities, ca=True)
     while pki.step != "settled":
         deploy(pki)
         pki = advance(directory, identities, pki)
 
-The step reached is kept, and ``ensure`` stays in it: interrupted, the same lines go on where it was.
-
-The authority is not limited to the cluster's names: a limit is set when it is made, and hosts added later
-have addresses and short names of their own. Nothing but the cluster and its clients trusts it.
+The CA has no name constraints: they are fixed at creation, and hosts added later have new addresses and
+short names. Only the cluster and its clients trust it.
 """
 
 from __future__ import annotations
 
 import ipaddress
-import secrets as randomness
+import secrets
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
@@ -42,33 +37,33 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
     from pathlib import Path
 
-#: What is under way. "settled": nothing. "trust": a new authority is trusted beside the one that issues.
-#: "issue": the new one has issued all certificates, the old one is still trusted. "drop": it no longer is.
+#: The step of a CA rotation. "settled": none in progress. "trust": the new CA is trusted, the old one issues.
+#: "issue": the new CA has issued all certificates, the old one is still trusted. "drop": it no longer is.
 Step = Literal["settled", "trust", "issue", "drop"]
 
 AUTHORITY_LIFETIME: Final = timedelta(days=10 * 365)
-#: The longest that browsers took from public authorities in these years.
+#: The maximum that browsers have accepted from public CAs in recent years.
 CERTIFICATE_LIFETIME: Final = timedelta(days=397)
-#: A certificate that ends sooner is issued again by the next deployment, and a problem until then.
+#: A certificate that expires sooner is a status problem, and the next deployment renews it.
 RENEW_BEFORE: Final = timedelta(days=60)
-#: What ends sooner is due for a timer: one that runs weekly has four tries before it becomes a problem.
+#: A certificate that expires sooner is due for renewal; a weekly timer gets four tries before RENEW_BEFORE.
 DUE_BEFORE: Final = timedelta(days=90)
 
-#: Certificates begin this much before they are made: hosts' clocks may be behind.
+#: Certificates are backdated by this much, because a host's clock may be behind.
 _CLOCK_SKEW = timedelta(hours=1)
 #: X.520's limit on a common name's length, in characters.
-_LONGEST_COMMON_NAME = 64
+_MAX_COMMON_NAME = 64
 _STATE_FILE, _CA_FILE = "pki.yml", "ca.pem"
-_HOLDS = "a cluster's certificates"
+_DESCRIPTION = "a cluster's certificates"
 _COMMENT = """\
-# The certificate authority of this cluster, its hosts' certificates and all their private keys. Kept by
-# `make cluster-up` and `make cluster-rotate`. Whoever reads it can pass for any host: keep it to yourself.
+# The certificate authority of this cluster, its host certificates and their private keys. Managed by
+# `make cluster-up` and `make cluster-rotate`. Anyone who reads it can impersonate any host: keep it private.
 """
 
 
 @dataclass(frozen=True)
 class Identity:
-    """What a host's certificate vouches for: DNS names and IP addresses."""
+    """The DNS names and IP addresses that a host's certificate is valid for."""
 
     names: tuple[str, ...]
     addresses: tuple[str, ...] = ()
@@ -76,43 +71,43 @@ class Identity:
 
 @dataclass(frozen=True)
 class Certificate:
-    """A certificate and its private key, both in PEM; only an authority that issues no more has no key."""
+    """A certificate and its private key in PEM. The key is empty only for a CA that no longer issues."""
 
     certificate: str
     key: str = field(default="", repr=False)
 
     @cached_property
     def parsed(self) -> x509.Certificate:
-        """The certificate, to look into."""
+        """The certificate as a ``cryptography`` object."""
         return x509.load_pem_x509_certificate(self.certificate.encode())
 
     @property
     def end(self) -> datetime:
-        """The moment it ends."""
+        """The time at which the certificate expires."""
         return self.parsed.not_valid_after_utc
 
     def private_key(self) -> ec.EllipticCurvePrivateKey:
-        """Return the key, to sign with."""
+        """Return the parsed private key."""
         key = serialization.load_pem_private_key(self.key.encode(), password=None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise TypeError("not a key on an elliptic curve")
+            raise TypeError("not an elliptic curve key")
         return key
 
 
 @dataclass(frozen=True)
 class Pki:
-    """What a deployment needs: the authority to trust, each host's certificate and key, the step it is in."""
+    """The TLS material to deploy: the trusted CAs, each host's certificate and key, and the rotation step."""
 
     ca: str
-    """Certificates to trust, in PEM: one, or two while the authority is being replaced."""
+    """The CA certificates in PEM: one, or two during a CA rotation."""
     ca_path: Path
     """A file with ``ca``, for clients on the control machine."""
     hosts: Mapping[str, Certificate]
     step: Step
-    """What has to be deployed to every host before ``advance``; "settled" when nothing is under way."""
+    """The step to deploy to every host before calling ``advance``; "settled" if there is no rotation."""
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return authority, certificates and keys as playbooks get them."""
+        """Return the CA bundle and the hosts' certificates and keys as Ansible variables."""
         return {
             "ca": self.ca,
             "hosts": {
@@ -122,14 +117,11 @@ class Pki:
 
     @property
     def authority_end(self) -> datetime:
-        """The moment at which the authority ends that issues (UTC)."""
+        """The time at which the issuing CA expires (UTC)."""
         return x509.load_pem_x509_certificates(self.ca.encode())[0].not_valid_after_utc
 
     def expires(self) -> dict[str, datetime]:
-        """Return, per host, when its certificate ends (UTC), which is never after its authority's end.
-
-        Less than ``RENEW_BEFORE`` from now means that the authority itself is ending and has to be replaced.
-        """
+        """Return host -> expiry of its certificate (UTC), which is never later than the CA's."""
         return {name: host.end for name, host in self.hosts.items()}
 
 
@@ -140,30 +132,31 @@ def ensure(
     vault_password_file: Path | None = None,
     now: datetime | None = None,
 ) -> Pki:
-    """Return the certificates in ``directory``, making what is missing, out of date or of other names.
+    """Return the certificates in ``directory``, issuing those that are missing, expiring or for other names.
 
-    Files get mode 0600 in a directory of mode 0700; with a vault password (default: the file in
-    ``$ANSIBLE_VAULT_PASSWORD_FILE``) the keys are encrypted. Certificates of hosts that are not in
-    ``identities`` are forgotten; forgetting does not make them invalid, only a new authority does.
+    Files get mode 0600 and the directory 0700. With a vault password (default: the file named by
+    ``$ANSIBLE_VAULT_PASSWORD_FILE``) the keys are encrypted. Certificates of hosts not in ``identities`` are
+    deleted, but stay valid until the CA is rotated.
 
     Raises:
-        PreflightError: the files are damaged or open to others, the authority has expired, or the vault's
+        PreflightError: the files are damaged or readable by other users, the CA has expired, or the vault
             password is missing or wrong. Nothing was changed.
     """
     return _change(lambda state, _: state, directory, identities, vault_password_file, now)
 
 
 def stored(directory: Path, *, vault_password_file: Path | None = None) -> Pki:
-    """Return the certificates in ``directory`` as they are, those that have ended, too.
+    """Return the certificates in ``directory`` without renewing any, even if they have expired.
 
     Raises:
-        PreflightError: there are none, the files are damaged or open to others, or the vault's password is
-            missing or wrong.
+        PreflightError: the files are missing, damaged or unprotected, or the vault password is unusable.
     """
-    store = SecretFile(directory / _STATE_FILE, _HOLDS, _COMMENT, vault_password_file)
+    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT, vault_password_file)
     with store.opened() as file:
         if not file.content:
-            raise PreflightError(f"{store.path} is not there yet", next_step="make cluster-up makes it")
+            raise PreflightError(
+                f"{store.path} does not exist yet", next_step="run make cluster-up to create it"
+            )
         state = _read(file.content, store)
     return Pki(ca=state.bundle, ca_path=directory / _CA_FILE, hosts=state.hosts, step=state.step)
 
@@ -176,16 +169,13 @@ def rotate(
     vault_password_file: Path | None = None,
     now: datetime | None = None,
 ) -> Pki:
-    """Issue every host's certificate again, with a new key; or, with ``ca``, begin to replace the authority.
+    """Reissue every host's certificate with a new key or, with ``ca``, start a CA rotation.
 
-    A replacement that is under way is gone on with, not begun again. An expired authority is trusted by
-    nobody: its replacement issues at once.
-
-    Raises:
-        PreflightError: as ``ensure``.
+    An unfinished CA rotation is resumed. If the CA has expired, the "trust" step is skipped. Raises the same
+    errors as ``ensure``.
     """
     return _change(
-        _authority_rotated if ca else _certificates_rotated, directory, identities, vault_password_file, now
+        _ca_rotated if ca else _certificates_rotated, directory, identities, vault_password_file, now
     )
 
 
@@ -197,14 +187,12 @@ def renew(
     vault_password_file: Path | None = None,
     now: datetime | None = None,
 ) -> Pki:
-    """Issue the certificates of ``hosts`` again, with a new key.
-
-    Raises:
-        PreflightError: as ``ensure``.
-    """
+    """Reissue the certificates of ``hosts`` with new keys. Raises the same errors as ``ensure``."""
 
     def without(state: _State, _: datetime) -> _State:
-        return replace(state, hosts={name: have for name, have in state.hosts.items() if name not in hosts})
+        return replace(
+            state, hosts={name: existing for name, existing in state.hosts.items() if name not in hosts}
+        )
 
     return _change(without, directory, identities, vault_password_file, now)
 
@@ -217,12 +205,10 @@ def advance(
     vault_password_file: Path | None = None,
     now: datetime | None = None,
 ) -> Pki:
-    """Return the step after ``deployed``, which every host has by now.
+    """Move a CA rotation to its next step, once ``deployed`` has reached every host.
 
-    Where the files have moved on from ``deployed`` already, what they say is returned and nothing skipped.
-
-    Raises:
-        PreflightError: as ``ensure``.
+    If the stored state is already past ``deployed``, return it unchanged, so that no step is skipped. Raises
+    the same errors as ``ensure``.
     """
 
     def next_step(state: _State, _: datetime) -> _State:
@@ -233,22 +219,22 @@ def advance(
 
 @dataclass(frozen=True)
 class _State:
-    """What the file holds: the authority that issues, the other one that is trusted with it, the hosts."""
+    """The content of `pki.yml`; ``ca`` is the issuing CA."""
 
     step: Step
-    authority: Certificate
+    ca: Certificate
     other: Certificate | None = None
-    """In step "trust" the next authority, in "issue" the previous one, without its key."""
+    """The second trusted CA: the new one in step "trust", the old one without its key in step "issue"."""
     hosts: Mapping[str, Certificate] = field(default_factory=dict)
 
     @property
     def bundle(self) -> str:
-        return self.authority.certificate + (self.other.certificate if self.other else "")
+        return self.ca.certificate + (self.other.certificate if self.other else "")
 
     def next(self) -> _State:
-        """Return the state after this one: an old key is forgotten with its last certificate."""
+        """Return the next step of the rotation. The old CA's key is discarded along with its certificates."""
         if self.step == "trust" and self.other:
-            return _State("issue", self.other, Certificate(self.authority.certificate))
+            return _State("issue", self.other, Certificate(self.ca.certificate))
         return replace(self, step="drop" if self.step == "issue" else "settled", other=None)
 
 
@@ -256,10 +242,10 @@ def _certificates_rotated(state: _State, _: datetime) -> _State:
     return replace(state, hosts={})
 
 
-def _authority_rotated(state: _State, now: datetime) -> _State:
+def _ca_rotated(state: _State, now: datetime) -> _State:
     if state.step == "settled":
-        state = replace(state, step="trust", other=_new_authority(now))
-    if state.step == "trust" and state.authority.end <= now:
+        state = replace(state, step="trust", other=_new_ca(now))
+    if state.step == "trust" and state.ca.end <= now:
         state = state.next()
     return state
 
@@ -271,33 +257,33 @@ def _change(
     vault_password_file: Path | None,
     now: datetime | None,
 ) -> Pki:
-    """Read the state, change it, issue what hosts lack in it, keep it; alone, and all or nothing."""
+    """Apply ``change`` to the stored state, issue missing certificates and save, atomically under a lock."""
     now = (now or datetime.now(UTC)).replace(microsecond=0)
-    store = SecretFile(directory / _STATE_FILE, _HOLDS, _COMMENT, vault_password_file)
+    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT, vault_password_file)
     ca_path = directory / _CA_FILE
     with store.opened() as file:
-        state = _read(file.content, store) if file.content else _first(store.path, ca_path, now)
+        state = _read(file.content, store) if file.content else _initial_state(store.path, ca_path, now)
         state = change(state, now)
         state = replace(state, hosts=_issued(state, identities, now, directory))
-        file.keep(_to_yaml(state))
+        file.save(_to_yaml(state))
         if not ca_path.exists() or ca_path.read_bytes() != state.bundle.encode():
             write_private(ca_path, state.bundle.encode())
     return Pki(ca=state.bundle, ca_path=ca_path, hosts=state.hosts, step=state.step)
 
 
-def _first(path: Path, ca_path: Path, now: datetime) -> _State:
+def _initial_state(path: Path, ca_path: Path, now: datetime) -> _State:
     if ca_path.exists():
         raise PreflightError(
-            f"{ca_path} is there, but {path} is not, which has the authority's key",
+            f"{ca_path} exists, but {path}, which contains the CA's private key, is missing",
             next_step=f"restore {path} from a backup; or, if no host has certificates yet, remove {ca_path}",
         )
-    return _State("settled", _new_authority(now))
+    return _State("settled", _new_ca(now))
 
 
 def _to_yaml(state: _State) -> dict[str, Any]:
     return {
         "step": state.step,
-        "authority": _entry(state.authority),
+        "authority": _entry(state.ca),
         "other": state.other and _entry(state.other),
         "hosts": {name: _entry(host) for name, host in state.hosts.items()},
     }
@@ -311,56 +297,56 @@ def _read(content: Mapping[str, Any], store: SecretFile) -> _State:
     step: Any = content.get("step")
     other, hosts = content.get("other"), content.get("hosts")
     if step not in get_args(Step) or (other is not None) != (step in {"trust", "issue"}):
-        raise store.damaged("its step is not one, or lacks an authority")
+        raise store.damaged("`step` is invalid, or does not match the stored CAs")
     if not isinstance(hosts, dict):
         raise store.damaged("hosts is not a mapping")
     return _State(
         step,
-        _certificate(content.get("authority"), "the authority", store),
-        None if other is None else _certificate(other, "the other authority", store, key=step == "trust"),
+        _certificate(content.get("authority"), "the CA", store),
+        None if other is None else _certificate(other, "the second CA", store, key=step == "trust"),
         {name: _certificate(entry, name, store) for name, entry in hosts.items()},
     )
 
 
 def _certificate(entry: Any, name: str, store: SecretFile, *, key: bool = True) -> Certificate:
-    """Return one certificate of the file; ``key`` says whether its key has to be there, too."""
+    """Validate and return one stored certificate; with ``key``, require its matching private key too."""
     try:
         certificate = Certificate(entry["certificate"], entry["key"])
         public = certificate.parsed.public_key()
-        fits = not key or certificate.private_key().public_key() == public
+        matches = not key or certificate.private_key().public_key() == public
     except (LookupError, TypeError, AttributeError, ValueError, UnsupportedAlgorithm):
-        # Not the library's words, nor the cause: they may quote the file.
+        # Drop the library's error, which may quote the file.
         raise store.damaged(f"certificate or key of {name} cannot be read") from None
-    if not fits:
-        raise store.damaged(f"the key of {name} is not that of its certificate")
+    if not matches:
+        raise store.damaged(f"the key of {name} does not match its certificate")
     return certificate
 
 
 def _issued(
     state: _State, identities: Mapping[str, Identity], now: datetime, directory: Path
 ) -> dict[str, Certificate]:
-    """Return the hosts' certificates: those that serve as they are, and new ones for the others."""
-    if state.authority.end <= now:
+    """Return a certificate for each host, reusing those that are still valid and issuing the rest."""
+    if state.ca.end <= now:
         raise PreflightError(
-            f"the certificate authority in {directory} expired on {state.authority.end:%Y-%m-%d}",
+            f"the certificate authority in {directory} expired on {state.ca.end:%Y-%m-%d}",
             next_step="make cluster-rotate AUTHORITY=1",
         )
     return {
-        name: have
-        if (have := state.hosts.get(name)) and _serves(have, identity, state.authority, now)
-        else _issue(name, identity, state.authority, now)
+        name: existing
+        if (existing := state.hosts.get(name)) and _is_reusable(existing, identity, state.ca, now)
+        else _issue(name, identity, state.ca, now)
         for name, identity in identities.items()
     }
 
 
-def _serves(certificate: Certificate, identity: Identity, authority: Certificate, now: datetime) -> bool:
+def _is_reusable(certificate: Certificate, identity: Identity, ca: Certificate, now: datetime) -> bool:
     try:
-        certificate.parsed.verify_directly_issued_by(authority.parsed)
+        certificate.parsed.verify_directly_issued_by(ca.parsed)
     except (ValueError, InvalidSignature):
         return False
     names = certificate.parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return set(names) == set(_names(identity)) and (
-        certificate.end - now >= RENEW_BEFORE or certificate.end >= _end(authority, now)
+        certificate.end - now >= RENEW_BEFORE or certificate.end >= _expiry(ca, now)
     )
 
 
@@ -371,14 +357,14 @@ def _names(identity: Identity) -> list[x509.GeneralName]:
     ]
 
 
-def _end(authority: Certificate, now: datetime) -> datetime:
-    return min(now + CERTIFICATE_LIFETIME, authority.end)
+def _expiry(ca: Certificate, now: datetime) -> datetime:
+    return min(now + CERTIFICATE_LIFETIME, ca.end)
 
 
-def _new_authority(now: datetime) -> Certificate:
+def _new_ca(now: datetime) -> Certificate:
     key = ec.generate_private_key(ec.SECP256R1())
-    # A name of its own: with two authorities trusted, a verifier finds a certificate's issuer by name.
-    name = _name(f"clusterkit authority {now:%Y-%m-%d} {randomness.token_hex(4)}")
+    # The name must be unique: when two CAs are trusted, a verifier finds the issuer by name.
+    name = _name(f"clusterkit authority {now:%Y-%m-%d} {secrets.token_hex(4)}")
     builder = (
         _builder(name, key.public_key(), now, now + AUTHORITY_LIFETIME)
         .issuer_name(name)
@@ -388,10 +374,10 @@ def _new_authority(now: datetime) -> Certificate:
     return _signed(builder, key, key)
 
 
-def _issue(name: str, identity: Identity, authority: Certificate, now: datetime) -> Certificate:
-    key, issuer = ec.generate_private_key(ec.SECP256R1()), authority.parsed
+def _issue(name: str, identity: Identity, ca: Certificate, now: datetime) -> Certificate:
+    key, issuer = ec.generate_private_key(ec.SECP256R1()), ca.parsed
     builder = (
-        _builder(_name(name), key.public_key(), now, _end(authority, now))
+        _builder(_name(name), key.public_key(), now, _expiry(ca, now))
         .issuer_name(issuer.subject)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
@@ -407,11 +393,11 @@ def _issue(name: str, identity: Identity, authority: Certificate, now: datetime)
             critical=False,
         )
     )
-    return _signed(builder, key, authority.private_key())
+    return _signed(builder, key, ca.private_key())
 
 
 def _name(common_name: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:_LONGEST_COMMON_NAME])])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:_MAX_COMMON_NAME])])
 
 
 def _builder(

@@ -1,6 +1,6 @@
-"""The record of a cluster's releases, kept on the control machine: which ran when, and who rolled it out.
+"""The release history of a cluster: which release was deployed, when and by whom.
 
-A file of JSON in the cluster's state directory, the newest last. Only who holds the cluster's lock writes.
+It is a JSON list in the state directory, newest last. Only the holder of the cluster's lock writes it.
 """
 
 from __future__ import annotations
@@ -21,18 +21,16 @@ if TYPE_CHECKING:
 
 How = Literal["up", "release", "rollback"]
 
-#: In the state directory.
 FILE: Final = "releases.json"
-#: Entries that are kept.
-_KEPT: Final = 100
+_MAX_ENTRIES: Final = 100
 
 
 @dataclass(frozen=True)
 class ReleaseEntry:
-    """One roll-out: ``source`` is the app_source it was built from, ``tasks`` its task names with queues.
+    """One rollout: ``source`` is the app_source it was built from; ``tasks`` maps task names to queues.
 
-    ``complete`` says that every host got it; ``pinned``, that the inventory's app_source would give another.
-    ``hooks`` are the commands that it has been through; None until it has been through all.
+    ``complete`` means that it reached every host, and ``pinned`` that it differs from the inventory's
+    app_source. ``hooks`` lists the hook commands that ran, and is None until all have succeeded.
     """
 
     id: str
@@ -46,15 +44,15 @@ class ReleaseEntry:
     hooks: list[str] | None = None
 
     def why_pinned(self) -> str:
-        """Return why `cluster-up` leaves this release alone, and what changes that."""
+        """Return a message that explains why `cluster-up` keeps this release, and how to unpin it."""
         return (
             f"the release stays {self.id}: {self.how} by {self.who}, {self.when}, from {self.source};"
-            " make cluster-release deploys what app_source in the inventory says"
+            " run make cluster-release to deploy the inventory's app_source"
         )
 
 
 class Record:
-    """The releases of one cluster, oldest first."""
+    """The release history of one cluster, oldest first."""
 
     def __init__(self, path: Path, entries: list[ReleaseEntry]) -> None:
         self._path = path
@@ -63,7 +61,7 @@ class Record:
 
     @classmethod
     def load(cls, cluster: Cluster) -> Record:
-        """Read the record; a cluster that was never brought up has an empty one."""
+        """Read the history, which is empty if the cluster was never deployed."""
         path = cluster.state_dir / FILE
         if not path.exists():
             return cls(path, [])
@@ -71,16 +69,16 @@ class Record:
 
     @property
     def current(self) -> ReleaseEntry | None:
-        """The release that all hosts got last."""
+        """The latest release that reached all hosts."""
         return next((entry for entry in reversed(self.entries) if entry.complete), None)
 
     @property
     def unfinished(self) -> ReleaseEntry | None:
-        """The release that some hosts got and others not, if the last one ended so."""
+        """The latest release if it reached only some hosts; otherwise None."""
         return self.entries[-1] if self.entries and not self.entries[-1].complete else None
 
     def tasks(self) -> dict[str, str | None]:
-        """Return the task names that some host knows, so that they may have been sent: name -> queue."""
+        """Return task name -> queue for the tasks that some host knows, and that may have been sent."""
         return {
             name: queue
             for entry in (self.current, self.unfinished)
@@ -89,9 +87,9 @@ class Record:
         }
 
     def pinned(self, cluster: Cluster) -> ReleaseEntry | None:
-        """Return the current release if it is to stay whatever the inventory's app_source has by now.
+        """Return the current release if `cluster-up` must keep it instead of building app_source.
 
-        So does one that was gone back to, and one from another source, until the inventory names that source.
+        A rollback pins a release. So does a release from another source, until the inventory names that source.
         """
         current = self.current
         if not current or not current.pinned:
@@ -99,7 +97,7 @@ class Record:
         return None if current.how == "release" and current.source == cluster.app_source else current
 
     def before(self) -> ReleaseEntry | None:
-        """Return the release to go back to: the last that all hosts had before the newest."""
+        """Return the rollback target: the last complete release other than the newest entry's."""
         newest = self.entries[-1].id if self.entries else ""
         return next(
             (entry for entry in reversed(self.entries) if entry.complete and entry.id != newest), None
@@ -110,37 +108,37 @@ class Record:
         return next((entry for entry in reversed(self.entries) if entry.id == release_id), None)
 
     def begin(self, entry: ReleaseEntry) -> None:
-        """Note that hosts begin to get a release."""
+        """Record that the rollout of ``entry`` has started."""
         self._before = self.entries
         self._drop_unfinished()
         self._write([*self.entries, replace(entry, complete=False)])
 
     def complete(self) -> None:
-        """Note that every host has the release that was begun."""
+        """Record that the started rollout has reached every host."""
         self._write([*self.entries[:-1], replace(self.entries[-1], complete=True)])
 
     def is_new(self, release_id: str) -> bool:
-        """Return whether a release has never got to all hosts, however often that was tried."""
+        """Return whether no rollout of this release has ever reached all hosts."""
         return all(entry.id != release_id for entry in self.entries if entry.complete)
 
     def needs_hooks(self, release_id: str, hooks: list[str]) -> bool:
-        """Return whether a release has yet to go through ``hooks``: one is new, or did not end well."""
+        """Return whether ``hooks`` must run: the release or the hooks are new, or their last run failed."""
         return not self.current or (self.current.id, self.current.hooks) != (release_id, hooks)
 
     def went_through(self, hooks: list[str]) -> None:
-        """Note that the release that all hosts got last has been through ``hooks``."""
+        """Record that ``hooks`` succeeded for the latest release."""
         self._write([*self.entries[:-1], replace(self.entries[-1], hooks=hooks)])
 
     def restore(self) -> None:
-        """Write the record as it was when it was loaded: all hosts are back at the release they had then."""
+        """Write the loaded history back, after all hosts have returned to the release they ran then."""
         self._write(self.entries)
 
     def give_up(self) -> None:
-        """Forget the release that was begun: no host has it, but some may have one that was begun before."""
+        """Discard a started rollout that reached no host, restoring any earlier unfinished one."""
         self._write(self._before)
 
     def deployed(self, release_id: str, how: How, source: str, tasks: dict[str, str | None]) -> None:
-        """Note what all hosts run now, unless that is known already."""
+        """Record that all hosts run this release, unless it is already the current, unpinned one."""
         known = self.current if not self.unfinished else None
         if known and (known.id, known.pinned) == (release_id, False):
             return
@@ -148,7 +146,7 @@ class Record:
         self._write([*self.entries, new_entry(release_id, how, source, tasks)])
 
     def stayed(self) -> None:
-        """Note that all hosts run the current release, also those that had got another."""
+        """Discard an unfinished rollout, after all hosts have returned to the current release."""
         if self.unfinished:
             self._drop_unfinished()
             self._write(self.entries)
@@ -162,24 +160,22 @@ class Record:
         self.entries = [entry for entry in self.entries if entry.complete]
 
     def _write(self, entries: list[ReleaseEntry]) -> None:
-        self.entries = entries[-_KEPT:]
-        unfinished = self._path.with_suffix(".part")
-        unfinished.write_text(
-            json.dumps([asdict(entry) for entry in self.entries], indent=1), encoding="utf-8"
-        )
-        unfinished.replace(self._path)
+        self.entries = entries[-_MAX_ENTRIES:]
+        partial = self._path.with_suffix(".part")
+        partial.write_text(json.dumps([asdict(entry) for entry in self.entries], indent=1), encoding="utf-8")
+        partial.replace(self._path)
 
 
 def new_entry(
     release_id: str, how: How, source: str, tasks: dict[str, str | None], *, pinned: bool = False
 ) -> ReleaseEntry:
-    """Return an entry of this moment and this user."""
+    """Return an entry stamped with the current time and user."""
     who = f"{getpass.getuser()}@{socket.gethostname()}"
     when = datetime.now(UTC).isoformat(timespec="seconds")
     return ReleaseEntry(release_id, how, when, who, source, tasks, pinned)
 
 
 def tasks_of_clients(cluster: Cluster) -> dict[str, str | None]:
-    """Return the task names that clients of ``cluster`` know, and may have sent: name -> queue."""
+    """Return task name -> queue from the clients' cluster file: the tasks that they may have sent."""
     path = cluster.state_dir / "client.json"
     return ClusterFile.load(path).tasks if path.exists() else {}

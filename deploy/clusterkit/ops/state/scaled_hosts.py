@@ -1,7 +1,7 @@
-"""The worker hosts that `cluster-autoscale` added, and what its next run has to know.
+"""The worker hosts that `cluster-autoscale` added, and the state that it keeps between runs.
 
-Hosts are in a file of the inventory, so that every command and Ansible know of them. The rest is on the
-control machine.
+The hosts are in an inventory file, where every command and Ansible see them; the rest is in the state
+directory. Functions that write require the cluster's lock, except for the record of a spare host.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds without a run after which what the last one saw says nothing any more.
-_GAP: Final = 2 * 3_600
-_HEAD: Final = (
+#: Seconds after which the observation of the previous run is discarded.
+_STALE_AFTER: Final = 2 * 3_600
+_HEADER: Final = (
     "# Written by `make cluster-autoscale`. To take a host out: make cluster-autoscale REMOVE=...\n"
 )
 
 
 def addresses(cluster: Cluster) -> dict[str, str]:
-    """Return the address of each host that was added, the oldest first."""
+    """Return host -> address for the hosts that autoscaling added, oldest first."""
     return {host: cluster.hosts[host].address for host in cluster.scaled_hosts}
 
 
 def write(cluster: Cluster, hosts: Mapping[str, str]) -> None:
-    """Have the inventory name these added hosts, given with their addresses; called with the lock held."""
+    """Write ``hosts`` (name -> address) to the inventory as the complete list of added hosts."""
     file = cluster.directory / SCALED_FILE
     if not hosts:
         file.unlink(missing_ok=True)
         return
     group = {"workers": {"hosts": {host: {"ansible_host": address} for host, address in hosts.items()}}}
-    write_private(file, (_HEAD + yaml.safe_dump(group, sort_keys=False)).encode())
+    write_private(file, (_HEADER + yaml.safe_dump(group, sort_keys=False)).encode())
 
 
 def unfinished(cluster: Cluster) -> list[str]:
-    """Return the hosts that have not quite joined, or not quite left: there may be a machine for each."""
+    """Return the hosts whose addition or removal is incomplete; their machines may still exist."""
     try:
         return _unfinished(cluster).read_text(encoding="utf-8").split()
     except FileNotFoundError:
@@ -52,12 +52,12 @@ def unfinished(cluster: Cluster) -> list[str]:
 
 
 def begin(cluster: Cluster, hosts: Iterable[str]) -> None:
-    """Note that ``hosts`` are to be removed unless `finish` follows; called with the lock held."""
+    """Mark ``hosts`` as unfinished, so that they are removed unless `finish` is called for them."""
     write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
 
 
 def finish(cluster: Cluster, hosts: Iterable[str]) -> None:
-    """Note that ``hosts`` work, or that nothing is left of them; called with the lock held."""
+    """Clear the unfinished mark of ``hosts``, which are now working or completely removed."""
     if left := set(unfinished(cluster)).difference(hosts):
         write_private(_unfinished(cluster), "\n".join(sorted(left)).encode())
     else:
@@ -65,28 +65,28 @@ def finish(cluster: Cluster, hosts: Iterable[str]) -> None:
 
 
 def spare_for(cluster: Cluster, host: str) -> float:
-    """Return for how many seconds every run has found that ``host`` is not needed."""
+    """Return for how many seconds consecutive runs have found ``host`` to be spare."""
     try:
         named, since, last = _spare(cluster).read_text(encoding="utf-8").split()
     except (FileNotFoundError, ValueError):
         return 0.0
     now = time.time()
-    return now - float(since) if named == host and now - float(last) < _GAP else 0.0
+    return now - float(since) if named == host and now - float(last) < _STALE_AFTER else 0.0
 
 
 def note_spare(cluster: Cluster, host: str) -> None:
-    """Note that this run has found that ``host`` is not needed; without a name, that all are."""
+    """Record that this run found ``host`` to be spare; an empty name means that all hosts are needed."""
     now = time.time()
     _spare(cluster).write_text(host and f"{host} {now - spare_for(cluster, host)} {now}", encoding="utf-8")
 
 
 def failed_before(cluster: Cluster) -> float:
-    """Return how many seconds ago hosts failed to join; infinite if the last ones joined."""
+    """Return the seconds since adding hosts failed; infinite if the last attempt succeeded."""
     return time.time() - _failed(cluster).stat().st_mtime if _failed(cluster).exists() else math.inf
 
 
 def note_join(cluster: Cluster, *, failed: bool) -> None:
-    """Note what came of adding hosts; called with the lock held."""
+    """Record whether the latest attempt to add hosts failed."""
     if failed:
         _failed(cluster).touch()
     else:

@@ -1,4 +1,4 @@
-"""Which RabbitMQ and Valkey a private cluster runs.
+"""The record of which RabbitMQ and Valkey installations a private cluster runs.
 
 A cluster with servers from conda-forge has `servers.json` in its home, beside their data. A cluster without
 that file runs the machine's own packages, as did every cluster of earlier versions of the kit.
@@ -98,7 +98,7 @@ def has_data(cluster: Cluster) -> bool:
 
 
 def system_programs() -> dict[str, str]:
-    """Return package name -> this machine's own server, from `SYSTEM_PATHS` or PATH; empty if missing."""
+    """Return package name -> path of the system's server, from `SYSTEM_PATHS` or PATH; "" if missing."""
     return {
         name: next(filter(None, map(shutil.which, [*paths, *(Path(path).name for path in paths)])), "")
         for name, paths in SYSTEM_PATHS.items()
@@ -106,7 +106,7 @@ def system_programs() -> dict[str, str]:
 
 
 def programs(cluster: Cluster) -> dict[str, str]:
-    """Return package name -> the server of a private cluster, for those that are installed; else nothing."""
+    """Return package name -> path for each installed server of a private cluster; {} for other clusters."""
     if servers := Servers.load(cluster):
         return {"rabbitmq-server": str(servers.rabbitmq), "valkey-server": str(servers.valkey)}
     private = cluster.service_backend == "supervisor"

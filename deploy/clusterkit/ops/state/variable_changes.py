@@ -1,6 +1,6 @@
-"""Which of the app's environment variables changed, and when.
+"""Track which of the app's environment variables changed, and when.
 
-Remembered are digests, with a password of the cluster as their key: nobody finds out a short secret from one.
+Only HMAC digests are stored, keyed with a cluster secret, so that a short value cannot be brute-forced.
 """
 
 from __future__ import annotations
@@ -20,49 +20,49 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.secrets import Secrets
 
-#: Service -> name of a variable -> digest of its value, and since when it has that, as ISO 8601.
+#: Service -> variable name -> (digest of the value, ISO 8601 time at which it was first deployed).
 Digests = dict[str, dict[str, tuple[str, str]]]
 
 
 @dataclass(frozen=True)
 class VariableChanges:
-    """What a deployment changes about the app's variables: those of services before, and now."""
+    """The digests of the app's variables before and after a deployment."""
 
     path: Path
     before: Digests
     now: Digests
 
     def remarks(self) -> list[str]:
-        """Return a line that names them, and the services that are replaced; none when nothing changes."""
-        said: dict[str, str] = {}
+        """Return one message that lists the changed variables and affected services; [] if none changed."""
+        changes: dict[str, str] = {}
         services = [name for name in self.now if self.before.get(name, self.now[name]) != self.now[name]]
         for service in services:
             before, now = self.before[service], self.now[service]
-            said |= {name: f"{name} is gone" for name in before.keys() - now.keys()}
-            said |= {name: f"{name} is new" for name in now.keys() - before.keys()}
-            said |= {name: f"{name} changed" for name in before.keys() & now if before[name] != now[name]}
-        listed = ", ".join(said[name] for name in sorted(said))
-        return [f"the app's variables: {listed}; replaced: {', '.join(services)}"] if services else []
+            changes |= {name: f"{name} was removed" for name in before.keys() - now.keys()}
+            changes |= {name: f"{name} is new" for name in now.keys() - before.keys()}
+            changes |= {name: f"{name} changed" for name in before.keys() & now if before[name] != now[name]}
+        listed = ", ".join(changes[name] for name in sorted(changes))
+        return [f"the app's variables: {listed}; restarting: {', '.join(services)}"] if services else []
 
     def keep(self) -> None:
-        """Remember what is deployed now."""
-        unfinished = self.path.with_suffix(".part")
-        unfinished.touch(mode=0o600)
-        unfinished.write_text(json.dumps(self.now, indent=1) + "\n", encoding="utf-8")
-        unfinished.rename(self.path)
+        """Save the new digests as the deployed state."""
+        partial = self.path.with_suffix(".part")
+        partial.touch(mode=0o600)
+        partial.write_text(json.dumps(self.now, indent=1) + "\n", encoding="utf-8")
+        partial.rename(self.path)
 
 
 def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> VariableChanges:
-    """Return how ``found`` differs from what was deployed last."""
+    """Compare the variables ``found`` with those of the last deployment."""
     before = _read(_path(cluster))
     times = {
         (name, digest): since for variables in before.values() for name, (digest, since) in variables.items()
     }
-    this_moment = datetime.now().astimezone().isoformat(timespec="seconds")
+    timestamp = datetime.now().astimezone().isoformat(timespec="seconds")
 
     def entry(name: str, value: str) -> tuple[str, str]:
         digest = hmac.new(secrets.erlang_cookie.encode(), value.encode(), "sha256").hexdigest()
-        return digest, times.get((name, digest), this_moment)
+        return digest, times.get((name, digest), timestamp)
 
     now = {
         service: {name: entry(name, value) for name, value in variables.items()}
@@ -73,27 +73,27 @@ def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> Variab
 
 @dataclass(frozen=True)
 class Secret:
-    """A secret of the inventory: where its value comes from, who gets it, and since when it is as it is."""
+    """A secret declared in the inventory: its source, and the services that receive it."""
 
     name: str
     source: str
     services: tuple[str, ...]
     since: str
-    """ISO 8601; empty when it was not deployed yet."""
+    """When its current value was first deployed, in ISO 8601; empty if it is not deployed yet."""
 
     def to_json(self) -> dict[str, object]:
-        """Return it as JSON-safe values."""
+        """Return the fields as a JSON-serialisable dict."""
         return asdict(self)
 
 
 def secrets_of(cluster: Cluster) -> list[Secret]:
-    """Return the secrets of ``cluster``, by name; none of their values is read."""
+    """Return the secrets declared for ``cluster``, sorted by name, without reading their values."""
     deployed = _read(_path(cluster))
     users: dict[tuple[str, str], list[str]] = {}
-    for service, variables in app_environment.given(cluster).items():
-        for name, written in variables.items():
-            if isinstance(written, app_environment.Origin):
-                users.setdefault((name, str(written.source)), []).append(service)
+    for service, variables in app_environment.declared(cluster).items():
+        for name, declaration in variables.items():
+            if isinstance(declaration, app_environment.Origin):
+                users.setdefault((name, str(declaration.source)), []).append(service)
     return [
         Secret(name, source, tuple(services), deployed.get(services[0], {}).get(name, ("", ""))[1])
         for (name, source), services in sorted(users.items())

@@ -1,10 +1,7 @@
-"""Files that hold secrets: readable by their owner alone, replaced in one step, encrypted when asked to.
+"""Secret files that only their owner can read, replaced atomically and optionally encrypted.
 
-    with SecretFile(path, holds="a cluster's passwords").opened() as file:
-        file.keep({**file.content, "new": "secret"})
-
-Encryption is ansible-vault's: with ``$ANSIBLE_VAULT_PASSWORD_FILE`` set, `ansible-vault view` shows a file,
-a plain file is encrypted when it is next opened, and an encrypted one is never made plain again.
+Encryption uses Ansible Vault, so `ansible-vault view` can show a file. If ``$ANSIBLE_VAULT_PASSWORD_FILE``
+is set, a plain file is encrypted the next time it is saved. An encrypted file never reverts to plain text.
 """
 
 from __future__ import annotations
@@ -25,10 +22,9 @@ from clusterkit.ops.common.errors import PreflightError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-#: The environment variable that names the vault's password file; Ansible itself goes by it, too.
+#: Names the vault password file; Ansible reads the same variable.
 VAULT_VARIABLE: Final = "ANSIBLE_VAULT_PASSWORD_FILE"
-
-#: What every encrypted file begins with.
+#: The prefix of every encrypted file.
 ENCRYPTED: Final = b"$ANSIBLE_VAULT;"
 _READABLE_BY_OTHERS = 0o077
 _FILE_MODE = 0o600
@@ -37,26 +33,24 @@ _DIRECTORY_MODE = 0o700
 
 @dataclass(frozen=True)
 class SecretFile:
-    """A YAML file of secrets in a directory of its owner's.
+    """A YAML file of secrets in a private directory.
 
-    ``holds`` says in messages what it is; ``comment`` begins the file; ``password_file`` is a text file or
-    a program that prints the vault's password (default: ``$ANSIBLE_VAULT_PASSWORD_FILE``).
+    ``description`` names the content in errors, and ``comment`` is the file's header. ``password_file`` is a
+    text file or a script that prints the vault password (default: ``$ANSIBLE_VAULT_PASSWORD_FILE``).
     """
 
     path: Path
-    holds: str
+    description: str
     comment: str = ""
     password_file: Path | None = None
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[OpenedFile]:
-        """Give the file's content, while every other process that opens it waits.
-
-        The directory is made if it is not there, and closed to others if it is open to them.
+        """Lock the file and yield its content. The directory is created if needed, and set to mode 0700.
 
         Raises:
-            PreflightError: others may read the file, it is not a mapping in YAML, or the vault's password
-                is missing or wrong. The file is as it was.
+            PreflightError: other users can read the file, it is not a YAML mapping, or the vault password
+                is missing or wrong. The file is unchanged.
         """
         vault = self._vault()
         with _locked(self.path.parent):
@@ -66,10 +60,10 @@ class SecretFile:
             yield OpenedFile(self, content, vault, to_encrypt=bool(vault) and not encrypted)
 
     def damaged(self, reason: str) -> PreflightError:
-        """Return the error to raise when the content makes no sense; ``reason`` quotes nothing of it."""
+        """Return the error to raise for invalid content; ``reason`` must not quote the content."""
         return PreflightError(
-            f"{self.path} does not hold {self.holds}: {reason}",
-            next_step="restore the file from a backup: the running cluster knows only what was in it",
+            f"cannot read {self.description} from {self.path}: {reason}",
+            next_step="restore the file from a backup: the running cluster accepts only the secrets it had",
         )
 
     def _vault(self) -> Vault | None:
@@ -81,7 +75,7 @@ class SecretFile:
                 mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
                 if mode & _READABLE_BY_OTHERS:
                     raise PreflightError(
-                        f"{self.path} has mode {mode:04o}: others on this machine may have read {self.holds}",
+                        f"{self.path} has mode {mode:04o}: other users may have read {self.description}",
                         next_step=f"chmod 600 {self.path}  "
                         "(or remove the file before the first `make cluster-up`)",
                     )
@@ -103,7 +97,7 @@ class SecretFile:
         try:
             content = yaml.safe_load(plain)
         except (yaml.YAMLError, UnicodeDecodeError):
-            # Neither the parser's message nor its cause: both quote the file.
+            # Drop the parser's error, which quotes the file.
             raise self.damaged("it is not valid YAML") from None
         if content in (None, {}):
             raise self.damaged("it is empty")
@@ -114,16 +108,16 @@ class SecretFile:
 
 @dataclass
 class OpenedFile:
-    """What a ``SecretFile`` has in it, while nobody else can change it."""
+    """The content of a ``SecretFile`` while it is locked."""
 
     file: SecretFile
     content: Mapping[str, Any] = field(repr=False)
     _vault: Vault | None
     to_encrypt: bool
-    """Whether the file has to be written even if its content stays: it is plain, and may not be."""
+    """Whether the file is plain text although a vault password is set, and so must be rewritten."""
 
-    def keep(self, content: Mapping[str, Any]) -> None:
-        """Make ``content`` what the file holds; one that holds it already is left alone."""
+    def save(self, content: Mapping[str, Any]) -> None:
+        """Write ``content`` to the file, unless it is unchanged and the file needs no encrypting."""
         if content == self.content and not self.to_encrypt:
             return
         text = (self.file.comment + yaml.safe_dump(dict(content), sort_keys=False)).encode()
@@ -133,22 +127,22 @@ class OpenedFile:
 
 @dataclass(frozen=True)
 class Vault:
-    """Ansible's vault with one password. Ansible is imported when it is needed: that is slow."""
+    """Ansible Vault with one password. Ansible is imported lazily, because the import is slow."""
 
     password_file: Path | None = None
-    """A text file, or a program that prints the password; without one the password is ``typed``."""
+    """A text file or a script that prints the password; if None, ``typed`` is the password."""
     typed: str = field(default="", repr=False)
 
     def encrypt(self, plain: bytes) -> bytes:
-        """Return ``plain`` as `ansible-vault` writes it."""
+        """Encrypt ``plain`` in the format of `ansible-vault`."""
         encrypted: bytes = self._library.encrypt(plain)
         return encrypted
 
     def decrypt(self, encrypted: bytes, path: Path) -> bytes:
-        """Return what is encrypted in the file ``path``.
+        """Decrypt ``encrypted``; ``path`` names its file in the error message.
 
         Raises:
-            PreflightError: the password is another, or the file is damaged.
+            PreflightError: the password is wrong, or the file is damaged.
         """
         from ansible.errors import AnsibleError  # noqa: PLC0415
 
@@ -156,12 +150,12 @@ class Vault:
         try:
             plain: bytes = library.decrypt(encrypted)
         except AnsibleError:
-            # Not its words, nor its cause: they hold on to what was to be decrypted.
-            with_what = f"the password in {self.password_file}" if self.password_file else "this password"
+            # Drop Ansible's error, which references the encrypted data.
+            password = f"the password in {self.password_file}" if self.password_file else "this password"
             raise PreflightError(
-                f"{path} cannot be decrypted with {with_what}",
+                f"{path} cannot be decrypted with {password}",
                 next_step=f"set {VAULT_VARIABLE} to the file it was encrypted with; "
-                "a damaged file has to come from a backup",
+                "if it is damaged, restore it from a backup",
             ) from None
         return plain
 
@@ -178,22 +172,22 @@ class Vault:
             secret.load()
         except AnsibleError:
             raise PreflightError(
-                f"{self.password_file} gives no vault password: it is not a file with a password, "
-                "nor a program that prints one",
-                next_step=f"{VAULT_VARIABLE} names the file; run it by hand if it is a program",
+                f"cannot get the vault password from {self.password_file}: it must be a file that contains "
+                "the password, or a script that prints it",
+                next_step=f"check {VAULT_VARIABLE}; if it names a script, run the script by hand",
             ) from None
         return VaultLib([("default", secret)])
 
 
 def from_environment() -> Vault | None:
-    """Return the vault of the file that ``$ANSIBLE_VAULT_PASSWORD_FILE`` names; None when it names none."""
+    """Return the vault for ``$ANSIBLE_VAULT_PASSWORD_FILE``, or None if the variable is not set."""
     name = os.environ.get(VAULT_VARIABLE)
     return Vault(Path(name).expanduser()) if name else None
 
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Hold the directory's lock, making the directory first; a second process waits."""
+    """Create ``directory`` with mode 0700 and hold an exclusive lock on it, waiting if necessary."""
     directory.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
     handle = os.open(directory, os.O_RDONLY)
     try:
@@ -206,19 +200,19 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Replace ``path`` in one step, mode 0600; whoever reads it sees the old file or the new one.
+    """Replace ``path`` atomically with ``content``, with mode 0600.
 
-    The directory's lock has to be held: the unfinished file has one name, so that what a killed process
-    left behind is overwritten by the next one instead of lying about.
+    The caller must hold the directory's lock: the temporary file has a fixed name, so that the next write
+    overwrites whatever a killed process left behind.
     """
-    unfinished = path.with_name(f".{path.name}.part")
+    partial = path.with_name(f".{path.name}.part")
     try:
-        with os.fdopen(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, _FILE_MODE), "wb") as file:
+        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, _FILE_MODE), "wb") as file:
             os.fchmod(file.fileno(), _FILE_MODE)
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        unfinished.replace(path)
+        partial.replace(path)
     except BaseException:
-        unfinished.unlink(missing_ok=True)
+        partial.unlink(missing_ok=True)
         raise

@@ -20,7 +20,7 @@ from clusterkit.ops.operations.rollout import RolloutResult
 from clusterkit.ops.queues.dead_letters import Replayed, Survey
 from clusterkit.ops.queues.dead_message import Letter
 from clusterkit.ops.queues.transport import Message
-from clusterkit.ops.remote.status import NodeStatus
+from clusterkit.ops.remote.models import NodeStatus
 from clusterkit.ops.state import lock, secrets
 from clusterkit.ops.state.vault import VAULT_VARIABLE, Vault
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, NoClusterError

@@ -13,7 +13,8 @@ from rich.console import Console
 from clusterkit.ops.cli import views
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.operations.rollout import KnownRelease
-from clusterkit.ops.remote.status import NodeStatus, Status
+from clusterkit.ops.remote.models import NodeStatus
+from clusterkit.ops.remote.status import Status
 from clusterkit.ops.state import drain_marks, releases
 from clusterkit.ops.state.secrets import ensure
 

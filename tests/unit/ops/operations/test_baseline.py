@@ -21,8 +21,8 @@ from clusterkit.ops.operations.baseline import Baseline
 from clusterkit.ops.operations.credentials import Keys
 from clusterkit.ops.operations.prepare import Prepared
 from clusterkit.ops.remote import playbook, session, status
+from clusterkit.ops.remote.models import Hosts, NodeStatus
 from clusterkit.ops.remote.playbook import Outcome
-from clusterkit.ops.remote.services import Hosts
 from clusterkit.ops.state import app_environment, variable_changes
 from clusterkit.ops.state.releases import Record
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
@@ -180,7 +180,7 @@ def test_while_a_worker_node_that_was_replaced_has_a_task_there_is_no_baseline(
     private: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(baseline, "_at_broker", lambda _: [])
-    node = status.NodeStatus("cpu@h1", "prefork", 2, ("cpu",), 2, 1, 0, 60, "", retiring=True)
+    node = NodeStatus("cpu@h1", "prefork", 2, ("cpu",), 2, 1, 0, 60, "", retiring=True)
     baseline.keep(private, "digest", {}, Outcome(), [node])
     assert Baseline.load(private) is None
     baseline.keep(private, "digest", {}, Outcome(), [replace(node, retiring=False)])

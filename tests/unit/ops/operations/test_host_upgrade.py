@@ -15,8 +15,8 @@ from clusterkit.ops.operations import brokers, drain, host_upgrade, prepare
 from clusterkit.ops.operations import up as up_module
 from clusterkit.ops.operations.host_upgrade import Plan, Turn
 from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote.models import ServiceStatus
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.ops.remote.status import ServiceStatus
 from clusterkit.ops.state import drain_marks, releases
 from tests.unit.ops.conftest import Inventory
 from tests.unit.ops.operations.test_playbook_variables import (

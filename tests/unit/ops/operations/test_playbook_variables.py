@@ -25,8 +25,8 @@ from clusterkit.ops.config.role_values import _loader
 from clusterkit.ops.operations import down, extra_vars, prepare, restart, rotate
 from clusterkit.ops.operations.credentials import Keys
 from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote.models import ServiceStatus
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.ops.remote.status import ServiceStatus
 from clusterkit.ops.state import app_environment, audit, pki, variable_changes
 from clusterkit.ops.state.releases import Record
 from clusterkit.runtime._config.cluster_file import ClusterFile

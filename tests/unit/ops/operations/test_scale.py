@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.operations import scale
-from clusterkit.ops.remote.status import NodeStatus
+from clusterkit.ops.remote.models import NodeStatus
 from clusterkit.runtime.errors import BadInputError
 
 

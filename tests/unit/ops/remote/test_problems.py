@@ -9,8 +9,8 @@ import pytest
 from clusterkit.ops.config import topology
 from clusterkit.ops.remote import problems
 from clusterkit.ops.remote.management import Node
+from clusterkit.ops.remote.models import NodeStatus, ServiceStatus
 from clusterkit.ops.remote.probes import Probes
-from clusterkit.ops.remote.status import NodeStatus, ServiceStatus
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox.backlog import Backlog
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterkit.ops.remote.problems import SILENT
+from clusterkit.ops.remote.models import UNRESPONSIVE
 from clusterkit.ops.remote.rates import Figures, Watch
 
 _NODE = 'node="cpu@h1"'
@@ -74,7 +74,7 @@ clusterkit_node_consuming{node="mail@h1"} 0
     found = watched(*[said(7, busy=4, more=other)] * 26, drained=("cpu@h2",))
     assert {node.name: node.problem for node in found.nodes} == {
         "cpu@h1": "full for 2m",
-        "io@h1": SILENT,
+        "io@h1": UNRESPONSIVE,
         "mail@h1": "takes no tasks",
         "cpu@h2": "drained",
     }

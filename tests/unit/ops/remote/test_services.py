@@ -11,8 +11,8 @@ import yaml
 
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote import problems, services, unit_states
+from clusterkit.ops.remote.models import ServiceStatus
 from clusterkit.ops.remote.playbook import Failure, Outcome, Task
-from clusterkit.ops.remote.status import ServiceStatus
 from clusterkit.ops.remote.timings import Ran
 
 if TYPE_CHECKING:

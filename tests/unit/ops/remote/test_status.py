@@ -24,7 +24,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import queue_problems, status
 from clusterkit.ops.remote.certificates import Certificates, Shown
 from clusterkit.ops.remote.management import Holdings, Node, Queue
-from clusterkit.ops.remote.services import Hosts
+from clusterkit.ops.remote.models import Hosts, ServiceStatus
 from clusterkit.ops.state import audit, drain_marks, lock, releases
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._util import quorum_members
@@ -256,7 +256,7 @@ class HandedOver(Control):
 
 
 def test_the_node_is_the_slot_that_consumes_and_one_that_retires_is_no_problem() -> None:
-    services = (status.ServiceStatus("localhost", "worker-cpu", "retiring", 1, 9),)
+    services = (ServiceStatus("localhost", "worker-cpu", "retiring", 1, 9),)
     found = collect(HandedOver(), services=services)
     assert found.problems == ()
     assert (found.nodes[0].name, found.nodes[0].celery_name) == ("cpu@localhost", "cpu.b@localhost")
@@ -430,7 +430,7 @@ def test_figures_that_nobody_has_are_unknown_and_not_0() -> None:
 
 
 def test_a_service_that_does_not_run_is_a_problem() -> None:
-    services = (status.ServiceStatus("localhost", "flower", "fatal", 0, 0),)
+    services = (ServiceStatus("localhost", "flower", "fatal", 0, 0),)
     (problem,) = collect(services=services).problems
     assert problem == (
         "service flower on localhost: fatal: make cluster-logs SERVICE=flower says why,"
@@ -456,7 +456,7 @@ def test_each_problem_says_what_to_type_next() -> None:
             "invoices": Queue("invoices", "quorum", 3, 0, 0),
         },
         nodes=(replace(NODE, running=False), replace(NODE, name="rabbit@h2")),
-        services=[status.ServiceStatus("localhost", f"s{state}", state, 0, 0) for state in states],
+        services=[ServiceStatus("localhost", f"s{state}", state, 0, 0) for state in states],
         declared={**DECLARED, "policies": DECLARED["policies"][1:]},
     )
     problems = (*found.problems, *everybody_away().problems)

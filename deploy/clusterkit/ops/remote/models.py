@@ -1,0 +1,76 @@
+"""Status records shared by the modules that collect, check and display a cluster's state."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final
+
+#: State of a replaced service that is finishing its running tasks (role `service`).
+RETIRING: Final = "retiring"
+#: States of a host whose services are unknown: the connection failed, or the query timed out.
+UNREACHABLE: Final = "unreachable"
+TIMED_OUT: Final = "no answer in time"
+NO_ANSWER: Final = (UNREACHABLE, TIMED_OUT)
+#: ``NodeStatus.problem`` of a worker node that does not reply to control commands.
+UNRESPONSIVE: Final = "does not answer"
+_METRICS: Final = ("concurrency", "processes", "running", "done", "uptime")
+
+
+@dataclass(frozen=True)
+class NodeStatus:
+    """The state of a worker node. ``problem`` is empty if it matches the inventory; times are in seconds."""
+
+    name: str
+    pool: str
+    concurrency: int
+    queues: tuple[str, ...]
+    processes: int
+    running: int
+    done: int
+    uptime: int
+    problem: str
+    celery_name: str = ""
+    """Celery's node name. It differs from the inventory's ``name`` in the second slot: ``cpu.b@h1``."""
+    retiring: bool = False
+    """Whether the node was replaced and is only finishing its running tasks."""
+    stuck: dict[str, Any] = field(default_factory=dict)
+    """Counts of leaked messages and pool slots recovered, and the latest messages (``_worker.leaks``)."""
+    replaced: dict[str, int] = field(default_factory=dict)
+    """Number of recycled pool processes, by reason (``_worker.recycling``)."""
+    sizing: dict[str, Any] = field(default_factory=dict)
+    """Autosizing: bounds, slots needed, and the reason and Unix time of the size (``_worker.resize``)."""
+
+    @property
+    def answers(self) -> bool:
+        """Whether the node replied to control commands. If not, its metrics are unknown."""
+        return self.problem != UNRESPONSIVE
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields as a JSON-serialisable dict; an unresponsive node's metrics are null."""
+        return {**asdict(self), **({} if self.answers else dict.fromkeys(_METRICS))}
+
+
+@dataclass(frozen=True)
+class ServiceStatus:
+    """The state of a service as reported by its host's service manager; ``uptime`` is in seconds."""
+
+    host: str
+    name: str
+    state: str
+    pid: int
+    uptime: int
+
+
+@dataclass(frozen=True)
+class Hosts:
+    """The result of querying all hosts for their services, clocks and disks."""
+
+    services: tuple[ServiceStatus, ...]
+    clocks: dict[str, int] = field(default_factory=dict)
+    """Host -> clock offset from the control machine in seconds, positive if the host is ahead."""
+    unsent: dict[str, str] = field(default_factory=dict)
+    """Host -> error message, for hosts that cannot ship their logs to the collector."""
+    full_disks: dict[tuple[str, str], int] = field(default_factory=dict)
+    """(host, mount point) -> free bytes, for each filesystem that counts as full."""
+    dev_source: str = ""
+    """The folder from which `make dev` runs the app; empty if `make dev` is not running."""
