@@ -207,7 +207,7 @@ def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
     before, other = _processes(cluster), _serial(cluster, "h2", cluster.model.ports.amqp)
     cluster.show_short_lived("h1", tmp_path, timedelta(days=30, hours=1))
     status = cluster.make("cluster-status", code=7)
-    assert "the certificate of h1 (amqp, management) ends on" in status.stdout
+    assert "the certificate of h1 (amqp, management) expires on" in status.stdout
     assert "in 30 days: make cluster-rotate CLUSTER=" in status.stdout
     shown = {
         (one["host"], one["server"]): one["days_left"] for one in cluster.status()["certificates"]["hosts"]
@@ -220,7 +220,7 @@ def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
     assert _processes(cluster) == before
     assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=PATIENCE) == 55
     again = cluster.make("cluster-rotate", "DUE=1")
-    assert again.stdout.startswith("nothing is due; first to end: the certificate of ")
+    assert again.stdout.startswith("nothing is due; first to expire: the certificate of ")
     assert (len(again.stdout.splitlines()), again.stderr) == (1, "")
 
 

@@ -105,7 +105,7 @@ def test_a_changed_variable_replaces_the_nodes_that_have_it(cluster: LocalCluste
     cluster.settings(**{**yaml.safe_load(cluster.variables.read_text()), **MOVED})
     said = cluster.make("cluster-up").stderr
     cluster.deployed = cluster.variables.read_text()
-    assert "the app's variables: SHOP_CITY changed; replaced: worker-invoices" in said
+    assert "the app's variables: SHOP_CITY changed; restarting: worker-invoices" in said
     assert variables(cluster) == [["Århus #1", DIGEST], ["Rome", DIGEST]]
     after = cluster.pids()
     assert {name for name in before if before[name] != after[name]} == {"worker-invoices"}
@@ -132,8 +132,8 @@ def test_a_migration_that_fails_changes_nothing_and_a_mended_one_lets_the_releas
 
     migrate("ALTER TABLE orders ADD city")
     refused = cluster.make("cluster-up", code=8).stderr
-    assert "nothing was switched" in refused
-    assert "ended with exit code 1:" in refused
+    assert "was not activated" in refused
+    assert "failed with exit code 1:" in refused
     assert "sqlite3.OperationalError: no such table: orders" in refused
     assert cluster.pids() == before
     migrate("CREATE TABLE orders (city)")

@@ -57,7 +57,7 @@ def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCl
         assert "memory alarm, publishers are held back (let the workers empty the queues" in done.stderr
     assert "nothing was changed; the broker holds publishers back:" in up.stderr
     assert re.search(
-        r"@localhost: memory alarm: [\d,]+ MB are used, and \d+ MB may be\s+let the workers", up.stderr
+        r"@localhost: memory alarm: [\d,]+ MB are used, and the limit is \d+ MB\s+let the workers", up.stderr
     )
     assert cluster.pid_of("rabbitmq") == before
     cluster.healthy()  # the next restart would be refused as well

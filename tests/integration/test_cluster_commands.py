@@ -51,7 +51,7 @@ def test_what_was_changed_by_hand_is_found_and_an_up_mends_it(cluster: LocalClus
     # What is found last comes first, so that each hides the ones before it.
     for command, told in (
         ([home / "bin/rabbitmqctl", "add_user", "stranger", "a password"], "broker: users stranger"),
-        ([home / "bin/rabbitmqctl", "clear_policy", "cpu"], "policy cpu is not as the inventory says"),
+        ([home / "bin/rabbitmqctl", "clear_policy", "cpu"], "policy cpu is different from the inventory"),
         (["chmod", "o+r", home / "scheduler/cluster.json"], "localhost: scheduler/cluster.json"),
         ([home / "bin/supervisorctl", "stop", "flower"], "service flower on localhost: stopped"),
     ):
@@ -149,7 +149,7 @@ def test_logs_show_what_became_of_a_task(cluster: LocalCluster) -> None:
     shown = cluster.make("cluster-logs", command[1]).stdout
     assert re.search(r"received, \d+\.\d+ s after gen\d+@\S+ sent it to ", shown)
     assert "Traceback (most recent call last)" in shown
-    assert "callers are told: FAILURE since" in shown
+    assert "task state: FAILURE since" in shown
 
 
 def test_a_node_that_takes_no_tasks_is_restarted_as_the_status_says_and_the_others_are_left_alone(

@@ -409,7 +409,7 @@ def rotate(
         stdout.print(due.line(), highlight=False, soft_wrap=True)
         if not due:
             return
-        authority = due.authority
+        authority = due.ca
     # Celery and Ansible are not waited for by a timer that has nothing to do.
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations import rotate

@@ -122,7 +122,7 @@ def up(
             progress.tell(*session.remarks(cluster, manifest))
             progress.start(_WORKERS)
             compose.up()
-            changes.keep()
+            changes.save()
             secret_store.forget(cluster)
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
             record.update_tasks(manifest["tasks"])

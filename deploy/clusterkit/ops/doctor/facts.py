@@ -18,8 +18,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import addresses, topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import baseline, prepare, schedule
-from clusterkit.ops.remote import queue_problems, session
-from clusterkit.ops.remote import schedule_problems as scheduleproblems
+from clusterkit.ops.remote import queue_problems, schedule_problems, session
 from clusterkit.ops.state import audit
 from clusterkit.ops.state import secrets as secret_store
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -227,7 +226,7 @@ def _ask_store(cluster: Cluster) -> dict[str, Any]:
             return {
                 "store": {"used_memory": store.info("memory")["used_memory"], **store.config_get(*_SETTINGS)},
                 "schedule": [entry.fields for entry in schedule.read(store)],
-                "schedule_problems": tuple(map(astuple, scheduleproblems.look(cluster, store))),
+                "schedule_problems": tuple(map(astuple, schedule_problems.check(cluster, store))),
             }
     except RedisError as error:
         why = str(error).partition(" : <")[0]  # redis-py appends its connections

@@ -200,7 +200,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
                 raise _canary_failed(ready.built.id, order[0], record.unfinished, error) from error
             note(workers, ready.built.id)
             ready.keys.write_cluster_files(cluster, tasks)
-            ready.app_variables.keep()
+            ready.app_variables.save()
             record.complete()
             _prove(cluster, progress)
         nodes = status.nodes(cluster, session.operator_app(cluster))

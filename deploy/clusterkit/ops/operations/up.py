@@ -126,7 +126,7 @@ def up(  # noqa: PLR0913 - the options of the command
             tasks = prepare.task_names(cluster, outcome, progress, new=record.is_new(ready.built.id))
             ready.keys.write_cluster_files(cluster, tasks)
             secrets.forget(cluster)
-            ready.app_variables.keep()
+            ready.app_variables.save()
             if kept:
                 record.stayed()
             else:

@@ -137,7 +137,7 @@ class Certificates:
 
 @dataclass(frozen=True)
 class Due:
-    """The certificates due for renewal at ``now``; ``subject`` and ``expiry`` describe the first to expire."""
+    """The certificates due for renewal at ``now``; ``subject`` is the first to expire, at ``expiry``."""
 
     hosts: tuple[str, ...]
     ca: bool

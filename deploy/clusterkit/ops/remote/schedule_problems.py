@@ -20,7 +20,7 @@ _OVERDUE: Final = timedelta(minutes=5)
 _MAX_NAMES: Final = 3
 
 
-def look(cluster: Cluster, store: Any) -> list[Problem]:
+def check(cluster: Cluster, store: Any) -> list[Problem]:
     """Return a problem for overdue entries and one for last runs in the future, by this machine's clock.
 
     While a scheduler holds the lock, it checks every entry that is due. One that is still overdue then was

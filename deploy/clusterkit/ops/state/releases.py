@@ -78,7 +78,7 @@ class Record:
         return self.entries[-1] if self.entries and not self.entries[-1].complete else None
 
     def tasks(self) -> dict[str, str | None]:
-        """Return task name -> queue for the tasks that some host knows, and that may have been sent."""
+        """Return task name -> queue for all tasks that some host knows, and so may have been sent."""
         return {
             name: queue
             for entry in (self.current, self.unfinished)
@@ -87,7 +87,7 @@ class Record:
         }
 
     def pinned(self, cluster: Cluster) -> ReleaseEntry | None:
-        """Return the current release if `cluster-up` must keep it instead of building app_source.
+        """Return the current release if `cluster-up` must keep it and not build app_source.
 
         A rollback pins a release. So does a release from another source, until the inventory names that source.
         """

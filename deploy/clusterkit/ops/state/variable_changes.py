@@ -44,7 +44,7 @@ class VariableChanges:
         listed = ", ".join(changes[name] for name in sorted(changes))
         return [f"the app's variables: {listed}; restarting: {', '.join(services)}"] if services else []
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Save the new digests as the deployed state."""
         partial = self.path.with_suffix(".part")
         partial.touch(mode=0o600)

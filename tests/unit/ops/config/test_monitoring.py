@@ -81,7 +81,9 @@ def test_a_secret_of_alerts_that_is_not_to_be_had_is_told_with_its_place(
     inventory.settings(x=ALERTS)
     with pytest.raises(PreflightError) as caught:
         app_environment.load(inventory.load())
-    assert "all.yml:9: alerts.webhook: the variable TEST_WEBHOOK has no value here" in str(caught.value)
+    assert "all.yml:9: alerts.webhook: the environment variable TEST_WEBHOOK is unset or empty" in str(
+        caught.value
+    )
 
 
 @pytest.mark.parametrize(

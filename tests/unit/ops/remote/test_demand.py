@@ -1,4 +1,4 @@
-"""How long tasks will wait, and how many hosts that calls for."""
+"""Estimates of queue wait and of the number of hosts needed."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def of_two_hosts(before: Report, now: Report, waiting: tuple[int, int]) -> Deman
         pytest.param(report(10, 3_600), report(11, 3_600), (2, 2), 900, 2, id="few of an hour"),
         pytest.param(report(4, 0), report(4, 0), (1, 1), math.inf, 1, id="one behind the very first"),
         pytest.param(report(10, 1, 1), report(25, 1, 1), (900, 900), 900, 0, id="slots are free"),
-        pytest.param(report(9_000, 1), report(120, 1), (800, 800), 100, 0, id="the nodes began anew"),
+        pytest.param(report(9_000, 1), report(120, 1), (800, 800), 100, 0, id="the nodes restarted"),
     ],
 )
-def test_hosts_are_added_by_the_wait(
+def test_adds_hosts_according_to_the_expected_wait(
     before: Report, now: Report, waiting: tuple[int, int], wait: float, more: int
 ) -> None:
     found = of_two_hosts(before, now, waiting)
@@ -49,13 +49,13 @@ def test_hosts_are_added_by_the_wait(
 
 
 @pytest.mark.parametrize(
-    ("busy", "room", "waiting", "spare"),
+    ("busy", "capacity", "waiting", "spare"),
     [(1, 4, 0, True), (2, 4, 0, False), (4, 16, 0, True), (1, 4, 400, False)],
 )
-def test_a_host_is_spare_when_the_others_have_room_or_can_grow(
-    busy: int, room: int, waiting: int, spare: bool
+def test_host_is_spare_if_the_others_have_capacity_or_can_grow(
+    busy: int, capacity: int, waiting: int, spare: bool
 ) -> None:
-    now = replace(report(220, 1, busy), sizing={"room": room})
+    now = replace(report(220, 1, busy), sizing={"room": capacity})
     assert of_two_hosts(report(100, 1, 0), now, (waiting, waiting)).can_spare("h2", 300) == spare
 
 

@@ -1,4 +1,4 @@
-"""Which new worker node takes over from which old one."""
+"""Pairing of new worker nodes with the nodes that they replace."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from clusterkit.ops.remote.handover import Pair
 QUEUES = '{"cpu": ["cpu", "default"], "io": ["io"]}'
 
 
-def test_a_new_node_consumes_the_queues_of_its_inventory_name_in_either_slot() -> None:
+def test_pairs_nodes_and_their_queues_in_either_slot() -> None:
     joining = [
         {"name": "worker-cpu.b", "replaces": "worker-cpu"},
         {"name": "worker-io", "replaces": "worker-io.b"},
@@ -24,8 +24,6 @@ def test_a_new_node_consumes_the_queues_of_its_inventory_name_in_either_slot() -
     ]
 
 
-def test_without_the_operators_file_the_old_nodes_stay(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_fails_without_the_operator_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert handover.main([str(tmp_path / "operator.json"), "h4", "[]", QUEUES]) == 1
     assert "operator.json" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The hooks of a release run around it, and what fails is told and leaves a way on."""
+"""Release hooks: when they run, and how their failures are reported."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ hooks:
 
 
 class Deployments:
-    """Deployments of a cluster; the services are a file that notes when they got a release."""
+    """Runs fake deployments that log hooks and releases to a file."""
 
     def __init__(self, inventory: Inventory) -> None:
         self.log = inventory.root / "log"
@@ -42,11 +42,11 @@ class Deployments:
         self.hook()
 
     def hook(self, before: str = "echo before $CITY $TOKEN | tee -a {log}") -> None:
-        """Have another command before each release."""
+        """Set the `before_release` command."""
         self._inventory.settings(x=HOOKS.format(before=before.format(log=self.log), log=self.log))
 
     def deploy(self, release: str, how: How = "up", error: Exception | None = None) -> list[str]:
-        """Give a release to the services; return what happened."""
+        """Deploy a release; return the logged events."""
         self.log.write_text("")
         cluster = self._inventory.load()
         with lock.alone(cluster):
@@ -61,7 +61,7 @@ class Deployments:
                     raise error
                 record.begin(releases.new_entry(release, how, ".", {}))
                 record.complete()
-        return self.happened
+        return self.events
 
     def _run(self, order: str) -> str:
         command = [sys.executable, "-I", "-m", "clusterkit.runtime.base.hook"]
@@ -71,11 +71,11 @@ class Deployments:
         return done.stdout
 
     @property
-    def happened(self) -> list[str]:
+    def events(self) -> list[str]:
         return self.log.read_text().splitlines()
 
     @property
-    def notices(self) -> list[dict[str, Any]]:
+    def notifications(self) -> list[dict[str, Any]]:
         text = self.log.with_name("log.json").read_text().replace("}{", "}\n{")
         return [json.loads(line) for line in text.splitlines()]
 
@@ -89,7 +89,7 @@ def deployments(inventory: Inventory) -> Deployments:
     return Deployments(inventory)
 
 
-def test_hooks_run_around_a_new_release_and_not_again(deployments: Deployments) -> None:
+def test_hooks_run_once_around_each_new_release(deployments: Deployments) -> None:
     before = "before Århus #1 hunter2"
     assert deployments.deploy("r1") == [before, "services r1", "after r1 test"]
     assert deployments.deploy("r1") == ["services r1"]
@@ -99,14 +99,14 @@ def test_hooks_run_around_a_new_release_and_not_again(deployments: Deployments) 
     assert deployments.deploy("r2") == ["services r2", "after r2 r2 test"]
 
 
-def test_a_rollback_runs_none_and_is_told_of(deployments: Deployments) -> None:
+def test_rollback_only_notifies(deployments: Deployments) -> None:
     deployments.deploy("r1")
     assert deployments.deploy("r0", "rollback") == ["services r0"]
-    last = deployments.notices[-1]
+    last = deployments.notifications[-1]
     assert (last["how"], last["release"], last["previous"], last["outcome"]) == ("rollback", "r0", "r1", "ok")
 
 
-def test_what_commands_print_is_shown_and_kept_without_secrets(deployments: Deployments) -> None:
+def test_hook_output_is_shown_and_audited_without_secrets(deployments: Deployments) -> None:
     deployments.deploy("r1")
     assert "before Århus #1 ***" in deployments.printed.getvalue()
     assert [(one["hook"], one["code"]) for one in deployments.audit] == [
@@ -116,29 +116,30 @@ def test_what_commands_print_is_shown_and_kept_without_secrets(deployments: Depl
     assert deployments.audit[0]["output"] == "before Århus #1 ***\n"
 
 
-def test_a_hook_that_fails_ends_the_release_before_the_services_get_it(deployments: Deployments) -> None:
+def test_failed_hook_stops_the_release_before_activation(deployments: Deployments) -> None:
     deployments.hook("echo no table $TOKEN; exit 3")
     with pytest.raises(ReleaseError) as caught:
         deployments.deploy("r1")
     assert str(caught.value) == (
-        "nothing was switched to release r1: hook before_release: `echo no table $TOKEN; exit 3` ended with"
+        "release r1 was not activated: hook before_release: `echo no table $TOKEN; exit 3` failed with"
         " exit code 3:\n  no table ***"
     )
-    assert deployments.happened == ["failure"]
+    assert deployments.events == ["failure"]
     assert deployments.audit[0]["output"] == "no table ***\n"
-    assert deployments.notices[-1]["outcome"] == "failed"
+    assert deployments.notifications[-1]["outcome"] == "failed"
 
 
-def test_a_release_that_fails_later_goes_through_its_hooks_again(deployments: Deployments) -> None:
+def test_hooks_run_again_after_a_failed_release(deployments: Deployments) -> None:
     with pytest.raises(DeployError, match="no disk"):
         deployments.deploy("r1", error=DeployError("no disk"))
-    assert deployments.happened[1:] == ["services r1", "failure"]
-    assert deployments.notices[-1]["error"] == "no disk"
+    assert deployments.events[1:] == ["services r1", "failure"]
+    assert deployments.notifications[-1]["error"] == "no disk"
     assert len(deployments.deploy("r1")) == 3
 
 
-def test_a_notice_that_fails_is_a_note(deployments: Deployments) -> None:
+def test_failed_notification_is_only_reported(deployments: Deployments) -> None:
     deployments.deploy("r1")
     assert (
-        "`echo no such chat; exit 4` ended with exit code 4\n  no such chat" in deployments.printed.getvalue()
+        "`echo no such chat; exit 4` failed with exit code 4\n  no such chat"
+        in deployments.printed.getvalue()
     )

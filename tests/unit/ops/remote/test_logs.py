@@ -1,4 +1,4 @@
-"""Log lines are printed as they were written, each behind its service."""
+"""Log lines are printed verbatim, prefixed with their service."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 
-def test_lines_stand_behind_their_service_and_are_no_markup() -> None:
+def test_prefixes_lines_and_does_not_interpret_markup() -> None:
     file = io.StringIO()
     printer = logs.Printer(Console(file=file, width=20))
     printer.show([("beat", ["tick"]), ("worker-cpu", ["[red] [1/2] :boom:"]), ("beat", ["tock"])])
@@ -28,13 +28,13 @@ def test_lines_stand_behind_their_service_and_are_no_markup() -> None:
     ]
 
 
-def test_json_lines_are_shown_as_people_read_them() -> None:
+def test_formats_json_lines_as_text() -> None:
     entry = {"time": "T", "level": "ERROR", "message": "no\nchange", "traceback": "one\ntwo", "process": "P"}
     assert logs._readable(json.dumps(entry)) == ["[T: ERROR/P] no", "change", "one", "two"]
     assert logs._readable('{"time": 7}') == ['{"time": 7}']
 
 
-def test_a_host_whose_log_cannot_be_read_is_named(
+def test_warns_about_a_host_whose_logs_cannot_be_read(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = {"h1": {"services": ["worker-cpu"], "logs": []}}
@@ -43,4 +43,6 @@ def test_a_host_whose_log_cannot_be_read_is_named(
     file = io.StringIO()
     with pytest.raises(BadInputError):
         logs.show(inventory.load(), "worker-io", lines=5, follow=False, console=Console(file=file))
-    assert file.getvalue() == "no log of h2: ssh: connect to host h2 port 22: Connection refused\n"
+    assert (
+        file.getvalue() == "cannot read the logs of h2: ssh: connect to host h2 port 22: Connection refused\n"
+    )

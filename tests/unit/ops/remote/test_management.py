@@ -1,4 +1,4 @@
-"""What is asked of RabbitMQ's HTTP API, with a server that takes its time."""
+"""The client of RabbitMQ's HTTP API, against slow and isolated servers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 
 
 class Slow(BaseHTTPRequestHandler):
-    """Answers later than a question may take."""
+    """Replies after the request timeout."""
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -33,7 +33,7 @@ class Slow(BaseHTTPRequestHandler):
 
 
 class Members(BaseHTTPRequestHandler):
-    """Knows one node, which runs."""
+    """Lists one running node."""
 
     def do_GET(self) -> None:
         self.send_response(200)
@@ -54,39 +54,39 @@ def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[management.Broker]:
         server.shutdown()
 
 
-def test_declaring_may_take_longer_than_a_question(broker: management.Broker) -> None:
+def test_importing_definitions_has_a_longer_timeout(broker: management.Broker) -> None:
     broker.add_definitions({"queues": []})
     with pytest.raises(ClusterUnreachableError, match="does not answer"):
         broker.version()
 
 
-def test_a_message_that_waits_for_its_next_delivery_is_no_dead_letter() -> None:
+def test_delayed_redelivery_counts_as_ready() -> None:
     counted = {"messages": 5, "messages_ready": 1, "messages_unacknowledged": 1, "messages_delayed": 2}
     queue = management.Queue.from_api({"name": "cpu", **counted})
     assert (queue.ready, queue.unacknowledged, queue.held) == (3, 1, 1)
 
 
-def test_a_node_that_is_cut_off_does_not_say_which_others_are_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With RabbitMQ 4.3 it goes on answering."""
+def test_prefers_the_view_of_the_majority_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On RabbitMQ 4.3 an isolated node keeps replying."""
     views = {"http://cut-off": {"a"}, "http://well": {"b", "c"}}
 
-    def ask_at(url: str, *_: Any) -> httpx.Response:
+    def request_at(url: str, *_: Any) -> httpx.Response:
         return httpx.Response(200, json=[{"name": name, "running": name in views[url]} for name in "abc"])
 
     with management.Broker([*views], "monitor", "") as broker:
-        monkeypatch.setattr(broker, "_ask_at", ask_at)
+        monkeypatch.setattr(broker, "_request_at", request_at)
         assert [node.name for node in broker.nodes() if not node.running] == ["a"]
         assert broker._urls[0] == "http://well"
         views["http://well"] = {"b"}  # now each is alone
         assert len(broker.nodes()) == 3
 
 
-def test_a_node_that_hangs_holds_up_nobody_who_asks_for_all() -> None:
-    ended = threading.Event()
+def test_hung_node_does_not_delay_the_node_list() -> None:
+    released = threading.Event()
 
     class Hangs(Members):
         def do_GET(self) -> None:
-            ended.wait()
+            released.wait()
 
     with HTTPServer(("127.0.0.1", 0), Hangs) as hangs, HTTPServer(("127.0.0.1", 0), Members) as well:
         for server in (hangs, well):
@@ -94,9 +94,9 @@ def test_a_node_that_hangs_holds_up_nobody_who_asks_for_all() -> None:
         urls = [f"http://127.0.0.1:{server.server_port}" for server in (hangs, well)]
         with management.Broker(urls, "monitor", "") as broker, broker.within(60):
             assert [node.name for node in broker.nodes()] == ["rabbit@h2"]
-        # A thread reads from a socket whose number must not become another's.
+        # A thread is still reading, so its socket must stay open.
         assert not broker._client.is_closed
-        ended.set()
+        released.set()
         eventually(lambda: broker._client.is_closed, what="the last answer closes the connections")
         for server in (hangs, well):
             server.shutdown()

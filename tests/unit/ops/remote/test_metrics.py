@@ -1,4 +1,4 @@
-"""What Prometheus gets to read the metrics with."""
+"""Exporting the Prometheus configuration and reading the metrics."""
 
 from __future__ import annotations
 
@@ -24,9 +24,7 @@ ROOT = Path(__file__).resolve().parents[4]
 
 
 @pytest.mark.integration
-def test_prometheus_takes_the_configuration_with_all_that_it_names(
-    inventory: Inventory, tmp_path: Path
-) -> None:
+def test_promtool_accepts_the_exported_configuration(inventory: Inventory, tmp_path: Path) -> None:
     cluster = inventory.load()
     cluster.state_dir.mkdir(parents=True)
     (cluster.state_dir / cluster_files.CA_FILE).write_text("a certificate")
@@ -41,7 +39,7 @@ def test_prometheus_takes_the_configuration_with_all_that_it_names(
     )
 
 
-def test_a_result_store_that_takes_nothing_ends_no_deployment() -> None:
+def test_full_result_store_does_not_fail_a_deployment() -> None:
     class Full:
         def set(self, *_: object) -> None:
             raise NotNowError("command not allowed when used memory > 'maxmemory'.")
@@ -50,11 +48,11 @@ def test_a_result_store_that_takes_nothing_ends_no_deployment() -> None:
     metrics.expect(loader.load("local", ROOT), store)
 
 
-def test_without_an_answer_it_is_said_whose_log_says_why(tmp_path: Path) -> None:
+def test_unreachable_exporter_error_names_the_log_command(tmp_path: Path) -> None:
     compose = loader.load("compose", ROOT)
     ports = compose.ports.model_copy(update={"metrics": free_ports(1)[0]})
     with pytest.raises(ClusterUnreachableError) as caught:
         metrics.read(
             compose.model_copy(update={"root": tmp_path, "ports": ports}), ("prometheus", "a password")
         )
-    assert caught.value.next_step.endswith("/compose.env logs flower says why"), "Compose has no cluster-logs"
+    assert caught.value.next_step.endswith("/compose.env logs flower`"), "Compose has no cluster-logs"

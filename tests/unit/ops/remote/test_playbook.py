@@ -1,4 +1,4 @@
-"""What a playbook tells while it runs, and what is left of one that was interrupted."""
+"""A playbook's progress, errors, and cleanup after an interruption."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def test_stop_kills_only_the_runs_tasks_after_the_grace_period(
 
 
 class Watcher:
-    """Notes what it is told."""
+    """Records the calls made to a progress display."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[Any, ...]] = []
+        self.calls: list[tuple[Any, ...]] = []
 
     def __getattr__(self, name: str) -> Any:
-        return lambda *words, **more: self.told.append((name, *words, *more.values()))
+        return lambda *words, **more: self.calls.append((name, *words, *more.values()))
 
 
 def event(kind: str, task: str, action: str = "command", **more: Any) -> dict[str, Any]:
@@ -67,7 +67,7 @@ def event(kind: str, task: str, action: str = "command", **more: Any) -> dict[st
     return {"event": kind, "event_data": {**data, "start": at, "end": at, "res": {}, **more}}
 
 
-def test_of_a_step_that_stops_services_it_is_told_which_have_to_end() -> None:
+def test_shows_a_hint_for_the_task_that_stops_services() -> None:
     watcher: Any = Watcher()
     cluster = loader.load("example", Path(__file__).resolve().parents[4])
     listener = playbook._Listener(cluster, playbook.Outcome(), watcher)
@@ -82,7 +82,7 @@ def test_of_a_step_that_stops_services_it_is_told_which_have_to_end() -> None:
         event("runner_on_start", "Remove the services", "service_control"),
     ):
         listener.handle(one)
-    assert watcher.told == [
+    assert watcher.calls == [
         ("end", "h4"),
         ("begin", "h4", "Look at something", ""),
         ("end", "h4"),
@@ -93,7 +93,7 @@ def test_of_a_step_that_stops_services_it_is_told_which_have_to_end() -> None:
     ]
 
 
-def test_the_tasks_whose_results_are_read_are_in_the_playbooks() -> None:
+def test_task_names_exist_in_the_playbooks() -> None:
     folder = Path(__file__).resolve().parents[4] / "ansible"
     named = {
         match[1]
@@ -115,7 +115,7 @@ def with_playbook(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
     return cluster
 
 
-def test_events_are_kept_of_the_last_runs_and_of_one_that_is_under_way(inventory: Inventory) -> None:
+def test_keeps_artifacts_of_recent_and_running_playbooks(inventory: Inventory) -> None:
     cluster = with_playbook(inventory)
     runs = cluster.state_dir / "ansible" / "artifacts"
     for number, name in enumerate(["under way", *map(str, range(1, 13))]):
@@ -127,15 +127,15 @@ def test_events_are_kept_of_the_last_runs_and_of_one_that_is_under_way(inventory
     playbook.run(cluster, "look", {})
     there = {path.name for path in runs.iterdir()}
     assert there >= {"under way", *map(str, range(4, 13))}
-    assert len(there) == 11, "nine of before, and the one that has just ended"
+    assert len(there) == 11, "nine earlier runs, the new one, and the one in progress"
 
 
-def test_modules_on_this_machine_keep_their_compiled_code_whatever_the_shell_says(
+def test_local_modules_cache_bytecode_despite_the_environment(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-    ask = {"name": "Ask", "command": f"{sys.executable} -c 'import sys; print(sys.dont_write_bytecode)'"}
-    cluster = with_playbook(inventory, ask)
+    task = {"name": "Ask", "command": f"{sys.executable} -c 'import sys; print(sys.dont_write_bytecode)'"}
+    cluster = with_playbook(inventory, task)
     assert [result["stdout"] for result in playbook.run(cluster, "look", {}).all()] == ["False"]
 
 
@@ -242,7 +242,7 @@ def failure(host: str, task: str, message: str) -> playbook.Failure:
     return playbook.Failure(task, host, {"msg": message})
 
 
-def test_what_failed_is_told_once() -> None:
+def test_merges_repeated_failures() -> None:
     failures = [
         failure("h1", "Start", "it ended, says h1 at 10:20"),
         failure("h2", "Start", "it ended, says h2 at 10:21"),
@@ -250,13 +250,13 @@ def test_what_failed_is_told_once() -> None:
         failure("h2", "Report the failure", "it ended, says h2 at 10:21\nlog"),
         failure("h3", "Report the failure", "another reason"),
     ]
-    assert list(map(str, playbook.told_once(failures))) == [
+    assert list(map(str, playbook.deduplicate(failures))) == [
         "h1, h2: Report the failure: it ended, says h1 at 10:20\nlog",
         "h3: Report the failure: another reason",
     ]
 
 
-def test_what_failed_tells_no_secret_of_the_app(inventory: Inventory) -> None:
+def test_errors_redact_the_apps_secrets(inventory: Inventory) -> None:
     inventory.settings(x="secrets: {DATABASE_URL: {variable: X}}\nenvironment: {LOG: json}")
     cluster = inventory.load()
     given = packed({"DATABASE_URL": "postgres://me:hunter22@db", "LOG": "json"})

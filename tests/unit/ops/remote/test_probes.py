@@ -1,4 +1,4 @@
-"""Which worker nodes a deployment need not wait for. tests/cluster/test_autoscale.py has a backlog."""
+"""Detection of busy worker nodes. tests/cluster/test_autoscale.py covers a real backlog."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def report(task: str, started: int, busy: int) -> Report:
         pytest.param(report(PROBE, 0, 0), report(PROBE, 2, 2), True, False, id="its probes hang"),
     ],
 )
-def test_only_other_tasks_stand_in_for_a_probe(
+def test_only_non_probe_tasks_make_a_node_busy(
     before: Report, now: Report, backlog: bool, busy: bool
 ) -> None:
     assert is_busy(before, now, backlog=backlog) == busy

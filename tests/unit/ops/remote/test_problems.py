@@ -1,4 +1,4 @@
-"""What the status advises against a problem is what helps on the cluster at hand."""
+"""The next step of each problem fits the cluster that it is reported for."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ workers: {hosts: {h1: , h2: }}
 schedulers: {hosts: {h1: }}
 monitors: {hosts: {h1: }}
 """
-SILENCE = ClusterUnreachableError("RabbitMQ's HTTP API does not answer")
+API_ERROR = ClusterUnreachableError("RabbitMQ's HTTP API does not answer")
 
 
 def service(name: str, state: str) -> ServiceStatus:
@@ -50,46 +50,40 @@ def names(cluster: Cluster) -> list[str]:
 
 @pytest.fixture
 def containers(cluster: Cluster) -> Cluster:
-    """The same as a Compose project: it knows none of the commands `make cluster-...`."""
+    """The same cluster as a Compose project, which has no `make cluster-...` commands."""
     return cluster.model_copy(update={"service_backend": "compose", "outbox": "django"})
 
 
-def test_a_lost_broker_is_started_or_replaced_by_its_name_in_the_inventory(
-    cluster: Cluster, names: list[str]
-) -> None:
+def test_advises_starting_or_replacing_a_stopped_broker(cluster: Cluster, names: list[str]) -> None:
     (found,) = problems.of_brokers(cluster, (node(names[0], running=False), *map(node, names[1:])))
     assert found.what == f"broker node {names[0]} is down, or cut off from the others"
     assert found.next_step == (
-        "make cluster-up CLUSTER=test starts it;"
-        " if its host is lost: make broker-replace CLUSTER=test HOST=b1.example.org"
+        "start it with `make cluster-up CLUSTER=test`;"
+        " if its host is lost, run `make broker-replace CLUSTER=test HOST=b1.example.org`"
     )
 
 
-def test_a_broker_that_runs_and_is_cut_off_is_neither_started_nor_replaced(
-    cluster: Cluster, names: list[str]
-) -> None:
+def test_advises_checking_the_network_for_an_isolated_broker(cluster: Cluster, names: list[str]) -> None:
     brokers = (node(names[0]), node(names[1], running=False), node(names[2]))
     (found,) = problems.of_brokers(cluster, brokers, (service("rabbitmq", "running"),))
-    assert found.what.startswith(f"broker node {names[1]} runs, but the others do not see it")
+    assert found.what.startswith(f"broker node {names[1]} is running, but its peers cannot see it")
     assert "make" not in found.next_step
-    assert "look at the network" in found.next_step
+    assert "check the network" in found.next_step
 
 
-def test_a_broker_that_left_the_inventory_is_removed_by_the_name_it_had_there(
-    cluster: Cluster, names: list[str]
-) -> None:
+def test_advises_removing_a_broker_that_left_the_inventory(cluster: Cluster, names: list[str]) -> None:
     gone = names[0].replace("b1", "b0")
     (found,) = problems.of_brokers(cluster, tuple(map(node, [*names, gone])))
     assert found.what.startswith("the broker has 4 nodes")
     assert found.next_step == "make broker-remove CLUSTER=test HOST=b0.example.org"
 
 
-def test_a_partition_is_no_reason_to_restart_anything(cluster: Cluster, names: list[str]) -> None:
+def test_does_not_advise_a_restart_for_a_partition(cluster: Cluster, names: list[str]) -> None:
     brokers = (node(names[0], partitioned_from=(names[1], names[2])), *map(node, names[1:]))
     (found,) = problems.of_brokers(cluster, brokers)
-    assert f"saw a partition from {names[1]}, {names[2]}" in found.what
+    assert f"reports a partition from {names[1]}, {names[2]}" in found.what
     assert "make" not in found.next_step
-    assert "look at the network" in found.next_step
+    assert "check the network" in found.next_step
 
 
 @pytest.mark.parametrize(
@@ -100,45 +94,46 @@ def test_a_partition_is_no_reason_to_restart_anything(cluster: Cluster, names: l
         ServiceStatus("w9", "host", "unreachable", 0, 0),
     ],
 )
-def test_a_silent_broker_that_runs_is_restarted_whatever_else_is_down(
+def test_advises_restarting_a_running_but_unresponsive_broker(
     cluster: Cluster, beside: ServiceStatus
 ) -> None:
-    (hangs,) = problems.of_silence(cluster, (beside,), {"brokers": SILENCE})
-    down = "make cluster-down CLUSTER=test, then make cluster-up CLUSTER=test"
-    assert hangs.next_step == f"if it stays so for more than a minute: {down}; messages and results stay"
+    (hangs,) = problems.of_unreachable(cluster, (beside,), {"brokers": API_ERROR})
+    down = "run `make cluster-down CLUSTER=test`, then `make cluster-up CLUSTER=test`"
+    assert hangs.next_step == f"if this lasts more than a minute, {down} (messages and results are kept)"
 
 
-def test_silent_servers_that_are_down_are_started(cluster: Cluster) -> None:
+def test_advises_starting_stopped_servers(cluster: Cluster) -> None:
     services = (service("rabbitmq", "fatal"), service("valkey-sentinel", "stopped"))
-    found = problems.of_silence(cluster, services, {"brokers": SILENCE, "results": SILENCE})
+    found = problems.of_unreachable(cluster, services, {"brokers": API_ERROR, "results": API_ERROR})
     assert [one.next_step for one in found] == [
-        f"make cluster-logs CLUSTER=test SERVICE={name} says why, make cluster-up CLUSTER=test starts it"
+        f"check the log with `make cluster-logs CLUSTER=test SERVICE={name}`,"
+        " then start the service with `make cluster-up CLUSTER=test`"
         for name in ("rabbitmq", "valkey-sentinel")
     ]
-    (away,) = problems.of_silence(cluster, (service("host", "unreachable"),), {"results": SILENCE})
-    assert away.next_step == "make cluster-preflight CLUSTER=test says why"
+    (away,) = problems.of_unreachable(cluster, (service("host", "unreachable"),), {"results": API_ERROR})
+    assert away.next_step == "run `make cluster-preflight CLUSTER=test` to find the cause"
 
 
-def test_a_service_that_ends_its_last_tasks_is_no_problem_and_a_host_that_is_away_is_looked_at(
+def test_ignores_retiring_service_and_advises_preflight_for_unreachable_host(
     cluster: Cluster,
 ) -> None:
     found = problems.of_services(cluster, (service("worker-cpu", "retiring"), service("host", "unreachable")))
-    assert [one.next_step for one in found] == ["make cluster-preflight CLUSTER=test says why"]
+    assert [one.next_step for one in found] == ["run `make cluster-preflight CLUSTER=test` to find the cause"]
 
 
-def test_of_worker_nodes_that_did_not_answer_each_is_named_once(cluster: Cluster) -> None:
+def test_names_each_unresponsive_worker_service_once(cluster: Cluster) -> None:
     missing = {"default": ["io@h1", "io@h2"], "cpu": ["cpu@h2"]}
     assert problems.of_missing(cluster, Probes({}, missing)) == (
-        "make cluster-logs CLUSTER=test SERVICE=worker-cpu says why,"
-        " make cluster-restart CLUSTER=test SERVICE='worker-cpu worker-io' helps"
+        "check the log with `make cluster-logs CLUSTER=test SERVICE=worker-cpu`,"
+        " then restart with `make cluster-restart CLUSTER=test SERVICE='worker-cpu worker-io'`"
     )
 
 
-def test_containers_are_mended_with_the_commands_that_they_have(containers: Cluster) -> None:
-    lazy = NodeStatus("cpu@h1", "prefork", 1, (), 1, 0, 0, 0, "consumes nothing, the inventory says cpu")
+def test_advises_compose_commands_for_a_compose_cluster(containers: Cluster) -> None:
+    lazy = NodeStatus("cpu@h1", "prefork", 1, (), 1, 0, 0, 0, "consumes nothing")
     found = [
         *problems.of_services(containers, (service("flower", "exited"),)),
-        *problems.of_silence(containers, (), {"brokers": SILENCE}),
+        *problems.of_unreachable(containers, (), {"brokers": API_ERROR}),
         problems.of_node(containers, lazy),
         *problems.of_outbox(containers, Backlog(7, 130.0)),
         *problems.of_outbox(containers, None),
@@ -146,10 +141,12 @@ def test_containers_are_mended_with_the_commands_that_they_have(containers: Clus
     assert len(found) == 5
     assert [str(one) for one in found if "make cluster-" in str(one)] == []
     assert found[0].next_step == "make compose-up"
-    assert found[1].next_step.endswith("make compose-down, then make compose-up; messages and results stay")
-    assert found[3].next_step.endswith("logs scheduler says why"), "there the relay runs in its container"
+    assert found[1].next_step.endswith(
+        "`make compose-down`, then `make compose-up` (messages and results are kept)"
+    )
+    assert found[3].next_step.endswith("logs scheduler`"), "the relay runs in the scheduler's container"
 
 
-def test_a_clock_may_differ_as_much_as_before_a_deployment() -> None:
+def test_reports_only_clocks_outside_the_tolerance() -> None:
     (found,) = problems.of_clocks({"h1": 2, "h2": -95})
     assert found.what == "the clock of h2 is 95 s behind"

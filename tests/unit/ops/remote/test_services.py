@@ -1,4 +1,4 @@
-"""What is made of what hosts say of their services."""
+"""Parsing of the hosts' service, clock and disk information."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 ROOT = Path(__file__).resolve().parents[4]
-#: What a host with Debian 13 said over ssh, which had given it a terminal.
-SAID = """\
+#: Output of a Debian 13 host over ssh with a terminal allocated.
+OUTPUT = """\
 clusterkit-worker-cpu.b.service:X-ClusterkitSet=workers
 clusterkit-worker-cpu.b.service:X-ClusterkitSlot=active
 clusterkit-worker-cpu.service:X-ClusterkitSet=workers
@@ -55,22 +55,24 @@ now=1797971752
 """.replace("\n", "\r\n")
 
 
-def test_units_are_told_by_set_and_what_was_replaced_only_while_it_ends() -> None:
-    assert services.of_units("h1", SAID) == (
+def test_sorts_units_by_set_and_hides_replaced_ones_that_exited() -> None:
+    assert services.of_units("h1", OUTPUT) == (
         ServiceStatus("h1", "rabbitmq", "backoff", 0, 0),
         ServiceStatus("h1", "worker-cpu.b", "running", 85, 150),
         ServiceStatus("h1", "worker-cpu", "retiring", 61, 0),
     )
 
 
-def test_a_host_without_its_services_or_without_an_answer_is_told_of_and_a_clock_that_is_wrong(
+def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
     inventory: Inventory,
 ) -> None:
     cluster = inventory.load()
     first, second, *_ = cluster.hosts
-    asked = Task.ASK_FOR_UNITS
-    ran = [Ran("Status", asked, first, 1797971600.5, 1797971601.5, "1")]
-    outcome = Outcome({asked: {first: {"stdout": "now=1797971752\r\n"}}}, [Failure(asked, second, {})], ran)
+    task_name = Task.ASK_FOR_UNITS
+    ran = [Ran("Status", task_name, first, 1797971600.5, 1797971601.5, "1")]
+    outcome = Outcome(
+        {task_name: {first: {"stdout": "now=1797971752\r\n"}}}, [Failure(task_name, second, {})], ran
+    )
     found = services.of_systemd(cluster, outcome)
     assert [(one.host, one.name, one.state) for one in found.services] == [
         *((first, name, "missing") for name in ("rabbitmq", "valkey", "scheduler", "flower")),
@@ -82,12 +84,13 @@ def test_a_host_without_its_services_or_without_an_answer_is_told_of_and_a_clock
     assert found.clocks == {first: 150}
 
 
-def test_a_collector_that_takes_no_logs_is_told_of_with_the_hosts_that_say_so(inventory: Inventory) -> None:
-    said = (
-        "/opt/clusterkit/logs/state/trouble:takes no logs, which wait on the host: HTTP Error 404\r\n" + SAID
+def test_groups_hosts_by_log_shipping_error(inventory: Inventory) -> None:
+    output = (
+        "/opt/clusterkit/logs/state/trouble:takes no logs, which wait on the host: HTTP Error 404\r\n"
+        + OUTPUT
     )
     cluster = inventory.load()
-    answers = Outcome({Task.ASK_FOR_UNITS: {host: {"stdout": said} for host in cluster.hosts}})
+    answers = Outcome({Task.ASK_FOR_UNITS: {host: {"stdout": output} for host in cluster.hosts}})
     assert services.of_systemd(cluster, answers).unsent == {}, "the inventory has no collector any more"
     cluster = cluster.model_copy(update={"logs": "https://logs.example.org"})
     found = services.of_systemd(cluster, answers)
@@ -99,9 +102,9 @@ def test_a_collector_that_takes_no_logs_is_told_of_with_the_hosts_that_say_so(in
     assert "make cluster-logs CLUSTER=test SERVICE=logs" in problem.next_step
 
 
-def test_an_answer_that_was_cut_off_is_none(inventory: Inventory) -> None:
+def test_truncated_reply_counts_as_a_timeout(inventory: Inventory) -> None:
     cluster = inventory.load()
-    cut = {host: {"stdout": SAID[:at]} for host, at in zip(cluster.hosts, (700, -3), strict=True)}
+    cut = {host: {"stdout": OUTPUT[:at]} for host, at in zip(cluster.hosts, (700, -3), strict=True)}
     found = services.of_systemd(cluster, Outcome({Task.ASK_FOR_UNITS: cut}))
     assert [one.state for one in found.services] == ["no answer in time"] * 2
 
@@ -137,12 +140,12 @@ def test_only_a_filesystem_that_is_nearly_full_and_has_little_space_counts_as_fu
         "tmpfs                65536         0     65536       0% /tmp\r\n"
     )
     found = services.of_systemd(
-        inventory.load(), Outcome({Task.ASK_FOR_UNITS: {"h1": {"stdout": df + SAID}}})
+        inventory.load(), Outcome({Task.ASK_FOR_UNITS: {"h1": {"stdout": df + OUTPUT}}})
     )
     assert found.full_disks == {("h1", "/"): 0}
 
 
-def test_hosts_are_asked_in_one_line_as_a_login_shell_may_be_csh() -> None:
+def test_status_command_is_one_line_because_the_login_shell_may_be_csh() -> None:
     (play,) = yaml.safe_load((ROOT / "ansible" / "playbooks" / "status.yml").read_text())
     (task,) = play["tasks"]
     command = task["ansible.builtin.raw"]
@@ -151,7 +154,7 @@ def test_hosts_are_asked_in_one_line_as_a_login_shell_may_be_csh() -> None:
     assert done.stdout.startswith("now=")
 
 
-def test_without_a_supervisor_nothing_runs_of_what_is_installed(tmp_path: Path) -> None:
+def test_services_are_stopped_if_supervisord_is_not_running(tmp_path: Path) -> None:
     cluster = load("local", ROOT).model_copy(update={"home": tmp_path})
     assert services.of_supervisor(cluster).services == ()
     place = tmp_path / "supervisor"
@@ -162,6 +165,6 @@ def test_without_a_supervisor_nothing_runs_of_what_is_installed(tmp_path: Path) 
     assert (found.name, found.state) == ("flower", "stopped")
 
 
-def test_ansible_modules_have_the_same_words() -> None:
+def test_ansible_modules_share_the_unit_state_names() -> None:
     link = ROOT / "ansible" / "plugins" / "module_utils" / "clusterkit_unitstates.py"
     assert link.samefile(unit_states.__file__)

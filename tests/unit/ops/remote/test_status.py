@@ -1,4 +1,4 @@
-"""What the status makes of the answers it gets."""
+"""The status that is built from the replies of brokers, worker nodes, the result store and hosts."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_EXCHANGE
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import queue_problems, status
-from clusterkit.ops.remote.certificates import Certificates, Shown
-from clusterkit.ops.remote.management import Holdings, Node, Queue
+from clusterkit.ops.remote.certificates import Certificates, ServedCertificate
+from clusterkit.ops.remote.management import Contents, Node, Queue
 from clusterkit.ops.remote.models import Hosts, ServiceStatus
 from clusterkit.ops.state import audit, drain_marks, lock, releases
 from clusterkit.runtime._config.capabilities import fitted
@@ -47,7 +47,7 @@ Declared = dict[str, list[dict[str, Any]]]
 
 
 class Control:
-    """Answers of a healthy cluster to Celery's control commands."""
+    """The replies of a healthy cluster to control commands."""
 
     pools: dict[str, str] = {}  # noqa: RUF012 - replaced by each test that needs to
 
@@ -76,7 +76,7 @@ class Control:
 
 
 class App:
-    """An app with control; ``broker`` is where its broker should be."""
+    """A fake Celery app; ``broker`` is its broker URL."""
 
     conf = SimpleNamespace(clusterkit_cluster_file=SimpleNamespace(cluster="local"))
 
@@ -89,7 +89,7 @@ class App:
 
 
 class Store(dict[str, str | None]):
-    """A result store that has nothing but what waits in an outbox."""
+    """A result store that contains only the outbox backlog."""
 
     def __init__(self, outbox: str | None = None) -> None:
         super().__init__({backlog.KEY: outbox})
@@ -105,21 +105,21 @@ class Store(dict[str, str | None]):
 
 
 class FullStore(Store):
-    """One that answers and has no room."""
+    """A result store that is out of memory."""
 
     def set(self, *_: Any, **__: Any) -> None:
         raise OutOfMemoryError("command not allowed when used memory > 'maxmemory'.")
 
 
-class AwayStore(Store):
-    """One that does not answer."""
+class UnreachableStore(Store):
+    """A result store that refuses connections."""
 
     def ping(self) -> None:
         raise RedisError("Connection refused")
 
 
 class FakeBroker:
-    """A broker's figures; the real one is asked in the integration tests."""
+    """Canned replies of the HTTP API; the integration tests use a real broker."""
 
     def __init__(self, queues: dict[str, Queue], nodes: tuple[Node, ...], declared: Declared) -> None:
         self._queues, self._nodes, self._declared = queues, nodes, declared
@@ -133,15 +133,15 @@ class FakeBroker:
     def members_down(self) -> dict[str, list[str]]:
         return {}
 
-    def holdings(self) -> Holdings:
-        return Holdings(VERSION, self._queues, self._declared)
+    def contents(self) -> Contents:
+        return Contents(VERSION, self._queues, self._declared)
 
     def within(self, _: float) -> contextlib.nullcontext[None]:
         return contextlib.nullcontext()
 
 
-class AwayBroker(FakeBroker):
-    """One whose HTTP API does not answer."""
+class UnreachableBroker(FakeBroker):
+    """A broker whose HTTP API is unreachable."""
 
     def __init__(self) -> None:
         super().__init__({}, (), {})
@@ -163,83 +163,85 @@ def collect(
     return status.collect(CLUSTER, app, broker, store, lambda: Hosts(tuple(services)))
 
 
-def everybody_away() -> status.Status:
+def all_unreachable() -> status.Status:
     app: Any = App(Control(), "amqp://127.0.0.1:1")
-    broker: Any = AwayBroker()
-    store: Any = AwayStore()
+    broker: Any = UnreachableBroker()
+    store: Any = UnreachableStore()
     return status.collect(CLUSTER, app, broker, store, lambda: Hosts(()))
 
 
-def test_a_healthy_cluster_has_no_problem() -> None:
+def test_healthy_cluster_has_no_problems() -> None:
     found = collect()
     assert found.problems == ()
     cpu = found.nodes[0]
     assert (cpu.name, cpu.pool, cpu.done) == ("cpu@localhost", "prefork", 5)
 
 
-def test_a_broker_node_that_is_down_or_missing_is_a_problem() -> None:
+def test_reports_broker_node_down_or_missing() -> None:
     (problem,) = collect(nodes=(replace(NODE, running=False),)).problems
     assert (
         problem
-        == "broker node rabbit@localhost is down, or cut off from the others: make cluster-up starts it"
+        == "broker node rabbit@localhost is down, or cut off from the others: start it with `make cluster-up`"
     )
     (problem,) = collect(nodes=()).problems
-    assert problem == "the broker has 0 nodes (), the inventory 1: make cluster-up has the others join"
+    assert problem == (
+        "the broker has 0 nodes (), but the inventory has 1: run `make cluster-up` to join the missing nodes"
+    )
 
 
-def test_a_replica_that_is_down_on_the_only_broker_has_a_warning_about_the_restart() -> None:
+def test_warns_before_restarting_the_only_broker() -> None:
     step = queue_problems.of_members(CLUSTER, NODE.name, ["cpu"]).next_step
     assert step.endswith("but save the messages first: docs/howto/brokers.md#a-single-broker")
 
 
-def test_a_critical_queue_is_a_problem_without_the_raft_status_api() -> None:
+def test_reports_critical_queue_without_the_raft_status_api() -> None:
     members = ["rabbit@h1", "rabbit@h2", "rabbit@h3"]
     queues = [{"name": name, "members": members, "online": members} for name in ("cpu", "io")]
     answers = {"health/checks/node-is-quorum-critical": {"queues": [{"name": "io"}]}}
     ((node, down),) = quorum_members.members_down(queues, members, answers.get).items()
     problem = str(queue_problems.of_members(CLUSTER, node, down))
     assert problem.startswith("all broker nodes run, but a replica of queue io is down")
-    assert "make broker-restart repairs" in problem
+    assert "run `make broker-restart`, which repairs" in problem
 
 
-def test_a_node_that_does_not_answer_is_a_problem() -> None:
+def test_reports_unresponsive_worker_node() -> None:
     control = Control()
     control.stats = dict  # type: ignore[method-assign]
     assert collect(control).problems[0] == (
-        "worker node cpu@localhost: does not answer: if it stays so for more than a minute:"
-        " make cluster-logs SERVICE=worker-cpu says why, make cluster-restart SERVICE=worker-cpu helps"
+        "worker node cpu@localhost: does not answer: if this lasts more than a minute, check the log with"
+        " `make cluster-logs SERVICE=worker-cpu`, then restart with `make cluster-restart SERVICE=worker-cpu`"
     )
 
 
-def test_a_node_in_another_pool_than_the_inventory_s_is_a_problem() -> None:
+def test_reports_worker_node_with_the_wrong_pool() -> None:
     control = Control()
     control.pools = {"io@localhost": "celery.concurrency.gevent:TaskPool"}
     (problem,) = collect(control).problems
-    assert "io@localhost: runs the pool gevent, the inventory says prefork" in problem
+    assert "io@localhost: runs the gevent pool, but the inventory specifies prefork" in problem
 
 
 @pytest.mark.parametrize(
-    ("queue", "said"),
+    ("queue", "expected"),
     [
         (replace(QUEUES["cpu"], type="classic"), "queue cpu is a classic queue"),
         (None, "queue cpu is not declared"),
     ],
 )
-def test_a_queue_that_is_not_as_it_should_be_is_a_problem(queue: Queue | None, said: str) -> None:
+def test_reports_missing_or_classic_queue(queue: Queue | None, expected: str) -> None:
     queues = {name: found for name, found in {**QUEUES, "cpu": queue}.items() if found}
-    assert said in str(collect(queues=queues).problems)
+    assert expected in str(collect(queues=queues).problems)
 
 
-def test_a_queue_that_neither_broker_nor_workers_see_consumed_is_a_problem() -> None:
+def test_reports_no_consumer_only_if_workers_confirm_it() -> None:
     queues = {**QUEUES, "cpu": replace(QUEUES["cpu"], consumers=0)}
-    assert collect(queues=queues).problems == (), "a worker says it consumes; the broker's figure is old"
+    assert collect(queues=queues).problems == (), "a worker consumes it; the broker's count is stale"
     control = Control()
     control.active_queues = dict  # type: ignore[method-assign]
     assert "queue cpu has no consumer" in str(collect(control, queues=queues).problems)
 
 
 class HandedOver(Control):
-    """The node cpu runs in its second slot, and the first still finishes what it has."""
+    """The node cpu runs in its second slot while the first finishes its tasks."""
 
     def _moved(self, answers: dict[str, Any], old: Any) -> dict[str, Any]:
         return {**answers, "cpu.b@localhost": answers["cpu@localhost"], "cpu@localhost": old}
@@ -255,7 +257,7 @@ class HandedOver(Control):
         return self._moved(super().active(), [{"id": "1"}, {"id": "2"}])
 
 
-def test_the_node_is_the_slot_that_consumes_and_one_that_retires_is_no_problem() -> None:
+def test_picks_the_consuming_slot_and_accepts_a_retiring_node() -> None:
     services = (ServiceStatus("localhost", "worker-cpu", "retiring", 1, 9),)
     found = collect(HandedOver(), services=services)
     assert found.problems == ()
@@ -272,7 +274,7 @@ def test_the_node_is_the_slot_that_consumes_and_one_that_retires_is_no_problem()
     assert "retiring as cpu@localhost, 2 tasks running" in output.getvalue()
 
 
-def test_an_old_queue_is_a_problem_when_it_holds_messages_and_a_remark_when_it_is_empty() -> None:
+def test_obsolete_queue_is_a_problem_only_if_it_has_messages() -> None:
     old = Queue("invoices", "quorum", 3, 0, 0)
     (problem,) = collect(queues={**QUEUES, "invoices": old}).problems
     assert "queue invoices is not in the inventory any more and holds 3 messages" in problem
@@ -282,7 +284,7 @@ def test_an_old_queue_is_a_problem_when_it_holds_messages_and_a_remark_when_it_i
     assert "make queue-remove QUEUE=invoices" in str(found.remarks)
 
 
-def test_a_queue_that_was_deleted_with_tasks_on_their_way_to_it_is_named() -> None:
+def test_reports_deleted_queue_that_delayed_tasks_target() -> None:
     way = {"source": DELAY_EXCHANGE, "destination": "celery", "destination_type": "exchange"}
     declared = {**DECLARED, "bindings": [*DECLARED["bindings"], {**way, "routing_key": "#.gone"}]}
     assert "queue gone was deleted" in str(collect(declared=declared).remarks)
@@ -291,25 +293,25 @@ def test_a_queue_that_was_deleted_with_tasks_on_their_way_to_it_is_named() -> No
 
 
 def without(section: str, name: str) -> Declared:
-    """What a broker holds that lacks one thing."""
+    """Return the declared topology without one object."""
     return {**DECLARED, section: [item for item in DECLARED[section] if item.get("name") != name]}
 
 
-def test_whatever_the_broker_lacks_of_the_topology_is_named() -> None:
+def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
     queues = {name: queue for name, queue in QUEUES.items() if name != "celery.dead"}
     assert collect(queues=queues).problems == ("queue celery.dead is not declared: make cluster-up",)
-    for declared, said in (
+    for declared, expected in (
         (without("exchanges", "celery.dead"), "exchange celery.dead is not declared"),
         ({**DECLARED, "bindings": DECLARED["bindings"][1:]}, "binding celery.dead -> celery.dead is not"),
-        (without("policies", "cpu"), "policy cpu is not as the inventory says"),
+        (without("policies", "cpu"), "policy cpu is different from the inventory"),
         ({**DECLARED, "exchanges": []}, "exchange celery_delayed_0 and 28 more are not declared"),
     ):
         (problem,) = collect(declared=declared).problems
-        assert said in problem
+        assert expected in problem
 
 
 @pytest.mark.parametrize(
-    ("entry", "helps"),
+    ("entry", "command"),
     [
         (releases.new_entry("old", "rollback", ".", {}, pinned=True), "make cluster-rollback RELEASE=old"),
         (
@@ -320,45 +322,45 @@ def test_whatever_the_broker_lacks_of_the_topology_is_named() -> None:
     ],
     ids=["a rollback", "another source", "the same release again"],
 )
-def test_what_got_stuck_goes_on_as_it_began(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entry: releases.ReleaseEntry, helps: str
+def test_unfinished_release_is_resumed_with_its_original_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entry: releases.ReleaseEntry, command: str
 ) -> None:
     record = releases.Record(tmp_path / "releases.json", [])
     monkeypatch.setattr(releases.Record, "load", lambda _: record)
     record.deployed("one", "up", ".", {})
     record.begin(entry)
     (problem,) = collect().problems
-    assert f": {helps} goes on with the others" in problem
-    assert ("takes it back" in problem) == (entry.id != "one")
+    assert f": run `{command}` to finish it" in problem
+    assert ("to roll back" in problem) == (entry.id != "one")
 
 
-def test_of_drained_hosts_the_one_is_named_that_takes_tasks_from_the_queue(inventory: Inventory) -> None:
+def test_advises_undraining_a_host_that_consumes_the_queue(inventory: Inventory) -> None:
     inventory.nodes("name: cpu, queues: [cpu, default], hosts: [h1]", "name: io, queues: [io], hosts: [h2]")
     cluster = inventory.load()
     cluster.state_dir.mkdir(parents=True)
     for host in ("h1", "h2"):
         drain_marks.mark(cluster, host, "")
     broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
-    holdings = Holdings(VERSION, {"io": replace(QUEUES["io"], consumers=0)}, DECLARED)
-    found = queue_problems.look(drain_marks.without(cluster), broker, holdings, ())
-    (helps,) = (one.next_step for one in found.problems if one.what == "queue io has no consumer")
-    assert helps == "make cluster-undrain CLUSTER=test HOST=h2"
+    contents = Contents(VERSION, {"io": replace(QUEUES["io"], consumers=0)}, DECLARED)
+    found = queue_problems.check(drain_marks.without(cluster), broker, contents, ())
+    (command,) = (one.next_step for one in found.problems if one.what == "queue io has no consumer")
+    assert command == "make cluster-undrain CLUSTER=test HOST=h2"
 
 
-def test_a_full_queue_is_a_problem_that_says_what_follows() -> None:
+def test_reports_full_queue() -> None:
     full = replace(QUEUES["celery.dead"], ready=topology.DEAD_LETTERS_MAX_LENGTH)
     (problem,) = collect(queues={**QUEUES, "celery.dead": full}).problems
     assert "celery.dead is full" in problem
     assert "make dlq-list" in problem
 
 
-def test_a_dead_letter_that_cannot_leave_its_queue_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_dead_letters_blocked_in_their_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_problems, "COUNTED", 0)
     (problem,) = collect(queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2)}).problems
-    assert "2 dead letters cannot leave queue cpu: make cluster-up" in problem
+    assert "2 dead letters cannot leave queue cpu: run `make cluster-up`" in problem
 
 
-def test_a_release_that_got_stuck_is_a_problem_and_one_that_is_under_way_is_none(
+def test_reports_unfinished_release_unless_it_is_in_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record = releases.Record(tmp_path / "releases.json", [])
@@ -367,8 +369,8 @@ def test_a_release_that_got_stuck_is_a_problem_and_one_that_is_under_way_is_none
     record.begin(releases.new_entry("two", "release", ".", {}))
     (problem,) = collect().problems
     assert problem == (
-        "release two did not get to all worker hosts: make cluster-release goes on with the others,"
-        " make cluster-rollback RELEASE=one takes it back"
+        "release two did not reach all worker hosts: run `make cluster-release` to finish it,"
+        " or `make cluster-rollback RELEASE=one` to roll back"
     )
     monkeypatch.setattr(
         lock, "holder", lambda _: audit.AuditEntry("now", "alice@control", 1, "cluster release")
@@ -376,15 +378,15 @@ def test_a_release_that_got_stuck_is_a_problem_and_one_that_is_under_way_is_none
     assert collect().problems == ()
 
 
-def test_in_an_alarm_nobody_is_blamed_who_could_not_answer() -> None:
+def test_worker_nodes_are_unknown_during_a_broker_alarm() -> None:
     found = collect(nodes=(replace(NODE, memory_alarm=True),))
     (problem,) = found.problems
-    assert problem.startswith("the broker holds publishers back: rabbit@localhost: memory alarm: ")
+    assert problem.startswith("the broker is blocking publishers: rabbit@localhost: memory alarm: ")
     assert (found.nodes, found.unknown) == ((), ("worker nodes",))
 
 
-def test_who_does_not_answer_is_named_and_what_only_they_know_is_unknown() -> None:
-    found = everybody_away()
+def test_reports_unreachable_components_and_marks_their_data_unknown() -> None:
+    found = all_unreachable()
     assert [problem.partition(":")[0].partition(" at ")[0] for problem in found.problems] == [
         "the broker of cluster 'local'",
         "the result store did not answer",
@@ -395,15 +397,15 @@ def test_who_does_not_answer_is_named_and_what_only_they_know_is_unknown() -> No
     assert "unknown   brokers, worker nodes, queues\n" in output.getvalue()
 
 
-def test_a_result_store_that_answers_and_is_full_is_a_problem() -> None:
+def test_reports_full_result_store() -> None:
     app: Any = App(Control())
     broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
     full: Any = FullStore()
     (problem,) = status.collect(CLUSTER, app, broker, full, lambda: Hosts(())).problems
-    assert problem.startswith("the result store takes no results, so tasks cannot end: command not")
+    assert problem.startswith("the result store rejects writes, so tasks cannot finish: command not")
 
 
-def test_a_collector_that_takes_no_logs_is_worth_a_look_and_no_problem() -> None:
+def test_log_shipping_error_is_only_a_remark() -> None:
     app: Any = App(Control())
     broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
     store: Any = Store()
@@ -413,37 +415,39 @@ def test_a_collector_that_takes_no_logs_is_worth_a_look_and_no_problem() -> None
     assert [remark for remark in found.remarks if "takes no logs" in remark]
 
 
-def test_figures_that_nobody_has_are_unknown_and_not_0() -> None:
-    """Right after a broker node stopped RabbitMQ sees no consumer, and the worker nodes go on."""
+def test_missing_metrics_are_unknown_rather_than_zero() -> None:
+    """Just after a broker node stops, RabbitMQ reports no consumers although the workers still consume."""
     control = Control()
     answers = control.stats()
     del answers["io@localhost"]
     control.stats = lambda: answers  # type: ignore[method-assign]
     queues = {**QUEUES, "cpu": replace(QUEUES["cpu"], consumers=0)}
     found = collect(control, queues)
-    told = found.to_json()
-    assert [queue["name"] for queue in told["queues"] if queue["consumers"] is None] == ["cpu"]
-    assert [node["name"] for node in told["nodes"] if node["running"] is None] == ["io@localhost"]
+    reported = found.to_json()
+    assert [queue["name"] for queue in reported["queues"] if queue["consumers"] is None] == ["cpu"]
+    assert [node["name"] for node in reported["nodes"] if node["running"] is None] == ["io@localhost"]
     output = io.StringIO()
     views.show(found, Console(file=output, width=140))
     assert re.search(r"cpu +quorum +unknown +unknown +unknown", output.getvalue())
 
 
-def test_a_service_that_does_not_run_is_a_problem() -> None:
+def test_reports_stopped_service() -> None:
     services = (ServiceStatus("localhost", "flower", "fatal", 0, 0),)
     (problem,) = collect(services=services).problems
     assert problem == (
-        "service flower on localhost: fatal: make cluster-logs SERVICE=flower says why,"
-        " make cluster-up starts it"
+        "service flower on localhost: fatal: check the log with `make cluster-logs SERVICE=flower`,"
+        " then start the service with `make cluster-up`"
     )
 
 
-@pytest.mark.parametrize(("seconds", "said"), [(5, "5s"), (61, "1m"), (3700, "1h 1m"), (200_000, "2d 7h")])
-def test_durations_read_as_a_person_says_them(seconds: int, said: str) -> None:
-    assert views.duration(seconds) == said
+@pytest.mark.parametrize(
+    ("seconds", "expected"), [(5, "5s"), (61, "1m"), (3700, "1h 1m"), (200_000, "2d 7h")]
+)
+def test_formats_durations(seconds: int, expected: str) -> None:
+    assert views.duration(seconds) == expected
 
 
-def test_each_problem_says_what_to_type_next() -> None:
+def test_every_problem_names_a_command() -> None:
     control = Control()
     control.stats = dict  # type: ignore[method-assign]
     states = ("stopped", "fatal", "unreachable")
@@ -459,59 +463,63 @@ def test_each_problem_says_what_to_type_next() -> None:
         services=[ServiceStatus("localhost", f"s{state}", state, 0, 0) for state in states],
         declared={**DECLARED, "policies": DECLARED["policies"][1:]},
     )
-    problems = (*found.problems, *everybody_away().problems)
+    problems = (*found.problems, *all_unreachable().problems)
     assert len(problems) > 10
     assert [problem for problem in problems if "make " not in problem] == []
 
 
 @pytest.mark.parametrize(
-    ("told", "shown", "problem"),
+    ("reported", "shown", "problem"),
     [
         ('{"tasks": 0, "oldest": 0.0}', "outbox    0 tasks wait\n", ""),
         ('{"tasks": 7, "oldest": 4.2}', "outbox    7 tasks wait, the oldest for 4s", ""),
         (
             '{"tasks": 7, "oldest": 130.0}',
             "outbox    7 tasks wait, the oldest for 2m",
-            "7 tasks wait in the outbox, the oldest for 130 s: make cluster-logs SERVICE=outbox says why",
+            (
+                "7 tasks wait in the outbox, the oldest for 130 s: check the relay's log with"
+                " `make cluster-logs SERVICE=outbox`"
+            ),
         ),
-        (None, "", "no relay tells what waits in the outbox"),
+        (None, "", "no outbox relay is reporting the backlog"),
     ],
 )
-def test_what_waits_in_the_outbox_is_shown_and_a_problem_when_it_is_old(
-    told: str | None, shown: str, problem: str
-) -> None:
+def test_shows_outbox_backlog_and_reports_old_tasks(reported: str | None, shown: str, problem: str) -> None:
     app: Any = App(Control())
     broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
-    store: Any = Store(told)
+    store: Any = Store(reported)
     cluster = CLUSTER.model_copy(update={"outbox": "django"})
     found = status.collect(cluster, app, broker, store, lambda: Hosts(()))
     assert problem in "".join(found.problems)
     assert bool(found.problems) == bool(problem)
-    assert found.to_json()["outbox"] == (json.loads(told) if told else None)
+    assert found.to_json()["outbox"] == (json.loads(reported) if reported else None)
     output = io.StringIO()
     views.show(found, Console(file=output, width=140))
     assert shown in output.getvalue()
 
 
-def test_a_certificate_that_has_ended_is_the_first_problem_and_one_line_says_until_when() -> None:
+def test_lists_expired_certificate_first_and_shows_the_expiry() -> None:
     now = datetime(2026, 5, 1, tzinfo=UTC)
-    shown = (Shown("h1", "amqp", now - timedelta(days=3)), Shown("h2", "flower", now + timedelta(days=300)))
+    shown = (
+        ServedCertificate("h1", "amqp", now - timedelta(days=3)),
+        ServedCertificate("h2", "flower", now + timedelta(days=300)),
+    )
     certificates = Certificates(now + timedelta(days=3000), shown, now, "make cluster-rotate CLUSTER=x")
     found = collect(nodes=()).with_certificates(certificates)
-    assert "the certificate of h1 ended on 2026-04-28 00:00 UTC" in found.problems[0]
+    assert "the certificate of h1 expired on 2026-04-28 00:00 UTC" in found.problems[0]
     assert len(found.problems) == 2
     assert found.to_json()["certificates"]["hosts"][1]["days_left"] == 300
     json.dumps(found.to_json())
     output = io.StringIO()
     views.show(found, Console(file=output, width=140))
-    assert "certs     good until 2026-04-28 00:00 UTC (h1)" in output.getvalue()
+    assert "certs     valid until 2026-04-28 00:00 UTC (h1)" in output.getvalue()
 
 
-def test_the_last_backup_that_was_made_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_shows_last_successful_backup(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(audit, "path", lambda _: tmp_path / "audit.jsonl")
-    began = datetime.now(UTC) - timedelta(days=2, hours=4, minutes=1)
+    start = datetime.now(UTC) - timedelta(days=2, hours=4, minutes=1)
     for days, command, error in ((0, "backup", None), (1, "backup", OSError()), (1, "up", None)):
-        since = (began + timedelta(days=days)).isoformat()
+        since = (start + timedelta(days=days)).isoformat()
         entry = audit.AuditEntry(since, "alice@control", 1, f"cluster {command} --cluster local")
         entry.end(error, 1)
         audit.write(CLUSTER, entry)
@@ -520,7 +528,7 @@ def test_the_last_backup_that_was_made_is_told(monkeypatch: pytest.MonkeyPatch, 
     assert "backup    2d 4h ago\n" in output.getvalue()
 
 
-def test_a_private_cluster_says_nothing_of_certificates() -> None:
+def test_private_cluster_shows_no_certificates() -> None:
     found = collect().with_certificates(None)
     assert (found.problems, found.to_json()["certificates"]) == ((), None)
     output = io.StringIO()
@@ -536,7 +544,7 @@ def test_the_tables_show_nodes_queues_and_problems() -> None:
 
 
 class Stuck(Control):
-    """A node that held something for nothing."""
+    """A node that has recovered leaked messages and pool slots."""
 
     def stats(self) -> dict[str, Any]:
         found = super().stats()
@@ -545,9 +553,9 @@ class Stuck(Control):
         return found
 
 
-def test_what_a_node_held_for_nothing_is_named() -> None:
+def test_shows_recovered_message_and_slot_leaks() -> None:
     found = collect(Stuck())
-    assert not found.problems, "it was given back"
+    assert not found.problems, "the leak was recovered"
     out = io.StringIO()
     views.show(found, Console(file=out, width=200))
     assert (

@@ -1,4 +1,4 @@
-"""What a step that stops services waits for, in words."""
+"""The progress hint for Ansible tasks that stop services."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ NODE = CLUSTER.worker_nodes[0]
 LIMIT = CLUSTER.stop_timeout_of(NODE)
 
 
-def test_services_are_named_and_the_longest_that_a_worker_node_may_take() -> None:
-    said = stopping.hint(CLUSTER, [f"worker-{NODE.name}.b", "flower"])
-    assert said == (
-        f"to end: worker-{NODE.name}.b, flower; a worker node when its running tasks have, {LIMIT} s at most;"
-        " what is left: make cluster-status CLUSTER=example"
+def test_names_the_services_and_the_longest_stop_timeout() -> None:
+    hint = stopping.hint(CLUSTER, [f"worker-{NODE.name}.b", "flower"])
+    assert hint == (
+        f"stopping: worker-{NODE.name}.b, flower; worker nodes first finish their running tasks,"
+        f" {LIMIT} s at most; to see what is left, run `make cluster-status CLUSTER=example`"
     )
 
 
-def test_no_limit_is_made_up_for_what_the_inventory_does_not_have() -> None:
+def test_omits_the_timeout_for_services_not_in_the_inventory() -> None:
     assert "at most" not in stopping.hint(CLUSTER, ["rabbitmq", "worker-forgotten"])
 
 
-def test_where_nothing_has_to_end_nothing_is_said() -> None:
+def test_hint_is_empty_without_services() -> None:
     assert stopping.hint(CLUSTER, []) == ""

@@ -1,4 +1,4 @@
-"""Where a playbook's time went."""
+"""The table of task durations of a playbook."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ RAN = [
 ]
 
 
-def test_a_task_takes_from_its_begin_on_the_first_host_to_its_end_on_the_last() -> None:
+def test_duration_spans_first_start_to_last_finish() -> None:
     assert timings.by_task(RAN) == [
         TaskTime("Broker", "Look", 2, 3.0, "h2"),
         TaskTime("Broker", "Start", 2, 6.0, "h2"),
     ]
 
 
-def test_two_tasks_of_one_name_are_two() -> None:
+def test_tasks_with_the_same_name_are_kept_apart() -> None:
     again = [Ran.of(event("Look", "h1", 20, 21, "the second"))]
     assert [each.seconds for each in timings.by_task([*RAN, *again])] == [3.0, 6.0, 1.0]
 
 
-def test_the_slowest_come_first_and_the_rest_of_the_time_has_a_line() -> None:
+def test_lists_slowest_first_and_the_remainder_last() -> None:
     console = Console(width=120)
     with console.capture() as capture:
         console.print(timings.table(RAN, 12.5))
@@ -49,7 +49,7 @@ def test_the_slowest_come_first_and_the_rest_of_the_time_has_a_line() -> None:
     assert lines[-1] == ["between", "tasks,", "and", "on", "this", "machine", "3.5"]
 
 
-def test_many_tasks_share_the_last_line() -> None:
+def test_tasks_beyond_the_limit_share_a_row() -> None:
     ran = [Ran("Broker", f"task {number}", "h1", number, number + 1, str(number)) for number in range(25)]
     console = Console(width=120)
     with console.capture() as capture:

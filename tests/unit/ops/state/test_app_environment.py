@@ -1,4 +1,4 @@
-"""The app's variables come from where the inventory says, and what is missing is told all at once."""
+"""Resolving the app's variables and secrets, and tracking their changes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def complete(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Inventory
     return inventory
 
 
-def test_each_service_has_the_variables_of_all_and_a_node_its_own_on_top(complete: Inventory) -> None:
+def test_node_variables_override_the_common_ones(complete: Inventory) -> None:
     complete.nodes("name: cpu, queues: [cpu, io, default]", "name: io, queues: [io]")
     file = complete.directory / "group_vars" / "all.yml"
     own = "name: cpu, environment: {TOKEN: plain}, secrets: {LOG: {variable: OUR_TOKEN}}"
@@ -59,7 +59,7 @@ def test_each_service_has_the_variables_of_all_and_a_node_its_own_on_top(complet
     }
 
 
-def test_a_file_of_secrets_may_be_read_by_others_when_it_is_encrypted(
+def test_encrypted_secrets_file_may_be_world_readable(
     complete: Inventory, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     password = tmp_path / "password"
@@ -76,7 +76,7 @@ def test_a_file_of_secrets_may_be_read_by_others_when_it_is_encrypted(
         values(complete.load())
 
 
-def test_all_that_is_missing_is_told_at_once_with_its_place(
+def test_reports_all_missing_secrets_with_their_location(
     complete: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     complete.settings(x=ALL.replace("echo a b", "exit 3") + "  OTHER: {file: nowhere.yml}\n")
@@ -87,37 +87,35 @@ def test_all_that_is_missing_is_told_at_once_with_its_place(
         values(complete.load())
     place = "deploy/clusters/test/group_vars/all.yml"
     assert caught.value.problems == (
-        f"{place}:9: secrets.TOKEN: the variable OUR_TOKEN has no value here: export it",
-        f"{place}:10: secrets.KEY: `exit 3; echo` ended with exit code 3: run it by hand",
-        f"{place}:11: secrets.DATABASE: others on this machine can read {file}: chmod 600 {file}",
+        f"{place}:9: secrets.TOKEN: the environment variable OUR_TOKEN is unset or empty: export it",
+        f"{place}:10: secrets.KEY: `exit 3; echo` failed with exit code 3: run it by hand to see why",
+        f"{place}:11: secrets.DATABASE: other users on this machine can read {file}: chmod 600 {file}",
         f"{place}:12: secrets.OTHER: {file.parent / 'nowhere.yml'} cannot be read: No such file or directory",
     )
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
-        ("DATABASE: 12345678", "has something else than text for it: put it in quotes"),
-        ("OTHER: hunter2", "secrets.yml has no value for it: add it there"),
-        ("hunter2", "has no `NAME: value` lines in YAML"),
-        ("hunter2: [", "has no `NAME: value` lines in YAML"),
+        ("DATABASE: 12345678", "is not a string: put it in quotes"),
+        ("OTHER: hunter2", "secrets.yml has no value for DATABASE: add it there"),
+        ("hunter2", "is not a YAML mapping"),
+        ("hunter2: [", "is not a YAML mapping"),
         ("DATABASE: hunter2\\0", "contains a NUL"),
-        (f"DATABASE: {'hunter2' * 20_000}", "the variables of worker-io are too long together"),
+        (f"DATABASE: {'hunter2' * 20_000}", "the variables of worker-io exceed 131,000 characters"),
     ],
 )
-def test_what_no_variable_can_have_is_refused_and_not_shown(
-    complete: Inventory, content: str, said: str
-) -> None:
+def test_rejects_invalid_values_without_showing_them(complete: Inventory, content: str, message: str) -> None:
     text = content.replace("hunter2\\0", '"hunter2\\0"')
     (complete.directory / "secrets.yml").write_text(text)
     with pytest.raises(PreflightError) as caught:
         values(complete.load())
-    assert said in str(caught.value)
+    assert message in str(caught.value)
     assert "hunter2" not in str(caught.value)
     assert "12345678" not in str(caught.value)
 
 
-def test_what_changed_is_told_by_name_and_remembered_without_values(
+def test_reports_changed_names_and_stores_no_values(
     complete: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def changes() -> variable_changes.VariableChanges:
@@ -127,25 +125,25 @@ def test_what_changed_is_told_by_name_and_remembered_without_values(
 
     first = changes()
     assert first.remarks() == []
-    first.keep()
+    first.save()
     assert changes().remarks() == []
     since = {one.name: one.since for one in variable_changes.secrets_of(complete.load())}
     monkeypatch.setenv("OUR_TOKEN", "another")
     complete.settings(x=ALL.replace("LOG: json", "NEW: x"))
     second = changes()
-    (said,) = second.remarks()
-    assert said == (
-        "the app's variables: LOG is gone, NEW is new, TOKEN changed;"
-        " replaced: scheduler, worker-cpu, worker-io"
+    (message,) = second.remarks()
+    assert message == (
+        "the app's variables: LOG was removed, NEW is new, TOKEN changed;"
+        " restarting: scheduler, worker-cpu, worker-io"
     )
-    second.keep()
+    second.save()
     assert "another" not in second.path.read_text()
     assert second.path.stat().st_mode & 0o077 == 0
     now = {one.name: one.since for one in variable_changes.secrets_of(complete.load())}
     assert (now["KEY"], now["DATABASE"]) == (since["KEY"], since["DATABASE"])
 
 
-def test_secrets_are_listed_with_their_source_and_who_gets_them(complete: Inventory) -> None:
+def test_lists_secrets_with_source_and_services(complete: Inventory) -> None:
     file = complete.directory / "group_vars" / "all.yml"
     file.write_text(file.read_text().replace("name: cpu", "name: cpu, secrets: {TOKEN: {command: echo x}}"))
     listed = {(one.name, one.source): one.services for one in variable_changes.secrets_of(complete.load())}

@@ -1,4 +1,4 @@
-"""A drained host is remembered, and the model goes on without its worker nodes."""
+"""Drain marks, and the cluster model without the worker nodes of drained hosts."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_drained_host_runs_no_worker_node_and_stays_in_every_group(cluster: Cl
     assert {name for name, _ in cluster.expected_nodes()} == {"cpu@h1", "io@h1", "cpu@h2", "io@h2"}
 
 
-def test_a_mark_says_who_since_when_and_why_and_a_second_one_changes_nothing(cluster: Cluster) -> None:
+def test_mark_records_who_when_and_why_and_is_not_overwritten(cluster: Cluster) -> None:
     first = drain_marks.mark(cluster, "h2", "new disk")
     assert drain_marks.mark(cluster, "h2", "another reason") == first
     assert drain_marks.marks(cluster) == (first,)
@@ -49,7 +49,7 @@ def test_an_unmarked_host_works_again(cluster: Cluster) -> None:
     assert [mark.host for mark in drain_marks.marks(cluster)] == ["h2"]
 
 
-def test_a_file_that_cannot_be_read_is_an_error_and_no_host_begins_to_work(cluster: Cluster) -> None:
+def test_damaged_file_raises_instead_of_undraining(cluster: Cluster) -> None:
     (cluster.state_dir / "drained.json").write_text("{")
     with pytest.raises(PreflightError, match="which hosts are drained"):
         drain_marks.without(cluster)

@@ -1,4 +1,4 @@
-"""One value of an inventory changes, and nothing else of the file."""
+"""Editing one inventory value leaves the rest of the file unchanged."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ queues: {default: {}, cpu:   {}}   # two
         ),
     ],
 )
-def test_a_size_is_written_where_it_belongs(before: str, after: str, inventory: Inventory) -> None:
+def test_sets_the_value_in_every_yaml_style(before: str, after: str, inventory: Inventory) -> None:
     inventory.write(f"{HEAD}worker_nodes:\n  {before}\n")
     changed = set_of_node(inventory.load(), "cpu", "concurrency", 12)
     assert changed.worker_nodes[0].concurrency == 12
@@ -58,7 +58,7 @@ def test_a_drained_host_stays_without_worker_nodes(inventory: Inventory) -> None
     assert {name for name, _ in changed.expected_nodes()} == {"cpu@h1", "io@h1"}, "nobody waits for h2"
 
 
-def test_the_file_that_counts_is_the_one_that_is_edited(inventory: Inventory) -> None:
+def test_edits_the_file_that_takes_precedence(inventory: Inventory) -> None:
     (inventory.directory / "group_vars" / "all.yml").unlink()
     node = "worker_nodes:\n  - {name: cpu, queues: [cpu, default], concurrency: 2}\n"
     inventory.write(HEAD + node, "group_vars/all/10-base.yml")
@@ -69,7 +69,7 @@ def test_the_file_that_counts_is_the_one_that_is_edited(inventory: Inventory) ->
     assert "concurrency: 3" in (folder / "20-nodes.yml").read_text()
 
 
-def test_what_would_not_be_right_afterwards_is_left_as_it_was(inventory: Inventory) -> None:
+def test_reverts_an_edit_that_makes_the_inventory_invalid(inventory: Inventory) -> None:
     text = f"{HEAD}worker_nodes:\n  - {{name: cpu, queues: [cpu, default], pool: solo}}\n"
     inventory.write(text)
     with pytest.raises(InventoryError, match="solo"):

@@ -1,4 +1,4 @@
-"""One changing command at a time, each leaves a line, and one that died leaves nothing to clean up."""
+"""The cluster lock and the audit log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from tests.unit.ops.conftest import Inventory
 
-#: Takes the lock, says so, and keeps it until it is killed.
+#: Takes the lock, prints "held", and keeps it until it is killed.
 _HOLDER = """
 import sys, time
 from pathlib import Path
@@ -36,7 +36,7 @@ with lock.alone(loader.load("test", Path({root!r}))):
 
 @pytest.fixture
 def cluster(inventory: Inventory) -> Cluster:
-    """A cluster that nothing was done to."""
+    """A cluster without any state."""
     return inventory.load()
 
 
@@ -54,9 +54,7 @@ def holder(root: Path) -> subprocess.Popen[str]:
     return process
 
 
-def test_who_comes_second_is_told_who_is_at_it_since_when_and_with_what(
-    cluster: Cluster, inventory: Inventory
-) -> None:
+def test_second_command_is_refused_with_the_holders_details(cluster: Cluster, inventory: Inventory) -> None:
     process = holder(inventory.root)
     try:
         with pytest.raises(PreflightError) as refused, lock.alone(cluster):
@@ -70,7 +68,7 @@ def test_who_comes_second_is_told_who_is_at_it_since_when_and_with_what(
     assert f"process {process.pid}: clusterkit cluster up --cluster test" in message
     assert running
     assert (running.pid, running.outcome) == (process.pid, "running")
-    assert audit.entries(cluster, 10) == [], "who was refused has changed nothing"
+    assert audit.entries(cluster, 10) == [], "a refused command is not audited"
 
 
 def test_a_killed_command_leaves_no_lock_and_the_next_one_records_it(
@@ -97,7 +95,7 @@ def test_a_killed_command_leaves_no_lock_and_the_next_one_records_it(
         (ZeroDivisionError("a bug"), "failed", 1),
     ],
 )
-def test_how_a_command_ended_is_recorded(
+def test_records_outcome_and_exit_code(
     cluster: Cluster, error: BaseException, outcome: str, code: int
 ) -> None:
     with pytest.raises(type(error)), lock.alone(cluster):
@@ -107,16 +105,16 @@ def test_how_a_command_ended_is_recorded(
     assert "more of it" not in entry.error
 
 
-def test_hosts_and_release_are_recorded_where_they_are_known(cluster: Cluster) -> None:
+def test_records_changed_hosts_and_release(cluster: Cluster) -> None:
     with lock.alone(cluster):
         lock.note(hosts=["h2"])
         lock.note(hosts=["h1", "h2"], release="abc")
     (entry,) = audit.entries(cluster, 10)
     assert (entry.hosts, entry.release) == (["h1", "h2"], "abc")
-    lock.note(hosts=["h3"])  # without a lock nobody takes it
+    lock.note(hosts=["h3"])  # ignored without the lock
 
 
-def test_a_command_made_of_others_is_one_line(cluster: Cluster) -> None:
+def test_nested_locks_write_one_entry(cluster: Cluster) -> None:
     with lock.alone(cluster), lock.alone(cluster):
         pass
     assert len(audit.entries(cluster, 10)) == 1
@@ -130,18 +128,18 @@ def test_moving_messages_is_recorded_while_another_command_has_the_lock(
         with pytest.raises(InterruptedByUserError), lock.recorded(cluster):
             raise InterruptedByUserError("interrupted")
         with lock.recorded(cluster), pytest.raises(PreflightError), lock.alone(cluster):
-            pass  # a line of the record is no lock
+            pass  # auditing does not take the lock
     finally:
         process.kill()
         process.wait()
     assert [entry.outcome for entry in audit.entries(cluster, 10)] == ["interrupted", "ok"]
 
 
-def test_the_record_outlives_the_clusters_state(cluster: Cluster) -> None:
+def test_audit_log_is_outside_the_state_directory(cluster: Cluster) -> None:
     assert cluster.state_dir not in audit.path(cluster).parents
 
 
-def test_only_the_last_lines_are_shown_and_one_that_was_cut_off_is_left_out(cluster: Cluster) -> None:
+def test_returns_the_last_entries_and_skips_a_truncated_line(cluster: Cluster) -> None:
     for _ in range(3):
         with lock.alone(cluster):
             pass

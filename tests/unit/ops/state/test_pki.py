@@ -1,4 +1,4 @@
-"""Every host gets a certificate that others accept, and goes on being accepted while anything is replaced."""
+"""Issuing and rotating certificates that hosts accept at every step."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from clusterkit.ops.state.pki import (
 )
 from clusterkit.ops.state.vault import VAULT_VARIABLE
 
-#: openssl knows no other time than today's.
+#: openssl verifies against the real clock.
 NOW: Final = datetime.now(UTC).replace(microsecond=0)
 DAY: Final = timedelta(days=1)
 IDENTITIES: Final = {
@@ -43,7 +43,7 @@ IDENTITIES: Final = {
 
 
 @pytest.fixture(autouse=True)
-def no_vault_of_the_developers(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_vault_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VAULT_VARIABLE, raising=False)
 
 
@@ -71,7 +71,7 @@ def certificate(pki: Pki, host: str = "h1") -> x509.Certificate:
     return x509.load_pem_x509_certificate(pki.hosts[host].certificate.encode())
 
 
-def authorities(pki: Pki) -> list[x509.Certificate]:
+def cas(pki: Pki) -> list[x509.Certificate]:
     return x509.load_pem_x509_certificates(pki.ca.encode())
 
 
@@ -82,7 +82,7 @@ def openssl(*arguments: str | Path, text: str = "") -> str:
 
 
 def context(pki: Pki, host: str, protocol: ssl._SSLMethod, scratch: Path) -> ssl.SSLContext:
-    """What ``host`` talks with: its certificate, and trust in the authority of ``pki`` alone."""
+    """Return a TLS context with the certificate of ``host`` that trusts only the CAs of ``pki``."""
     pair = scratch / f"{host}.pem"
     pair.write_text(pki.hosts[host].certificate + pki.hosts[host].key)
     made = ssl.SSLContext(protocol)
@@ -94,9 +94,9 @@ def context(pki: Pki, host: str, protocol: ssl._SSLMethod, scratch: Path) -> ssl
 
 
 def shake_hands(client: Pki, server: Pki, name: str, scratch: Path) -> None:
-    """Connect h2 as client to h1 as server, known by ``name``; each proves who it is."""
+    """Run a mutual TLS handshake from h2 to h1, using the server name ``name``."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [
+    peers = [
         context(client, "h2", ssl.PROTOCOL_TLS_CLIENT, scratch).wrap_bio(
             to_client, to_server, server_hostname=name
         ),
@@ -104,7 +104,7 @@ def shake_hands(client: Pki, server: Pki, name: str, scratch: Path) -> None:
             to_server, to_client, server_side=True
         ),
     ]
-    waiting = list(ends)
+    waiting = list(peers)
     while waiting:
         for end in list(waiting):
             try:
@@ -114,8 +114,8 @@ def shake_hands(client: Pki, server: Pki, name: str, scratch: Path) -> None:
                 continue
 
 
-def replaced_authority(directory: Path) -> list[Pki]:
-    """What is deployed, one after the other, when the authority is replaced."""
+def ca_rotation(directory: Path) -> list[Pki]:
+    """Return the state at each step of a CA rotation."""
     deployed = [ensure(directory, IDENTITIES), rotate(directory, IDENTITIES, ca=True)]
     while deployed[-1].step != "settled":
         deployed.append(advance(directory, IDENTITIES, deployed[-1]))
@@ -125,7 +125,7 @@ def replaced_authority(directory: Path) -> list[Pki]:
 @pytest.mark.parametrize("purpose", ["sslserver", "sslclient"])
 @pytest.mark.parametrize("host", IDENTITIES)
 @pytest.mark.integration
-def test_openssl_accepts_each_certificate_for_both_ends_and_all_its_names(
+def test_openssl_accepts_each_certificate_as_client_and_server_for_all_names(
     directory: Path, host: str, purpose: str
 ) -> None:
     pki = ensure(directory, IDENTITIES)
@@ -140,7 +140,7 @@ def test_openssl_accepts_each_certificate_for_both_ends_and_all_its_names(
 
 
 @pytest.mark.integration
-def test_a_certificate_is_not_taken_for_another_host_nor_for_an_authority(directory: Path) -> None:
+def test_certificate_is_not_valid_for_another_host_or_as_a_ca(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     file = directory / "h1.crt"
     file.write_text(pki.hosts["h1"].certificate)
@@ -159,19 +159,19 @@ def test_key_and_certificate_belong_together(directory: Path) -> None:
         assert of_key == openssl("x509", "-noout", "-pubkey", text=host.certificate)
 
 
-def test_the_authority_lasts_ten_years_and_signs_hosts_alone(directory: Path) -> None:
-    (authority,) = authorities(ensure(directory, IDENTITIES, now=NOW))
-    basic = authority.extensions.get_extension_for_class(x509.BasicConstraints)
-    usage = authority.extensions.get_extension_for_class(x509.KeyUsage).value
-    key = authority.public_key()
-    assert authority.not_valid_after_utc == NOW + AUTHORITY_LIFETIME
+def test_ca_lasts_ten_years_and_signs_only_host_certificates(directory: Path) -> None:
+    (ca,) = cas(ensure(directory, IDENTITIES, now=NOW))
+    basic = ca.extensions.get_extension_for_class(x509.BasicConstraints)
+    usage = ca.extensions.get_extension_for_class(x509.KeyUsage).value
+    key = ca.public_key()
+    assert ca.not_valid_after_utc == NOW + AUTHORITY_LIFETIME
     assert (basic.critical, basic.value.ca, basic.value.path_length) == (True, True, 0)
     assert (usage.key_cert_sign, usage.digital_signature) == (True, False)
     assert isinstance(key, ec.EllipticCurvePublicKey)
     assert key.curve.name == "secp256r1"
 
 
-def test_a_certificate_lasts_397_days_and_says_so(directory: Path) -> None:
+def test_certificate_lasts_397_days(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES, now=NOW)
     assert pki.expires() == dict.fromkeys(IDENTITIES, NOW + 397 * DAY)
     assert certificate(pki).not_valid_before_utc < NOW
@@ -184,20 +184,20 @@ def test_only_the_owner_can_read_any_of_it(directory: Path) -> None:
     assert pki.ca_path.read_text() == pki.ca
 
 
-def test_a_directory_that_is_open_to_others_is_closed(directory: Path) -> None:
+def test_restricts_the_mode_of_an_existing_directory(directory: Path) -> None:
     directory.mkdir(parents=True, mode=0o755)
     ensure(directory, IDENTITIES)
     assert mode(directory) == 0o700
 
 
-def test_the_second_time_nothing_changes(directory: Path) -> None:
+def test_second_call_changes_nothing(directory: Path) -> None:
     first = ensure(directory, IDENTITIES)
     before = [(file.stat().st_ino, file.stat().st_mtime_ns) for file in directory.iterdir()]
     assert ensure(directory, IDENTITIES) == first
     assert [(file.stat().st_ino, file.stat().st_mtime_ns) for file in directory.iterdir()] == before
 
 
-def test_playbooks_get_text_alone(directory: Path) -> None:
+def test_to_ansible_returns_plain_strings(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     assert pki.to_ansible() == {
         "ca": pki.ca,
@@ -207,7 +207,7 @@ def test_playbooks_get_text_alone(directory: Path) -> None:
     }
 
 
-def test_a_key_is_not_shown_by_accident(directory: Path) -> None:
+def test_repr_hides_the_keys(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     assert "PRIVATE KEY" not in repr(pki) + str(pki) + repr(pki.hosts["h1"])
 
@@ -221,9 +221,7 @@ def test_a_key_is_not_shown_by_accident(directory: Path) -> None:
         Identity(IDENTITIES["h1"].names),
     ],
 )
-def test_a_host_of_other_names_or_addresses_gets_another_certificate(
-    directory: Path, identity: Identity
-) -> None:
+def test_reissues_when_names_or_addresses_change(directory: Path, identity: Identity) -> None:
     before = ensure(directory, IDENTITIES)
     after = ensure(directory, IDENTITIES | {"h1": identity})
     assert after.hosts["h1"].certificate != before.hosts["h1"].certificate
@@ -231,7 +229,7 @@ def test_a_host_of_other_names_or_addresses_gets_another_certificate(
     assert (after.hosts["h2"], after.ca) == (before.hosts["h2"], before.ca)
 
 
-def test_the_order_of_names_and_names_said_twice_change_nothing(directory: Path) -> None:
+def test_order_and_duplicates_of_names_change_nothing(directory: Path) -> None:
     before = ensure(directory, IDENTITIES)
     names = IDENTITIES["h1"].names
     again = Identity((*reversed(names), names[0]), IDENTITIES["h1"].addresses)
@@ -246,7 +244,7 @@ def test_a_host_added_gets_a_certificate_and_a_host_removed_is_forgotten(directo
     assert list(yaml.safe_load(state(directory).read_text())["hosts"]) == ["h2", "h3"]
 
 
-def test_a_name_longer_than_a_subject_may_be_is_still_vouched_for(directory: Path) -> None:
+def test_supports_names_longer_than_a_common_name(directory: Path) -> None:
     name = "h" * 63 + ".lab.internal"
     pki = ensure(directory, {name: Identity((name,))})
     assert pki.hosts[name] == ensure(directory, {name: Identity((name,))}).hosts[name]
@@ -264,7 +262,7 @@ def test_a_certificate_is_issued_again_when_less_than_60_days_are_left(
     assert min(after.expires().values()) - later >= RENEW_BEFORE
 
 
-def test_no_certificate_outlives_its_authority_and_none_is_issued_for_nothing(directory: Path) -> None:
+def test_certificates_are_capped_at_the_ca_expiry_and_not_reissued(directory: Path) -> None:
     end = certificate_end = NOW + AUTHORITY_LIFETIME
     ensure(directory, IDENTITIES, now=NOW)
     last = ensure(directory, IDENTITIES, now=end - 30 * DAY)
@@ -272,7 +270,7 @@ def test_no_certificate_outlives_its_authority_and_none_is_issued_for_nothing(di
     assert ensure(directory, IDENTITIES, now=end - 29 * DAY) == last
 
 
-def test_an_expired_authority_is_told_with_the_way_out(directory: Path) -> None:
+def test_expired_ca_is_reported_and_can_be_rotated(directory: Path) -> None:
     ensure(directory, IDENTITIES, now=NOW)
     later = NOW + AUTHORITY_LIFETIME + DAY
     with pytest.raises(PreflightError, match=r"expired on \d{4}-\d\d-\d\d") as caught:
@@ -293,36 +291,36 @@ def test_rotation_issues_every_certificate_again_with_a_new_key(directory: Path)
     assert ensure(directory, IDENTITIES) == after
 
 
-def test_an_authority_is_replaced_by_trust_then_issue_then_drop(directory: Path) -> None:
-    settled, trust, issue, drop, after = replaced_authority(directory)
-    (old,) = authorities(settled)
-    first, new = authorities(trust)
+def test_ca_rotation_steps_are_trust_issue_drop(directory: Path) -> None:
+    settled, trust, issue, drop, after = ca_rotation(directory)
+    (old,) = cas(settled)
+    first, new = cas(trust)
     assert [pki.step for pki in (trust, issue, drop, after)] == ["trust", "issue", "drop", "settled"]
     assert first == old
     assert trust.hosts == settled.hosts
-    assert authorities(issue) == [new, old]
+    assert cas(issue) == [new, old]
     assert not set(issue.hosts.values()) & set(settled.hosts.values())
     certificate(issue).verify_directly_issued_by(new)
-    assert authorities(drop) == authorities(after) == [new]
+    assert cas(drop) == cas(after) == [new]
     assert drop.hosts == issue.hosts == after.hosts
     assert new.subject != old.subject
 
 
 def test_hosts_accept_each_other_before_and_after_each_step(directory: Path, tmp_path: Path) -> None:
-    for before, after in itertools.pairwise(replaced_authority(directory)):
+    for before, after in itertools.pairwise(ca_rotation(directory)):
         for client, server in itertools.product([before, after], repeat=2):
             for name in ("h1.lab.internal", "brokers.lab.internal", "198.18.0.1"):
                 shake_hands(client, server, name, tmp_path)
 
 
-def test_without_the_steps_between_hosts_would_not_accept_each_other(directory: Path, tmp_path: Path) -> None:
-    settled, _, issue, drop, _ = replaced_authority(directory)
+def test_skipping_a_rotation_step_would_break_handshakes(directory: Path, tmp_path: Path) -> None:
+    settled, _, issue, drop, _ = ca_rotation(directory)
     for client, server in ((settled, issue), (drop, settled)):
         with pytest.raises(ssl.SSLCertVerificationError):
             shake_hands(client, server, "h1.lab.internal", tmp_path)
 
 
-def test_a_client_of_the_control_machine_has_the_bundle_in_a_file(directory: Path) -> None:
+def test_ca_file_has_the_bundle_at_every_step(directory: Path) -> None:
     ensure(directory, IDENTITIES)
     pki = rotate(directory, IDENTITIES, ca=True)
     while True:
@@ -333,7 +331,7 @@ def test_a_client_of_the_control_machine_has_the_bundle_in_a_file(directory: Pat
 
 
 @pytest.mark.parametrize(("steps", "expected"), [(0, "trust"), (1, "issue"), (2, "drop")])
-def test_an_interrupted_replacement_goes_on_where_it_was(directory: Path, steps: int, expected: Step) -> None:
+def test_interrupted_rotation_resumes(directory: Path, steps: int, expected: Step) -> None:
     ensure(directory, IDENTITIES)
     pki = rotate(directory, IDENTITIES, ca=True)
     for _ in range(steps):
@@ -351,15 +349,13 @@ def test_a_step_that_was_not_deployed_is_not_skipped(directory: Path) -> None:
     assert advance(directory, IDENTITIES, trust) == issue
 
 
-def test_nothing_under_way_is_nothing_to_advance(directory: Path) -> None:
+def test_advance_without_a_rotation_changes_nothing(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     assert advance(directory, IDENTITIES, pki) == pki
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_a_host_may_be_added_while_the_authority_is_replaced(
-    directory: Path, tmp_path: Path, steps: int
-) -> None:
+def test_host_can_be_added_during_a_ca_rotation(directory: Path, tmp_path: Path, steps: int) -> None:
     ensure(directory, {"h2": IDENTITIES["h2"]})
     pki = rotate(directory, {"h2": IDENTITIES["h2"]}, ca=True)
     for _ in range(steps):
@@ -369,7 +365,7 @@ def test_a_host_may_be_added_while_the_authority_is_replaced(
     shake_hands(grown, grown, "h1.lab.internal", tmp_path)
 
 
-def test_the_old_authoritys_key_is_gone_when_the_new_one_has_issued(directory: Path) -> None:
+def test_old_ca_key_is_deleted_once_the_new_ca_issues(directory: Path) -> None:
     ensure(directory, IDENTITIES)
     trust = rotate(directory, IDENTITIES, ca=True)
     old = yaml.safe_load(state(directory).read_text())["authority"]["key"]
@@ -395,21 +391,21 @@ def swap_keys(content: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
-        (swap_keys, "the key of h1 is not that of its certificate"),
+        (swap_keys, "the key of h1 does not match its certificate"),
         (lambda content: content["hosts"]["h2"].pop("key"), "certificate or key of h2 cannot be read"),
         (lambda content: content["hosts"].update(h1="text"), "certificate or key of h1 cannot be read"),
-        (lambda content: content.update(authority=None), "certificate or key of the authority cannot"),
+        (lambda content: content.update(ca=None), "certificate or key of the CA cannot"),
         (
             lambda content: content["authority"].update(key=content["authority"]["key"][:-60]),
-            "certificate or key of the authority cannot be read",
+            "certificate or key of the CA cannot be read",
         ),
         (
             lambda content: content["hosts"]["h1"].update(certificate="-----BEGIN CERTIFICATE-----"),
             "certificate or key of h1 cannot be read",
         ),
         (lambda content: content.update(hosts=[]), "hosts is not a mapping"),
-        (lambda content: content.update(step="trust"), "its step is not one, or lacks an authority"),
-        (lambda content: content.update(step="later"), "its step is not one, or lacks an authority"),
+        (lambda content: content.update(step="trust"), "`step` is invalid, or does not match the stored CAs"),
+        (lambda content: content.update(step="later"), "`step` is invalid, or does not match the stored CAs"),
         (lambda content: content.clear(), "it is empty"),
     ],
 )
@@ -424,29 +420,29 @@ def test_a_damaged_file_is_refused_and_left_alone(directory: Path, damage: Any, 
         rotate(directory, IDENTITIES, ca=True)
     assert "backup" in caught.value.next_step
     assert {file: file.read_bytes() for file in directory.iterdir()} == before
-    told = "".join(traceback.format_exception(caught.value)) + repr(caught.value)
-    assert not [line for key in keys for line in key.split("\n")[1:-2] if line in told]
+    text = "".join(traceback.format_exception(caught.value)) + repr(caught.value)
+    assert not [line for key in keys for line in key.split("\n")[1:-2] if line in text]
 
 
 @pytest.mark.parametrize("content", ["", "step: [half", "- step"])
-def test_a_file_that_is_not_ours_is_refused_and_left_alone(directory: Path, content: str) -> None:
+def test_foreign_file_is_refused_and_left_alone(directory: Path, content: str) -> None:
     ensure(directory, IDENTITIES)
     state(directory).write_text(content)
-    with pytest.raises(PreflightError, match="does not hold a cluster's certificates"):
+    with pytest.raises(PreflightError, match="cannot read a cluster's certificates"):
         ensure(directory, IDENTITIES)
     assert state(directory).read_text() == content
 
 
-def test_an_authority_whose_key_is_lost_is_not_made_anew_behind_the_clusters_back(directory: Path) -> None:
+def test_lost_ca_key_is_not_silently_replaced(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     state(directory).unlink()
-    with pytest.raises(PreflightError, match="which has the authority's key") as caught:
+    with pytest.raises(PreflightError, match="which contains the CA's private key") as caught:
         ensure(directory, IDENTITIES)
     assert "backup" in caught.value.next_step
     assert list(directory.iterdir()) == [pki.ca_path]
 
 
-def test_the_file_for_clients_is_written_again_when_it_is_lost_or_other(directory: Path) -> None:
+def test_rewrites_a_missing_or_modified_ca_file(directory: Path) -> None:
     pki = ensure(directory, IDENTITIES)
     pki.ca_path.unlink()
     assert ensure(directory, IDENTITIES).ca_path.read_text() == pki.ca
@@ -454,7 +450,7 @@ def test_the_file_for_clients_is_written_again_when_it_is_lost_or_other(director
     assert ensure(directory, IDENTITIES).ca_path.read_text() == pki.ca
 
 
-def test_when_writing_fails_all_is_as_before(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_changes_nothing(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = ensure(directory, IDENTITIES)
 
     def fail(*_: object) -> None:
@@ -498,13 +494,13 @@ def test_a_kill_at_any_moment_leaves_certificates_with_their_keys(directory: Pat
         assert sorted(file.name for file in directory.iterdir())[-2:] == ["ca.pem", "pki.yml"]
 
 
-def test_two_runs_at_once_agree(directory: Path) -> None:
+def test_concurrent_threads_get_the_same_certificates(directory: Path) -> None:
     with ThreadPoolExecutor(8) as pool:
         made = list(pool.map(lambda _: ensure(directory, IDENTITIES), range(8)))
     assert all(pki == made[0] for pki in made)
 
 
-def test_two_processes_at_once_agree(directory: Path) -> None:
+def test_concurrent_processes_get_the_same_certificates(directory: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from clusterkit.ops.state.pki import Identity, ensure\n"
         "print(ensure(Path(sys.argv[1]), {'h1': Identity(('h1.lab.internal',))}).to_ansible())"

@@ -1,4 +1,4 @@
-"""Secrets are made once, kept, readable by their owner alone, and encrypted with a vault password."""
+"""Secrets are generated once, private to their owner, and optionally encrypted."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(autouse=True)
-def no_vault_of_the_developers(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_vault_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VAULT_VARIABLE, raising=False)
 
 
@@ -50,8 +50,8 @@ def passwords(secrets: Secrets) -> list[str]:
     ]
 
 
-def told(error: BaseException) -> str:
-    """Everything that a person may come to see of ``error``."""
+def error_text(error: BaseException) -> str:
+    """Return all text that ``error`` could show to a user."""
     return "".join(traceback.format_exception(error)) + repr(error)
 
 
@@ -74,19 +74,19 @@ def test_only_the_owner_can_read_them(path: Path) -> None:
     assert (mode(path), mode(path.parent)) == (0o600, 0o700)
 
 
-def test_a_directory_that_is_open_to_others_is_closed(path: Path) -> None:
+def test_restricts_the_mode_of_an_existing_directory(path: Path) -> None:
     path.parent.mkdir(parents=True, mode=0o755)
     ensure(path)
     assert mode(path.parent) == 0o700
 
 
-def test_the_second_time_nothing_changes(path: Path) -> None:
+def test_second_call_changes_nothing(path: Path) -> None:
     first, written = ensure(path), path.stat()
     assert ensure(path) == first
     assert (path.stat().st_ino, path.stat().st_mtime_ns) == (written.st_ino, written.st_mtime_ns)
 
 
-def test_what_is_missing_is_added_and_the_rest_kept(path: Path) -> None:
+def test_adds_missing_entries_and_keeps_the_rest(path: Path) -> None:
     ensure(path)
     content = yaml.safe_load(path.read_text())
     del content["broker"]["monitor"], content["results"]["sentinel"], content["flower"]
@@ -103,7 +103,7 @@ def test_what_is_missing_is_added_and_the_rest_kept(path: Path) -> None:
     assert mode(path) == 0o600
 
 
-def test_a_producer_that_comes_back_or_is_rotated_gets_another_password(inventory: Inventory) -> None:
+def test_readded_or_rotated_producer_gets_a_new_password(inventory: Inventory) -> None:
     def passwords_of(producers: str) -> dict[str, str]:
         inventory.settings(producers=f"producers: [{producers}]")
         return dict(of(inventory.load()).results)
@@ -120,7 +120,7 @@ def test_a_producer_that_comes_back_or_is_rotated_gets_another_password(inventor
     assert changed == {"producer-desk", "producer"}
 
 
-def test_a_file_from_before_there_were_roles_is_upgraded(path: Path) -> None:
+def test_migrates_a_file_without_roles(path: Path) -> None:
     before = ensure(path)
     content = yaml.safe_load(path.read_text()) | {"results": "of-all", "flower": "of-the-pages"}
     path.write_text(yaml.safe_dump(content))
@@ -149,11 +149,11 @@ def test_a_file_that_others_may_read_is_refused_with_the_fix(path: Path, wide: i
         ("- results", "it is not a mapping"),
         ("", "it is empty"),
         ("broker: password", "broker is not a mapping of users"),
-        ("broker: {worker: 12345}", "broker.worker is not text"),
+        ("broker: {worker: 12345}", "broker.worker is not a string"),
         ("results: 12345", "results is not a mapping of users"),
-        ("results: {worker: 12345}", "results.worker is not text"),
+        ("results: {worker: 12345}", "results.worker is not a string"),
         ("flower: [12345]", "flower is not a mapping of users"),
-        ("erlang_cookie: 12345", "erlang_cookie is not text"),
+        ("erlang_cookie: 12345", "erlang_cookie is not a string"),
     ],
 )
 def test_a_damaged_file_is_refused_and_left_alone(path: Path, content: str, reason: str) -> None:
@@ -163,11 +163,11 @@ def test_a_damaged_file_is_refused_and_left_alone(path: Path, content: str, reas
     with pytest.raises(PreflightError, match=reason) as caught:
         ensure(path)
     assert path.read_text() == content
-    assert "12345" not in told(caught.value)
+    assert "12345" not in error_text(caught.value)
     assert "backup" in caught.value.next_step
 
 
-def test_nothing_half_written_stays_when_writing_fails(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_leaves_no_partial_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise OSError("disk full")
 
@@ -177,13 +177,13 @@ def test_nothing_half_written_stays_when_writing_fails(path: Path, monkeypatch: 
     assert list(path.parent.iterdir()) == []
 
 
-def test_two_runs_at_once_agree(path: Path) -> None:
+def test_concurrent_threads_get_the_same_secrets(path: Path) -> None:
     with ThreadPoolExecutor(8) as pool:
         results = list(pool.map(lambda _: ensure(path), range(8)))
     assert all(result == results[0] for result in results)
 
 
-def test_two_processes_at_once_agree(path: Path) -> None:
+def test_concurrent_processes_get_the_same_secrets(path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from clusterkit.ops.state.secrets import ensure\n"
         "print(ensure(Path(sys.argv[1])).to_ansible())"
@@ -194,7 +194,7 @@ def test_two_processes_at_once_agree(path: Path) -> None:
     assert [process.returncode for process in running] == [0, 0]
 
 
-def test_what_a_killed_process_left_behind_is_used_up(path: Path) -> None:
+def test_overwrites_the_partial_file_of_a_killed_process(path: Path) -> None:
     path.parent.mkdir(parents=True)
     (path.parent / ".secrets.yml.part").write_text("half a passw")
     ensure(path)
@@ -202,13 +202,13 @@ def test_what_a_killed_process_left_behind_is_used_up(path: Path) -> None:
     assert mode(path) == 0o600
 
 
-def test_a_secret_is_not_shown_by_accident(path: Path) -> None:
+def test_repr_hides_the_secrets(path: Path) -> None:
     secrets = ensure(path)
     shown = repr(secrets) + str(secrets)
     assert not [one for one in passwords(secrets) if one in shown]
 
 
-def test_playbooks_get_them_as_plain_values(path: Path) -> None:
+def test_to_ansible_returns_plain_values(path: Path) -> None:
     secrets = ensure(path)
     assert secrets.to_ansible() == {
         "broker": dict(secrets.broker),
@@ -228,7 +228,7 @@ def test_with_a_vault_password_the_file_is_encrypted(path: Path, vault_password:
     assert path.stat().st_ino == written.st_ino
 
 
-def test_the_environment_names_the_vaults_password_file_too(
+def test_reads_the_vault_password_file_from_the_environment(
     path: Path, vault_password: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(VAULT_VARIABLE, str(vault_password))
@@ -272,14 +272,14 @@ def test_an_encrypted_file_without_the_password_is_left_alone(path: Path, vault_
     assert path.read_bytes() == before
 
 
-def test_a_wrong_vault_password_is_told_without_a_word_of_it(path: Path, vault_password: Path) -> None:
+def test_wrong_vault_password_is_reported_without_revealing_it(path: Path, vault_password: Path) -> None:
     ensure(path, vault_password)
     before = path.read_bytes()
     vault_password.write_text("open barley\n")
     with pytest.raises(PreflightError, match="cannot be decrypted with the password in") as caught:
         ensure(path, vault_password)
     assert VAULT_VARIABLE in caught.value.next_step
-    assert "barley" not in told(caught.value)
+    assert "barley" not in error_text(caught.value)
     assert path.read_bytes() == before
 
 
@@ -297,7 +297,7 @@ def test_a_damaged_encrypted_file_is_refused_and_left_alone(
 
 
 @pytest.mark.parametrize("content", [None, "", "#!/bin/false\n"])
-def test_a_file_that_gives_no_vault_password_is_told(
+def test_reports_an_unusable_vault_password_file(
     path: Path, vault_password: Path, content: str | None
 ) -> None:
     ensure(path)
@@ -305,7 +305,7 @@ def test_a_file_that_gives_no_vault_password_is_told(
     vault_password.unlink() if content is None else vault_password.write_text(content)
     if content:
         vault_password.chmod(0o700)
-    with pytest.raises(PreflightError, match="gives no vault password") as caught:
+    with pytest.raises(PreflightError, match="cannot get the vault password") as caught:
         ensure(path, vault_password)
     assert VAULT_VARIABLE in caught.value.next_step
     assert path.read_bytes() == before
