@@ -152,7 +152,7 @@ def _rate(before: Report | None, now: Report, seconds: float) -> float:
     if started < 0:  # the node restarted
         started = _started(now)
     succeeded = sum(one.succeeded for one in now.tasks.values())
-    total_time = sum(one.total_time.sum for one in now.tasks.values())
+    total_time = sum(one.ran.sum for one in now.tasks.values())
     run_time = total_time / succeeded if succeeded else math.inf
     if started > 0 and (run_time < seconds or not succeeded):
         return started / seconds

@@ -89,7 +89,7 @@ class Record:
     def pinned(self, cluster: Cluster) -> ReleaseEntry | None:
         """Return the current release if `cluster-up` must keep it and not build app_source.
 
-        A rollback pins a release. So does a release from another source, until the inventory names that source.
+        A rollback is pinned. So is a release from another source, until the inventory names that source.
         """
         current = self.current
         if not current or not current.pinned:

@@ -394,7 +394,7 @@ def swap_keys(content: dict[str, Any]) -> None:
         (swap_keys, "the key of h1 does not match its certificate"),
         (lambda content: content["hosts"]["h2"].pop("key"), "certificate or key of h2 cannot be read"),
         (lambda content: content["hosts"].update(h1="text"), "certificate or key of h1 cannot be read"),
-        (lambda content: content.update(ca=None), "certificate or key of the CA cannot"),
+        (lambda content: content.update(authority=None), "certificate or key of the CA cannot"),
         (
             lambda content: content["authority"].update(key=content["authority"]["key"][:-60]),
             "certificate or key of the CA cannot be read",
