@@ -79,7 +79,7 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
         while not asked.done() and not any('"stats"' in command for command in commands):
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=1)
-        broker._ask("DELETE", "connections/username/operator", timeout=PATIENCE)
+        broker._request("DELETE", "connections/username/operator", timeout=PATIENCE)
     with pytest.raises(ClusterUnreachableError, match="the connection to the broker failed"):
         asked.result()
 

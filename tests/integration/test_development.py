@@ -21,5 +21,5 @@ def test_a_worker_runs_on_a_plain_rabbitmq(cluster: LocalCluster, tmp_path: Path
         try:
             outcome = devapp.run(url._replace(path=f"/{VHOST}").geturl(), tmp_path)
         finally:
-            broker._ask("DELETE", f"vhosts/{VHOST}")
+            broker._request("DELETE", f"vhosts/{VHOST}")
     assert outcome == devapp.EXPECTED

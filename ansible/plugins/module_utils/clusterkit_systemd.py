@@ -76,7 +76,7 @@ class UnitState(State):
 def _state(shown: Mapping[str, str]) -> UnitState:
     """Return the state that the properties of a unit tell."""
     active, code, status = shown["ActiveState"], int(shown["ExecMainCode"]), int(shown["ExecMainStatus"])
-    word = unitstates.word(shown)
+    word = unitstates.supervisor_state(shown)
     runs, error = word == "RUNNING", ""
     if not runs and shown["Result"] != "success":
         how = "exit status" if code == _EXITED else "signal"

@@ -196,12 +196,12 @@ def replay(
       clusterkit dlq replay --all --to default
     """
     from clusterkit.ops.queues import dead_letters
-    from clusterkit.ops.state.lock import recorded
+    from clusterkit.ops.state.lock import audited
 
     selection = _selected(names, task, queue, reason, every=every)
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: replay dead letters"
-    with recorded(loaded), Progress(title, ["Replay"], stderr) as progress:
+    with audited(loaded), Progress(title, ["Replay"], stderr) as progress:
         progress.start("Replay")
         done = dead_letters.replay(loaded, selection, to=to, force=force, report=progress.doing)
     if as_json:
@@ -239,7 +239,7 @@ def drop(
       clusterkit queue load .cluster/local/dropped/20260102-030405-678901.jsonl   # back again
     """
     from clusterkit.ops.queues import dead_letters
-    from clusterkit.ops.state.lock import recorded
+    from clusterkit.ops.state.lock import audited
 
     selection = _selected(names, task, queue, reason, every=every)
     loaded = brought_up(cluster, containers=True)
@@ -251,7 +251,7 @@ def drop(
     dropped = 0
     if found.meant:
         title = f"cluster {loaded.name}: drop dead letters"
-        with recorded(loaded), Progress(title, ["Drop"], stderr) as progress:
+        with audited(loaded), Progress(title, ["Drop"], stderr) as progress:
             progress.start("Drop")
             dropped = dead_letters.drop(loaded, selection, found, path, progress.doing)
     if as_json:

@@ -296,7 +296,7 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
     if not probes.complete:
         raise ClusterUnhealthyError(
             "\n  ".join(["not every worker node answered:", *probes.describe_missing()]),
-            next_step=f"DEADLINE=300 behind a backlog; else {problems.of_missing(loaded, probes)}",
+            next_step=f"DEADLINE=300 behind a backlog; else {problems.probe_advice(loaded, probes)}",
         )
 
 

@@ -96,7 +96,7 @@ def metrics(
         stdout.print(table)
     for one in samples:
         if one.name == "clusterkit_source_up" and not one.value:
-            line = f"[yellow]warning[/] {rates.silence(loaded, one.labels['source'])}"
+            line = f"[yellow]warning[/] {rates.source_down_message(loaded, one.labels['source'])}"
             stderr.print(line, highlight=False, soft_wrap=True)
 
 

@@ -36,11 +36,11 @@ def dump(
       clusterkit queue dump celery.dead dead.jsonl
     """
     from clusterkit.ops.queues import dump
-    from clusterkit.ops.state.lock import recorded
+    from clusterkit.ops.state.lock import audited
 
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: dump queue {queue}"
-    with recorded(loaded), Progress(title, ["Dump"], stderr) as progress:
+    with audited(loaded), Progress(title, ["Dump"], stderr) as progress:
         progress.start("Dump")
         taken = dump.dump(loaded, queue, file, progress.doing)
     if as_json:
@@ -74,11 +74,11 @@ def load_file(
       clusterkit queue load cpu.jsonl --queue io
     """
     from clusterkit.ops.queues import dump
-    from clusterkit.ops.state.lock import recorded
+    from clusterkit.ops.state.lock import audited
 
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: load {file}"
-    with recorded(loaded), Progress(title, ["Load"], stderr) as progress:
+    with audited(loaded), Progress(title, ["Load"], stderr) as progress:
         progress.start("Load")
         done = dump.load(loaded, file, queue, progress.doing, force=force)
     if as_json:
@@ -109,11 +109,11 @@ def remove(
       clusterkit queue remove cpu --to compute
     """
     from clusterkit.ops.queues import removal
-    from clusterkit.ops.state.lock import alone
+    from clusterkit.ops.state.lock import cluster_lock
 
     loaded = brought_up(cluster, containers=True)
     title = f"cluster {loaded.name}: remove queue {queue}"
-    with alone(loaded), Progress(title, ["Move"], stderr) as progress:
+    with cluster_lock(loaded), Progress(title, ["Move"], stderr) as progress:
         progress.start("Move")
         moved = removal.remove(loaded, queue, to, progress.doing)
     if as_json:

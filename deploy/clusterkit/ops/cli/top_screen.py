@@ -25,7 +25,7 @@ from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.cli.top_tables import NODES, QUEUES, TASKS, Table
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import metrics
-from clusterkit.ops.remote.rates import INTERVAL, Figures, Watch, silence
+from clusterkit.ops.remote.rates import INTERVAL, ClusterRates, Watch, source_down_message
 from clusterkit.ops.state import drain_marks
 from clusterkit.ops.state.drain_marks import DrainMark
 from clusterkit.runtime.errors import ClusterkitError
@@ -128,7 +128,7 @@ class Top(App[None]):
         #: For the metrics; None until it was read, and after an error: it may be another one since.
         self._login: tuple[str, str] | None = None
         self._watch = Watch()
-        self._figures = Figures()
+        self._figures = ClusterRates()
         self._read_at = ""
         self._paused = False
         #: What was said last of figures and of problems; None until somebody has looked.
@@ -171,14 +171,16 @@ class Top(App[None]):
             self._login = None
             self.call_later(self._tell, "figures", [_problem(self._cluster, error)])
             return
-        silent = [Line("problem", silence(self._cluster, source)) for source in found.silent]
+        silent = [
+            Line("problem", source_down_message(self._cluster, source)) for source in found.sources_down
+        ]
         self.call_later(self._tell, "figures", silent, found)
 
     def _look(self) -> None:
         """Ask what is wrong."""
         self.call_later(self._tell, "problems", problems(self._cluster))
 
-    def _tell(self, kind: str, lines: list[Line], figures: Figures | None = None) -> None:
+    def _tell(self, kind: str, lines: list[Line], figures: ClusterRates | None = None) -> None:
         self._said[kind] = lines
         if figures and not self._paused:
             self._figures, self._read_at = figures, f"{datetime.now().astimezone():%H:%M:%S}"
@@ -219,7 +221,7 @@ class Top(App[None]):
         else:
             parts.append(Text("looking for problems", "dim") if found is None else Text("healthy", "green"))
         if letters := self._figures.dead_letters:
-            lately = self._figures.dead_letters_lately
+            lately = self._figures.recent_dead_letters
             parts.append(Text(f"dead letters: {letters}{f' +{lately}' if lately else ''}", "yellow"))
         if self._paused:
             parts.append(Text("paused", "reverse"))

@@ -9,12 +9,12 @@ from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
 from clusterkit.ops.cli.views import brief
-from clusterkit.ops.remote.rates import NodeFigures, QueueFigures, TaskFigures
+from clusterkit.ops.remote.rates import NodeRates, QueueRates, TaskRates
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-Row = TypeVar("Row", QueueFigures, NodeFigures, TaskFigures)
+Row = TypeVar("Row", QueueRates, NodeRates, TaskRates)
 
 _BARS: Final = "▁▂▃▄▅▆▇█"
 #: Cells that a name and a trend have at least.
@@ -101,7 +101,7 @@ def _counted(ever: int, lately: int) -> str:
     return f"{ever} +{lately}" if lately else str(ever)
 
 
-QUEUES: Final = Table[QueueFigures](
+QUEUES: Final = Table[QueueRates](
     "queue",
     (
         Column("ready", 9, lambda queue: queue.ready, lambda queue: str(queue.ready)),
@@ -111,13 +111,13 @@ QUEUES: Final = Table[QueueFigures](
             11,
             lambda queue: queue.consumers,
             lambda queue: str(queue.consumers),
-            lambda queue: queue.is_left_alone,
+            lambda queue: queue.lacks_consumer,
         ),
-        Column("in/s", 8, lambda queue: queue.came, lambda queue: _rate(queue.came)),
+        Column("in/s", 8, lambda queue: queue.publish_rate, lambda queue: _rate(queue.publish_rate)),
         Column("out/s", 8, lambda queue: queue.finished, lambda queue: _rate(queue.finished)),
     ),
 )
-NODES: Final = Table[NodeFigures](
+NODES: Final = Table[NodeRates](
     "worker node",
     (
         Column(
@@ -126,8 +126,8 @@ NODES: Final = Table[NodeFigures](
             lambda node: node.busy / node.slots if node.slots else 0,
             lambda node: f"{node.busy}/{node.slots}" if node.slots else "",
         ),
-        Column("tasks/s", 9, lambda node: node.began, lambda node: _rate(node.began)),
-        Column("wait 95%", 10, lambda node: node.waited, lambda node: _seconds(node.waited)),
+        Column("tasks/s", 9, lambda node: node.start_rate, lambda node: _rate(node.start_rate)),
+        Column("wait 95%", 10, lambda node: node.wait_p95, lambda node: _seconds(node.wait_p95)),
         Column(
             "state",
             17,
@@ -137,22 +137,22 @@ NODES: Final = Table[NodeFigures](
         ),
     ),
 )
-TASKS: Final = Table[TaskFigures](
+TASKS: Final = Table[TaskRates](
     "task",
     (
-        Column("tasks/s", 9, lambda task: task.began, lambda task: _rate(task.began)),
+        Column("tasks/s", 9, lambda task: task.start_rate, lambda task: _rate(task.start_rate)),
         Column(
             "failed",
             12,
-            lambda task: (task.failed_lately, task.failed),
-            lambda task: _counted(task.failed, task.failed_lately),
-            lambda task: task.failed_lately > 0,
+            lambda task: (task.recently_failed, task.failed),
+            lambda task: _counted(task.failed, task.recently_failed),
+            lambda task: task.recently_failed > 0,
         ),
         Column(
             "retried",
             12,
-            lambda task: (task.retried_lately, task.retried),
-            lambda task: _counted(task.retried, task.retried_lately),
+            lambda task: (task.recently_retried, task.retried),
+            lambda task: _counted(task.retried, task.recently_retried),
         ),
         Column("ran", 12, lambda task: task.ran, lambda task: _seconds(task.ran)),
     ),

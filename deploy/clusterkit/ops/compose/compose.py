@@ -23,7 +23,7 @@ from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.remote.models import Hosts, ServiceStatus
 from clusterkit.ops.state import app_environment, releases, variable_changes
 from clusterkit.ops.state import secrets as secret_store
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
 
@@ -81,7 +81,7 @@ def up(
     cluster = project.cluster
     environment = app_environment.load(cluster)
     phases = [_BUILD, _IMAGES, _SERVERS, _WORKERS, session.PROBE]
-    with alone(cluster), Progress(f"{project.name}: up", phases, console) as progress:
+    with cluster_lock(cluster), Progress(f"{project.name}: up", phases, console) as progress:
         progress.start(_BUILD)
         images.ensure_engine(cluster.root / ".cluster" / "dockerd.log", progress.doing)
         compose = _Compose(project, compose_images.compose_command(cluster.root, progress.doing), progress)
@@ -127,7 +127,7 @@ def up(
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
             record.update_tasks(manifest["tasks"])
             advice = f"make compose-status; {compose.by_hand('logs')}"
-            probes = session.prove(cluster, progress, lambda _: advice)
+            probes = session.verify(cluster, progress, lambda _: advice)
             compose.remove_orphans()
         nodes = status.nodes(cluster, session.operator_app(cluster))
         return Up(progress.changes, progress.seconds, built.id, nodes, probes)
@@ -142,7 +142,7 @@ def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
     _environment_file(cluster)
     # As the last `up` left it, whatever inventory and Compose files say by now.
     project = plan.Project(cluster, (), ())
-    with alone(cluster), Progress(f"{project.name}: down", ["Stop"], console) as progress:
+    with cluster_lock(cluster), Progress(f"{project.name}: down", ["Stop"], console) as progress:
         progress.start("Stop")
         compose = _Compose(project, compose_images.compose_command(cluster.root, progress.doing), progress)
         compose.run("down", "--remove-orphans", *(["--volumes"] if volumes else []))

@@ -23,7 +23,7 @@ from clusterkit.ops.operations.credentials import Keys
 from clusterkit.ops.remote.logs import Printer
 from clusterkit.ops.state import dev_session, releases
 from clusterkit.ops.state.dev_session import DevProcess, DevSession
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
             next_step="make dev CLUSTER=local",
         )
     source = Source.of(cluster, folder)
-    with alone(cluster):
+    with cluster_lock(cluster):
         keep = not (allow_missing or needs_release(cluster, source))
         up.up(cluster, progress, keep_release=keep, allow_missing=allow_missing)
         if not keep:

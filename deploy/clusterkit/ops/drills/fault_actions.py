@@ -239,7 +239,7 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
         # The node may have crashed and be starting, and the alarm takes some seconds to clear.
         with contextlib.suppress(ClusterUnreachableError), session.monitor(context.cluster) as broker:
             if all(one.running and not one.disk_alarm for one in broker.nodes()):
-                time.sleep(queue_problems.COUNTED)  # statistics from after the fault
+                time.sleep(queue_problems.STATS_DELAY)  # statistics from after the fault
                 down = set[str]().union(*queue_problems.members_down(broker).values())
                 break
         if time.monotonic() > give_up_at:

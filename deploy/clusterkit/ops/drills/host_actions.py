@@ -70,7 +70,7 @@ class Hosts:
             )
             for host, script in scripts.items()
         }
-        outcome = session.ask(self._cluster, "fault", {"fault_scripts": whole})
+        outcome = session.query(self._cluster, "fault", {"fault_scripts": whole})
         if outcome.failures:
             raise DeployError(
                 "a drill could not do what it should:\n" + "\n".join(map(str, outcome.failures)),

@@ -16,7 +16,7 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.drills import drill, report
 from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.outcome import Run
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
@@ -108,7 +108,7 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
         skipped={fault.title: why for fault, why in impossible.items()} if name == ALL else {},
     )
     found.write(directory)
-    with alone(cluster), _ends_as_by_ctrl_c():
+    with cluster_lock(cluster), _ends_as_by_ctrl_c():
         for number, fault in enumerate(faults, 1):
             title = f"drill {number} of {len(faults)} on {cluster.name}: {fault.title}"
             unhealthy = False

@@ -23,7 +23,7 @@ from clusterkit.ops.operations import drain, prepare, up
 from clusterkit.ops.remote import demand, session
 from clusterkit.ops.remote.models import NO_ANSWER
 from clusterkit.ops.state import drain_marks, releases, scaled_hosts
-from clusterkit.ops.state.lock import alone, note
+from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.runtime._deploy.hook import run_command
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError, WaitTimeoutError
 
@@ -139,9 +139,13 @@ class Autoscaler:
         decision = decide(self._settings, self._done.nodes, working, self._free_names(), spare_for)
         self._done.why = decision.why
         if not self._dry_run:
-            scaled_hosts.note_spare(self._cluster, decision.spare)
+            scaled_hosts.record_spare(self._cluster, decision.spare)
         self._remove(decision.remove)
-        if decision.add and not force and (pause := _PAUSE - scaled_hosts.failed_before(self._cluster)) > 0:
+        if (
+            decision.add
+            and not force
+            and (pause := _PAUSE - scaled_hosts.seconds_since_failure(self._cluster)) > 0
+        ):
             raise PreflightError(
                 f"{decision.why}, but the last host failed to join: none is added for {pause:.0f} s",
                 next_step="make cluster-audit says why;"
@@ -214,7 +218,7 @@ class Autoscaler:
     def _changing(self) -> Iterator[None]:
         """Hold the cluster's lock, if what was decided without it still holds."""
         before = self._cluster.hosts
-        with alone(self._cluster):
+        with cluster_lock(self._cluster):
             self._load()
             if self._cluster.hosts != before:
                 raise PreflightError(
@@ -239,11 +243,11 @@ class Autoscaler:
             except InterruptedByUserError:
                 raise  # whoever ended it wants nothing more to run
             except ClusterkitError:
-                scaled_hosts.note_join(self._cluster, failed=True)
+                scaled_hosts.record_join(self._cluster, failed=True)
                 with self._going_on():
                     self._remove([host for host in scaled_hosts.unfinished(self._cluster) if host in hosts])
                 raise
-            scaled_hosts.note_join(self._cluster, failed=False)
+            scaled_hosts.record_join(self._cluster, failed=False)
 
     def _join(self, hosts: Sequence[str]) -> None:
         """Get machines and deploy to them; those that there are also when one cannot be had."""
@@ -251,7 +255,7 @@ class Autoscaler:
         failure = None
         try:
             for host in hosts:
-                scaled_hosts.begin(self._cluster, [host])
+                scaled_hosts.start(self._cluster, [host])
                 machines[host] = self._machine(host, list(machines.values()))
         except DeployError as error:
             failure = error
@@ -288,8 +292,8 @@ class Autoscaler:
             return
         with self._changing():
             leaving = wanted()  # anew: another run may have finished some meanwhile
-            scaled_hosts.begin(self._cluster, leaving)
-            scaled_hosts.note_spare(self._cluster, "")
+            scaled_hosts.start(self._cluster, leaving)
+            scaled_hosts.record_spare(self._cluster, "")
             gone, before = [], self._cluster.scaled_hosts
             for host in leaving:
                 with self._going_on():
@@ -326,7 +330,7 @@ class Autoscaler:
         """Run a command of the operator's for ``host``; return what it printed."""
         command = getattr(self._settings, hook)
         given = {b"CLUSTERKIT_CLUSTER": self._cluster.name.encode(), b"CLUSTERKIT_HOST": host.encode()}
-        note(hosts=[host])
+        add_to_audit(hosts=[host])
         with self._progress(hook) as progress:
             progress.begin(host, command)
             code, output = run_command(

@@ -31,7 +31,7 @@ from clusterkit.ops.operations import schedule, up
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets as secret_store
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.vault import ENCRYPTED, write_private
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store import backend
@@ -144,7 +144,7 @@ def make(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Backup
     if path.exists():
         raise BadInputError(f"{path} is there already", next_step="give another file's name")
     phases = ["Definitions", "Schedule", "Files", "Encrypt"]
-    with alone(cluster), Progress(f"cluster {cluster.name}: backup", phases, console) as progress:
+    with cluster_lock(cluster), Progress(f"cluster {cluster.name}: backup", phases, console) as progress:
         progress.start("Definitions")
         with session.administrator(cluster) as broker:
             found = broker.definitions()
@@ -266,7 +266,7 @@ def put_in_place(backup: Backup, cluster: Cluster, directory: Path, *, keep_inve
     """
     aside = None
     # The deployment that follows compares the home with the restored secrets.
-    with alone(cluster.model_copy(update={"directory": directory}), state_only=True):
+    with cluster_lock(cluster.model_copy(update={"directory": directory}), state_only=True):
         state_dir = cluster.state_dir
         found = in_the_way(backup, directory, state_dir, keep_inventory=keep_inventory)
         if found:

@@ -250,8 +250,8 @@ def _ask_hosts(cluster: Cluster) -> tuple[Hosts, Found]:
         (host,) = cluster.hosts
         done = subprocess.run(["/bin/sh", "-c", command], capture_output=True, text=True, check=False)
         return services.of_supervisor(cluster), {host: done.stdout.splitlines()}
-    limits = {"status_connect_seconds": services.ANSWER, "status_seconds": services.ANSWER + 2}
-    outcome = session.ask(cluster, "drift", {"cluster_footprint": command, **limits})
+    limits = {"status_connect_seconds": services.TIMEOUT, "status_seconds": services.TIMEOUT + 2}
+    outcome = session.query(cluster, "drift", {"cluster_footprint": command, **limits})
     return services.of_systemd(cluster, outcome), _on_hosts(outcome)
 
 

@@ -19,7 +19,7 @@ from clusterkit.ops.operations.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import audit, broker_upgrade
 from clusterkit.ops.state.broker_upgrade import BrokerUpgrade, Holdings
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def switch(
     names = [name for one in (_CLOSE, _KHEPRI, _EXCHANGE, _OPEN) for name in playbook.phases(cluster, one)]
     phases = list(dict.fromkeys(names))
     with (
-        alone(cluster),
+        cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: upgrade all brokers", phases, console) as progress,
     ):
         run = _Run(cluster, wanted, progress, gate_timeout)

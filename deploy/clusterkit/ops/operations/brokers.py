@@ -20,7 +20,7 @@ from clusterkit.ops.operations.broker_versions import Offer
 from clusterkit.ops.operations.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import broker_upgrade
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.servers import Servers
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
@@ -74,7 +74,7 @@ def restart(
     cluster = addresses.resolved(cluster)
     hosts = _chosen(cluster, host)
     broker_upgrade.refuse(cluster)
-    with alone(cluster), _progress(cluster, "restart brokers", [_RESTART], console) as progress:
+    with cluster_lock(cluster), _progress(cluster, "restart brokers", [_RESTART], console) as progress:
         _warn_of_one(cluster, "restarted", console)
         outcome = _run(cluster, _variables(cluster, hosts, gate_timeout), progress)
         return _done(hosts, outcome, progress.seconds)
@@ -111,7 +111,10 @@ def upgrade(
     if bundle:
         bundles.read(bundle)
     cluster = addresses.resolved(cluster)
-    with alone(cluster), _progress(cluster, "upgrade brokers", [_VERSIONS, _RESTART], console) as progress:
+    with (
+        cluster_lock(cluster),
+        _progress(cluster, "upgrade brokers", [_VERSIONS, _RESTART], console) as progress,
+    ):
         variables = _variables(cluster, (), gate_timeout)
         variables["broker_bundle"] = str(bundle.resolve()) if bundle else broker_packages.pack(cluster)
         variables["broker_release"] = release
@@ -182,7 +185,7 @@ def remove(cluster: Cluster, host: str, console: Console) -> None:
         )
     broker_upgrade.refuse(cluster)
     with (
-        alone(cluster),
+        cluster_lock(cluster),
         Progress(
             f"cluster {cluster.name}: remove broker {host}",
             playbook.phases(cluster, "broker_remove"),
@@ -242,8 +245,10 @@ def _run(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> pla
 
 
 def _offers(outcome: playbook.Outcome) -> list[Offer]:
-    packages = outcome.of(playbook.Task.LOOK_FOR_PACKAGE)
-    return [Offer.of(host, node, packages[host]) for host, node in outcome.of(playbook.Task.ASK_NODE).items()]
+    packages = outcome.of(playbook.Task.QUERY_PACKAGE)
+    return [
+        Offer.of(host, node, packages[host]) for host, node in outcome.of(playbook.Task.QUERY_NODE).items()
+    ]
 
 
 def _before(offer: Offer) -> str:
@@ -252,7 +257,7 @@ def _before(offer: Offer) -> str:
 
 
 def _done(hosts: tuple[str, ...], outcome: playbook.Outcome, seconds: float) -> RestartResult:
-    kept = outcome.of(playbook.Task.KEEP_RESTART)
+    kept = outcome.of(playbook.Task.RECORD_RESTART)
     facts = {host: result["ansible_facts"]["rabbitmq_restarted"] for host, result in kept.items()}
     turns = tuple(
         BrokerRestart(host, fact["before"], fact["after"], round(float(fact["seconds"]), 1))

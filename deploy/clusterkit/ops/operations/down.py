@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def down(cluster: Cluster, console: Console) -> None:
     """Stop every service; what they have on disk stays."""
     with (
-        alone(cluster),
+        cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: down", playbook.phases(cluster, "down"), console) as progress,
     ):
         playbook.run(cluster, "down", session.base_variables(cluster), progress)
@@ -28,7 +28,7 @@ def destroy(cluster: Cluster, console: Console) -> None:
     """Stop every service and remove all that was made for the cluster, its messages and secrets too."""
     if cluster.state_dir.exists() or cluster.home.exists():
         with (
-            alone(cluster),
+            cluster_lock(cluster),
             Progress(
                 f"cluster {cluster.name}: destroy", playbook.phases(cluster, "destroy"), console
             ) as progress,

@@ -18,7 +18,7 @@ from clusterkit.ops.operations import up
 from clusterkit.ops.remote import metrics, playbook, session
 from clusterkit.ops.remote.models import NO_ANSWER
 from clusterkit.ops.state import drain_marks, scaled_hosts
-from clusterkit.ops.state.lock import alone, note
+from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
 
 if TYPE_CHECKING:
@@ -168,7 +168,10 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
             next_step=_broker_word(cluster, host),
         )
     phases = [_CONSUMING, _RUNNING, *playbook.phases(cluster, "drain")]
-    with alone(cluster), Progress(f"cluster {cluster.name}: drain {host}", phases, console) as progress:
+    with (
+        cluster_lock(cluster),
+        Progress(f"cluster {cluster.name}: drain {host}", phases, console) as progress,
+    ):
         progress.start(_CONSUMING)
         app = session.operator_app(cluster)
         nodes = _Nodes(app, cluster, host)
@@ -208,7 +211,7 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
             f"{host!r} of cluster {cluster.name!r} is not drained",
             next_step=f"{cluster.make('cluster-up')} starts what does not run",
         )
-    with alone(cluster):
+    with cluster_lock(cluster):
         whole = loader.load(str(cluster.directory), cluster.root)
         done = up.up(drain_marks.without(whole, but=host), console, keep_release=True)
         drain_marks.unmark(cluster, host)
@@ -232,7 +235,7 @@ def _begin(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOptions) ->
             f"without {host} nobody would consume: {', '.join(nodes.left_alone)}; nothing was changed",
             next_step="bring another host to them first, or --force (FORCE=1): their messages then wait",
         )
-    note(hosts=[host])
+    add_to_audit(hosts=[host])
     return drain_marks.mark(cluster, host, options.reason)
 
 

@@ -20,7 +20,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import broker_full_stop, brokers, drain, extra_vars, prepare, up
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import broker_upgrade, drain_marks
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -89,7 +89,10 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
     cluster = addresses.resolved(loader.load(str(cluster.directory), cluster.root))
     phases = [*(playbook.phases(cluster, _AWAIT) if begun else ()), prepare.PREFLIGHT]
     phases += [*playbook.phases(cluster, _OFFERS), prepare.BUILD]
-    with alone(cluster), Progress(f"cluster {cluster.name}: look at its hosts", phases, console) as progress:
+    with (
+        cluster_lock(cluster),
+        Progress(f"cluster {cluster.name}: look at its hosts", phases, console) as progress,
+    ):
         if begun:
             playbook.run(cluster, _AWAIT, {**session.base_variables(cluster), "hosts_begun": begun}, progress)
         else:
@@ -98,7 +101,7 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
         stay = left_out(cluster, release)
         asked = [host for host in cluster.hosts if host not in stay]
         variables = {**session.base_variables(cluster), "hosts_asked": asked, "host_release": release}
-        found = playbook.run(cluster, _OFFERS, variables, progress).of(playbook.Task.LOOK_FOR_PACKAGE)
+        found = playbook.run(cluster, _OFFERS, variables, progress).of(playbook.Task.QUERY_PACKAGE)
         due = [host for host in asked if found[host]["order"] != "same" or host in begun]
         wrong = refusals(cluster, release, {host: found[host]["version"] for host in due}, facts, force=force)
         if wrong:
@@ -203,7 +206,7 @@ def upgrade(cluster: Cluster, wanted: Plan, console: Console, *, force: bool = F
         ClusterkitError: a step failed. That host is drained, and those after it are as they were.
     """
     again = cluster.make("cluster-upgrade", TO=wanted.release)
-    with alone(cluster):
+    with cluster_lock(cluster):
         if wanted.at_once:
             broker_full_stop.switch(cluster, wanted.at_once, console, gate_timeout=brokers.GATE_TIMEOUT)
             up.up(cluster, console, keep_release=True)  # which sees that the worker nodes are back

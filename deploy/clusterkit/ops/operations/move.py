@@ -18,7 +18,7 @@ from clusterkit.ops.operations import down, rollout, schedule, store_migration
 from clusterkit.ops.queues.shovel import Shovel
 from clusterkit.ops.remote import playbook, queue_problems, session
 from clusterkit.ops.state import releases
-from clusterkit.ops.state.lock import alone, recorded
+from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.schedule_keys import LOCK
@@ -120,7 +120,7 @@ def _missing_queues(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]
     filled = {
         name
         for name, queue in broker.queues().items()
-        if (queue.messages or not queue.counted) and not queue_problems.CELERYS_OWN.match(name)
+        if (queue.messages or not queue.counted) and not queue_problems.INTERNAL_QUEUES.match(name)
     }
     if missing := sorted({*old.queues, *filled} - {*new.queues, DEAD_LETTERS}):
         yield f"it lacks queues: {', '.join(missing)}; add them there, then {new.make('cluster-up')}"
@@ -195,8 +195,8 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
         phases += [_PRODUCERS, *playbook.phases(old, "stop_workers"), _RESULTS, _MESSAGES]
     variables = session.base_variables(old)
     with (
-        alone(old),
-        recorded(new),
+        cluster_lock(old),
+        audited(new),
         Progress(f"cluster {old.name}: move to {new.name}", phases, console) as progress,
         _resumable(old, new),
     ):

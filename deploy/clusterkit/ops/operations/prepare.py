@@ -193,7 +193,7 @@ def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progr
         "broker_hosts": new,
         "broker_bundle": broker_packages.pack(cluster),
     }
-    found = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.LOOK_FOR_PACKAGE)
+    found = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
     others = _running_version(cluster)
     offers = [Offer.of_new(host, package, others) for host, package in found.items()]
     progress.tell(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))

@@ -15,7 +15,7 @@ from clusterkit.ops.operations.credentials import Keys
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import secrets
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._util.suggest import did_you_mean
@@ -80,7 +80,10 @@ def rotate(cluster: Cluster, name: str, console: Console) -> None:
     tasks = ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
-    with alone(cluster), Progress(f"cluster {cluster.name}: rotate {name}", phases, console) as progress:
+    with (
+        cluster_lock(cluster),
+        Progress(f"cluster {cluster.name}: rotate {name}", phases, console) as progress,
+    ):
         hosts = prepare.look(cluster, progress)
         secrets.forget(cluster, producer.user)
         keys = Keys.load(cluster)

@@ -9,7 +9,7 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.operations import extra_vars
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import broker_upgrade
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -27,7 +27,7 @@ def restart(
     broker_upgrade.refuse(cluster)
     cluster = addresses.resolved(cluster)
     with (
-        alone(cluster),
+        cluster_lock(cluster),
         Progress(
             f"cluster {cluster.name}: restart", playbook.phases(cluster, "restart"), console
         ) as progress,

@@ -19,7 +19,7 @@ from clusterkit.ops.operations import prepare
 from clusterkit.ops.remote import metrics, playbook, session, status
 from clusterkit.ops.remote import probes as probing
 from clusterkit.ops.state import app_environment, releases
-from clusterkit.ops.state.lock import alone, note
+from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def rollback(
         ClusterUnhealthyError: as for ``release``.
     """
     record = releases.Record.load(cluster)
-    entry = record.find(release_id) if release_id else record.before()
+    entry = record.find(release_id) if release_id else record.previous()
     if entry is None:
         known = ", ".join(dict.fromkeys(one.id for one in record.entries)) or "none"
         what = f"no release {release_id!r} was rolled out" if release_id else "no release was before this one"
@@ -167,7 +167,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
     names.insert(len(playbook.phases(cluster, _SEND)), _GATE)
     phases = [prepare.PREFLIGHT, prepare.BUILD, *names, session.PROBE]
     with (
-        alone(cluster),
+        cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: {action.how}", phases, console) as progress,
         playbook.preloaded(cluster, _SEND, progress) as send,
         contextlib.ExitStack() as later,
@@ -187,7 +187,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         )
         changed = _Names(releases.tasks_of_clients(cluster), old_tasks, tasks)
         with prepare.hooks(cluster, ready, record, action.how, progress).around():
-            record.begin(entry)
+            record.start(entry)
             _tell_first(cluster, ready, changed, progress)
             try:
                 roll_out(_for_rollout(ready, order))
@@ -195,10 +195,10 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
                 batch = max(error.plays - 1, 0)  # the batches are the first plays
                 if batch:
                     raise _failed(cluster, ready.built.id, order, batch, error) from None
-                record.give_up()
+                record.abandon()
                 _take_back(cluster, ready, changed, before, progress)
                 raise _canary_failed(ready.built.id, order[0], record.unfinished, error) from error
-            note(workers, ready.built.id)
+            add_to_audit(workers, ready.built.id)
             ready.keys.write_cluster_files(cluster, tasks)
             ready.app_variables.save()
             record.complete()
@@ -306,7 +306,7 @@ def _failed(
 ) -> ReleaseError | DeployError:
     """Return the error for a failure in ``order[batch]``, or after the last batch."""
     done = [host for hosts in order[:batch] for host in hosts]
-    note(done, release_id)
+    add_to_audit(done, release_id)
     if batch >= len(order):
         return error
     hosts = order[batch]
@@ -386,7 +386,7 @@ def waiting(queues: dict[str, Queue], name: str) -> int:
 def known(cluster: Cluster) -> tuple[KnownRelease, ...]:
     """Return the releases of ``cluster``, the newest first, and where each is; hosts are asked."""
     record = releases.Record.load(cluster)
-    here = _on_hosts(session.ask(cluster, "releases", {}).of(playbook.Task.LIST_RELEASES))
+    here = _on_hosts(session.query(cluster, "releases", {}).of(playbook.Task.LIST_RELEASES))
     current = record.current.id if record.current else ""
     newest = {entry.id: entry for entry in record.entries}
     return tuple(

@@ -12,7 +12,7 @@ from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import certificates, playbook, session
 from clusterkit.ops.state import pki
 from clusterkit.ops.state import secrets as secret_store
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -43,7 +43,7 @@ def rotate(
     cluster = addresses.resolved(cluster)
     directory, wanted = cluster.state_dir / "pki", addresses.identities(cluster)
     names = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
-    with alone(cluster), Progress(f"cluster {cluster.name}: rotate", names, console) as progress:
+    with cluster_lock(cluster), Progress(f"cluster {cluster.name}: rotate", names, console) as progress:
         hosts = prepare.look(cluster, progress)
         secrets = secret_store.of(cluster)
         if only and not authority:

@@ -13,7 +13,7 @@ from clusterkit.ops.inventory.model import Sizes
 from clusterkit.ops.remote import playbook, status
 from clusterkit.ops.remote.session import base_variables, operator_app
 from clusterkit.ops.state import inventory_edit
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
@@ -73,7 +73,7 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
     _check(cluster, node)
     phases = [*playbook.phases(cluster, "scale"), _WAIT]
     with (
-        alone(cluster),
+        cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: scale {node} to {size}", phases, console) as progress,
     ):
         resized = inventory_edit.set_of_node(cluster, node, "concurrency", size)

@@ -22,7 +22,7 @@ from clusterkit.ops.inventory.model import Sizes
 from clusterkit.ops.operations import scale
 from clusterkit.ops.remote import discover
 from clusterkit.ops.state import inventory_edit
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.profiles import PROFILES
@@ -325,7 +325,7 @@ def apply(cluster: Cluster, tuning: Tuning) -> None:
     Raises:
         InventoryError: a place could not be found, or what came of it is not right; that file is as it was.
     """
-    with alone(cluster):
+    with cluster_lock(cluster):
         for proposal in tuning.proposals:
             if proposal.better_concurrency != proposal.concurrency:
                 inventory_edit.set_of_node(cluster, proposal.node, "concurrency", proposal.better_concurrency)

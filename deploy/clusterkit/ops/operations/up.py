@@ -17,7 +17,7 @@ from clusterkit.ops.operations import baseline, prepare, rollout
 from clusterkit.ops.operations.prepare import BUILD, PREFLIGHT
 from clusterkit.ops.remote import playbook, problems, session, status
 from clusterkit.ops.state import app_environment, drain_marks, releases, secrets, servers
-from clusterkit.ops.state.lock import alone, note
+from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.prepare import Prepared
     from clusterkit.ops.remote.models import NodeStatus
     from clusterkit.ops.remote.probes import Probes
-    from clusterkit.ops.remote.timings import Ran
+    from clusterkit.ops.remote.timings import TaskRun
     from clusterkit.ops.state.releases import Record
 
 
@@ -43,7 +43,7 @@ class Deployed:
     nodes: tuple[NodeStatus, ...]
     probes: Probes
     changed_hosts: tuple[str, ...]
-    ran: tuple[Ran, ...]
+    ran: tuple[TaskRun, ...]
 
     def to_json(self, cluster: Cluster) -> dict[str, Any]:
         """Return it as JSON-safe values."""
@@ -89,7 +89,7 @@ def up(  # noqa: PLR0913 - the options of the command
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, BUILD, *playbook.phases(cluster, "up"), session.PROBE]
     with (
-        alone(cluster),
+        cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: up", phases, console) as progress,
         contextlib.ExitStack() as later,
     ):
@@ -105,7 +105,7 @@ def up(  # noqa: PLR0913 - the options of the command
         if not (full or bundle):
             same = baseline.unchanged(cluster, environment, record, kept.id if kept else "", progress)
         if same:
-            note(release=same.release)
+            add_to_audit(release=same.release)
             probes = _prove(cluster, progress)
             return Deployed(0, progress.seconds, same.release, same.nodes, probes, (), ())
         deploy = later.enter_context(playbook.preloaded(cluster, "up", progress))
@@ -122,13 +122,13 @@ def up(  # noqa: PLR0913 - the options of the command
         ):
             with _early_broker(cluster, ready, progress):
                 outcome = deploy(ready.variables)
-            note(release=ready.built.id)
+            add_to_audit(release=ready.built.id)
             tasks = prepare.task_names(cluster, outcome, progress, new=record.is_new(ready.built.id))
             ready.keys.write_cluster_files(cluster, tasks)
             secrets.forget(cluster)
             ready.app_variables.save()
             if kept:
-                record.stayed()
+                record.discard_unfinished()
             else:
                 record.deployed(ready.built.id, "up", cluster.app_source, tasks)
             record.update_tasks(tasks)
@@ -147,7 +147,7 @@ def up(  # noqa: PLR0913 - the options of the command
 
 
 def _prove(cluster: Cluster, progress: Progress) -> Probes:
-    return session.prove(cluster, progress, lambda probes: problems.of_missing(cluster, probes))
+    return session.verify(cluster, progress, lambda probes: problems.probe_advice(cluster, probes))
 
 
 @contextlib.contextmanager

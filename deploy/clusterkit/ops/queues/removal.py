@@ -38,7 +38,7 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
     _check_names(cluster, queue, to)
     with session.administrator(cluster) as broker, connected(cluster) as connection:
         there, bindings = queue in broker.queues(), broker.declared()["bindings"]
-        if not there and queue not in queue_problems.forsaken(bindings):
+        if not there and queue not in queue_problems.unbound_delay_targets(bindings):
             raise BadInputError(
                 f"there is no queue {queue!r}", next_step=f"{cluster.make('cluster-status')} lists the queues"
             )
@@ -71,7 +71,7 @@ def _check_names(cluster: Cluster, queue: str, to: str) -> None:
             f"queue {queue!r} is in the inventory",
             next_step=f"take it out there, then {cluster.make('cluster-up')}, then this again",
         )
-    if queue == DEAD_LETTERS or queue_problems.CELERYS_OWN.match(queue):
+    if queue == DEAD_LETTERS or queue_problems.INTERNAL_QUEUES.match(queue):
         raise BadInputError(f"queue {queue!r} is Celery's or the kit's own, and is needed")
     if to not in cluster.queues:
         raise BadInputError(
@@ -119,7 +119,7 @@ def _redirect(connection: Connection, name: str, queue: str, to: str) -> None:
 def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
     """Wait until the broker counts nothing in ``queue``: it deletes a quorum queue with all that it holds."""
     give_up_at = time.monotonic() + shovel.COUNTED_LATE
-    time.sleep(queue_problems.COUNTED)
+    time.sleep(queue_problems.STATS_DELAY)
     while (found := broker.queues()[queue]).messages:
         if time.monotonic() > give_up_at:
             left = found.ready + found.unacknowledged

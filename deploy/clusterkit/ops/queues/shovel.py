@@ -104,7 +104,7 @@ class Shovel:
             # A message that is on its way from one queue to the next is in the broker's counts alone.
             while True:
                 self._report("waiting until the broker has counted what is left")
-                time.sleep(queue_problems.COUNTED)
+                time.sleep(queue_problems.STATS_DELAY)
                 there = broker.queues()
                 left = [name for name in names if there[name].messages or not there[name].counted]
                 if self._empty(names):

@@ -169,8 +169,8 @@ def due(found: Certificates, stored: Pki) -> Due:
         expiries[host] = min(stored.hosts[host].end, expiries.get(host, stored.hosts[host].end))
     expiring = {host for host, expiry in expiries.items() if expiry - found.now < DUE_BEFORE}
     expiring |= {one.host for one in found.untrusted()}
-    ca = stored.step != "settled" or stored.authority_end - found.now < DUE_BEFORE
-    candidates = {"the certificate authority": stored.authority_end}
+    ca = stored.step != "settled" or stored.ca_expiry - found.now < DUE_BEFORE
+    candidates = {"the certificate authority": stored.ca_expiry}
     candidates |= {f"the certificate of {host}": expiry for host, expiry in expiries.items()}
     subject, expiry = min(candidates.items(), key=lambda item: (item[1], item[0]))
     return Due(tuple(sorted(expiring)), ca, subject, expiry, found.now)

@@ -114,8 +114,8 @@ def discover(cluster: Cluster, seconds: float = SECONDS) -> Found:
         if service.state == "running" and service.name.startswith("worker-"):
             running.setdefault(service.host, {})[service.name] = service.pid
     variables = {"discover_seconds": seconds, "discover_processes": running}
-    outcome = session.ask(cluster, "discover", variables)
-    hosts = outcome.of(playbook.Task.LOOK_AT_RESOURCES)
+    outcome = session.query(cluster, "discover", variables)
+    hosts = outcome.of(playbook.Task.MEASURE_RESOURCES)
     return Found(
         tuple(HostResources.of(cluster, name, hosts[name]) for name in cluster.hosts if name in hosts),
         {failure.host: str(failure.result.get("msg") or "failed") for failure in outcome.failures},

@@ -83,7 +83,7 @@ class ReleaseHooks:
                     self._run("before_release", variables)
                     yield
                 self._run("after_release", variables)
-                self.record.went_through(self.cluster.hooks.steps())
+                self.record.record_hooks(self.cluster.hooks.steps())
         except ClusterkitError as error:
             self._notify(variables, error)
             raise
@@ -120,7 +120,7 @@ class ReleaseHooks:
             results = [CommandResult(**result) for result in json.loads(self.run(order.packed()))]
         finally:
             self.progress.end(hook)
-        lock.note(hooks=[{"hook": hook, **vars(result)} for result in results])
+        lock.add_to_audit(hooks=[{"hook": hook, **vars(result)} for result in results])
         for result in results:
             if result.code:
                 raise self._failed(hook, result)

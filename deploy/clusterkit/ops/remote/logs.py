@@ -85,14 +85,14 @@ def _fetch(
         "service_log_cursors": cursors or {},
         "service_log_task_id": task_id,
     }
-    return session.ask(cluster, "logs", variables)
+    return session.query(cluster, "logs", variables)
 
 
 def _checked(outcome: playbook.Outcome, service: str, console: Console) -> dict[str, dict[str, Any]]:
     """Return host -> logs, and print a warning for each host that failed. Reject an unknown ``service``."""
     for failure in outcome.failures:
         console.print(
-            Text(f"cannot read the logs of {failure.host}: {failure.said}", style="yellow"), soft_wrap=True
+            Text(f"cannot read the logs of {failure.host}: {failure.message}", style="yellow"), soft_wrap=True
         )
     found = outcome.of(playbook.Task.READ_LOGS)
     slots = {name for result in found.values() for name in result["services"]}

@@ -26,7 +26,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseErr
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
 from clusterkit.ops.remote import host_keys, orphans, stopping
-from clusterkit.ops.remote.timings import Ran
+from clusterkit.ops.remote.timings import TaskRun
 from clusterkit.ops.state import identity, lock
 from clusterkit.runtime._deploy.environment import unpacked
 from clusterkit.runtime._util.redaction import redacted
@@ -60,19 +60,19 @@ FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tai
 class Task(StrEnum):
     """Names of the Ansible tasks whose results the kit reads. A test checks them against the playbooks."""
 
-    ASK_FOR_UNITS = "Query the systemd units"
+    QUERY_UNITS = "Query the systemd units"
     CHECK_QUEUES = "Check that the queues of the release's tasks exist"
     CHECK_TASKS = "Check that the release has the required tasks"
     COUNT_MESSAGES = "Count the messages of each queue"
     FIND_PROBLEMS = "Find all problems of the host"
     INSTALL_RELEASE = "Install the release and import the app"
-    KEEP_RESTART = "Record the restart's versions and duration"
+    RECORD_RESTART = "Record the restart's versions and duration"
     LIST_FILES = "List the kit's files"
     LIST_RELEASES = "List the releases"
-    LOOK_AT_RESOURCES = "Measure the host's resources"
-    LOOK_FOR_PACKAGE = "Query the package's available versions"
-    ASK_NODE = "Query the node's version and feature flags"
-    READ_AUTHORITY = "Read the host's CA certificate"
+    MEASURE_RESOURCES = "Measure the host's resources"
+    QUERY_PACKAGE = "Query the package's available versions"
+    QUERY_NODE = "Query the node's version and feature flags"
+    READ_CA = "Read the host's CA certificate"
     READ_LOGS = "Read the logs"
     RUN_HOOK = "Run the hook"
     RUN_SCRIPT = "Run the host's script"
@@ -101,7 +101,7 @@ class Outcome:
 
     results: dict[str, dict[str, dict[str, Any]]] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
-    ran: list[Ran] = field(default_factory=list)
+    ran: list[TaskRun] = field(default_factory=list)
     plays: int = 0
     """Number of plays that started before the first failure; each `serial` batch counts as one."""
 
@@ -147,7 +147,7 @@ class Failure:
     result: dict[str, Any]
 
     def __str__(self) -> str:
-        return f"{self.host}: {self.task}: {self.said}"
+        return f"{self.host}: {self.task}: {self.message}"
 
     @property
     def disk_full(self) -> bool:
@@ -155,7 +155,7 @@ class Failure:
         return any(_DISK_FULL.search(str(self.result.get(key))) for key in ("module_stderr", "module_stdout"))
 
     @property
-    def said(self) -> str:
+    def message(self) -> str:
         """The failure message, followed by the last lines of the task's output."""
         if self.disk_full:
             return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
@@ -174,9 +174,9 @@ def deduplicate(failures: list[Failure]) -> list[Failure]:
     unique: dict[tuple[str, str], Failure] = {}
     for number, failure in enumerate(failures):
         later = (one for one in failures[number + 1 :] if one.host == failure.host)
-        if any(one.said.startswith(failure.said) for one in later):
+        if any(one.message.startswith(failure.message) for one in later):
             continue
-        key = (failure.task, re.sub(r"[0-9]+", "", failure.said.replace(failure.host, "")))
+        key = (failure.task, re.sub(r"[0-9]+", "", failure.message.replace(failure.host, "")))
         known = unique.get(key)
         unique[key] = replace(known, host=f"{known.host}, {failure.host}") if known else failure
     return list(unique.values())
@@ -301,7 +301,7 @@ def _run(  # noqa: PLR0913 - options by name
         for left in (*work.glob("variables-*.json"), *work.glob("artifacts/*/command")):
             left.unlink(missing_ok=True)
         _prune_artifacts(work)
-        lock.note(outcome.changed_hosts())
+        lock.add_to_audit(outcome.changed_hosts())
         # ansible-runner never restores the signal handlers, so Ctrl-C would stop working.
         if threading.current_thread() is threading.main_thread():
             for number, handler in handlers.items():
@@ -310,7 +310,7 @@ def _run(  # noqa: PLR0913 - options by name
         progress.idle()
     if runner.status != "successful" and not (partial and outcome.failures):
         raise _error(cluster, outcome, runner, playbook, _secrets(cluster, json.loads(variables.result())))
-    if found := outcome.of(Task.READ_AUTHORITY):
+    if found := outcome.of(Task.READ_CA):
         identity.check_hosts(cluster, {host: result["stdout"] for host, result in found.items()})
     return outcome
 
@@ -400,7 +400,7 @@ class _Listener:
             self._outcome.plays += 1
         elif kind == "runner_on_ok":
             self._outcome.results.setdefault(data["task"], {})[host] = data["res"]
-            self._outcome.ran.append(Ran.of(data))
+            self._outcome.ran.append(TaskRun.of(data))
         elif kind in _FAILED and not data.get("ignore_errors"):
             result = data["res"]
             if kind == "runner_on_unreachable" and (refusal := host_keys.explain(str(result.get("msg")))):
@@ -442,7 +442,7 @@ def _refused_manifest(cluster: Cluster, outcome: Outcome) -> Exception | None:
     """Return the error for a release whose queues or task names failed their check, if that is the case."""
     failed = {failure.task for failure in outcome.failures}
     if Task.CHECK_TASKS in failed:
-        return MissingTasksError(outcome.failures[0].said, outcome.manifest()["tasks"])
+        return MissingTasksError(outcome.failures[0].message, outcome.manifest()["tasks"])
     return routes.refusal(cluster, outcome.manifest()) if Task.CHECK_QUEUES in failed else None
 
 
@@ -452,7 +452,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         return PlaybookError(f"playbook {playbook} did not run:\n" + "\n".join(output), outcome.plays)
     if refused := [one for one in outcome.failures if one.result.get(_HOST_KEY_REFUSED)]:
         return PlaybookError(
-            "\n".join(f"{one.host}: {one.said}" for one in refused),
+            "\n".join(f"{one.host}: {one.message}" for one in refused),
             outcome.plays,
             next_step=host_keys.NEXT_STEP,
         )
@@ -462,7 +462,9 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         for problem in failure.result.get("problems", ())
     ]
     if playbook == "preflight":
-        problems += [f"{failure.host}: {failure.said}" for failure in outcome.failures if failure.disk_full]
+        problems += [
+            f"{failure.host}: {failure.message}" for failure in outcome.failures if failure.disk_full
+        ]
     if problems:
         return PreflightError(
             "nothing was changed; fix these problems first:",

@@ -63,12 +63,12 @@ def probe(  # noqa: PLR0913 - options by name
     deadline: float,
     report: Report = lambda _: None,
     but: Collection[str] = (),
-    busy_will_do: bool = False,
+    accept_busy: bool = False,
 ) -> Probes:
     """Send probe tasks to every queue until each of its worker nodes has answered, or ``deadline`` s passed.
 
     The broker delivers round-robin, so a few probes reach every node; more are sent each second to queues
-    with nodes still missing. Queues in ``but`` are skipped. With ``busy_will_do``, nodes that are busy with
+    with nodes still missing. Queues in ``but`` are skipped. With ``accept_busy``, nodes that are busy with
     other tasks are not waited for.
     """
     run = _Run(app, cluster, but)
@@ -81,7 +81,7 @@ def probe(  # noqa: PLR0913 - options by name
             next_round = time.monotonic() + _RESEND_INTERVAL
             report(f"{total - run.remaining()} of {total} answered")
         run.gather()
-        if busy_will_do and time.monotonic() >= next_check:
+        if accept_busy and time.monotonic() >= next_check:
             run.skip_busy_nodes()
             next_check = time.monotonic() + _REPORT_CHECK_INTERVAL
         time.sleep(_POLL_INTERVAL)

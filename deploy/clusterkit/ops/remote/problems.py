@@ -77,7 +77,7 @@ def restart_broker(cluster: Cluster, node: str = "") -> str:
     return f"run `{cluster.make('broker-restart', HOST=hosts[0]) if hosts else up(cluster)}`"
 
 
-def of_missing(cluster: Cluster, probes: Probes) -> str:
+def probe_advice(cluster: Cluster, probes: Probes) -> str:
     """Return advice for the worker nodes that did not run their probe tasks."""
     names = {node.partition("@")[0] for nodes in probes.missing.values() for node in nodes}
     return restart(cluster, *(f"worker-{name}" for name in sorted(names)))

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.management import Broker, Contents, Queue
 
 #: Celery's queues for delays, control commands and events, and the queue of dead-letter notifications.
-CELERYS_OWN: Final = re.compile(r"celery_delayed_|celeryev|.*pidbox|" + re.escape(NOTICES))
+INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_|celeryev|.*pidbox|" + re.escape(NOTICES))
 #: Seconds to wait for fresh queue statistics; RabbitMQ updates them every 5 s.
-COUNTED: Final = 6.0
+STATS_DELAY: Final = 6.0
 _MAX_NAMES: Final = 3
 
 Declared = dict[str, list[dict[str, Any]]]
@@ -173,7 +173,7 @@ def _blocked_dead_letters(cluster: Cluster, broker: Broker, queues: dict[str, Qu
     }
     if not suspects:
         return []
-    time.sleep(COUNTED)
+    time.sleep(STATS_DELAY)
     again = broker.queues()
     return [
         Problem(
@@ -198,7 +198,7 @@ def members_down(broker: Broker) -> dict[str, list[str]]:
     first = broker.members_down()
     if not first:
         return {}
-    time.sleep(COUNTED)
+    time.sleep(STATS_DELAY)
     again = broker.members_down()
     return {node: both for node in first if (both := sorted({*first[node]} & {*again.get(node, ())}))}
 
@@ -228,7 +228,7 @@ def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem,
     """Return a problem for each queue that was removed from the inventory, and whether it has messages."""
     found = []
     for name, queue in sorted(queues.items()):
-        own = name in cluster.queues or name == DEAD_LETTERS or CELERYS_OWN.match(name)
+        own = name in cluster.queues or name == DEAD_LETTERS or INTERNAL_QUEUES.match(name)
         if own or queue.consumers:
             continue
         messages = queue.ready + queue.unacknowledged + queue.held
@@ -253,12 +253,12 @@ def _deleted(
             ),
             has_messages,
         )
-        for name in forsaken(bindings)
+        for name in unbound_delay_targets(bindings)
         if name not in cluster.queues
     ]
 
 
-def forsaken(bindings: Iterable[dict[str, Any]]) -> list[str]:
+def unbound_delay_targets(bindings: Iterable[dict[str, Any]]) -> list[str]:
     """Return the queue names that the delay exchange still routes to but that no queue is bound to."""
     keys = defaultdict(set)
     for binding in bindings:

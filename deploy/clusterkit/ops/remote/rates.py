@@ -40,34 +40,34 @@ Samples = dict[str, dict[Labels, float]]
 
 
 @dataclass(frozen=True)
-class QueueFigures:
+class QueueRates:
     """A queue's message counts, and its incoming and acknowledged messages per second (None until known)."""
 
     name: str
     ready: int
     unacknowledged: int
     consumers: int
-    came: float | None
+    publish_rate: float | None
     finished: float | None
     trend: tuple[float, ...]
     """Recent values of ``ready``, oldest first."""
 
     @property
-    def is_left_alone(self) -> bool:
+    def lacks_consumer(self) -> bool:
         """Whether the queue has messages but no consumer. Always false for the dead-letter queue."""
         return self.ready > 0 and not self.consumers and self.name != DEAD_LETTERS
 
 
 @dataclass(frozen=True)
-class NodeFigures:
+class NodeRates:
     """The load of a worker node; ``problem`` is empty while it accepts tasks."""
 
     name: str
     busy: int
     slots: int
-    began: float | None
+    start_rate: float | None
     """Tasks started per second."""
-    waited: float | None
+    wait_p95: float | None
     """95th percentile of the queue wait of recently started tasks, in seconds; None if none started."""
     problem: str
     trend: tuple[float, ...]
@@ -75,16 +75,16 @@ class NodeFigures:
 
 
 @dataclass(frozen=True)
-class TaskFigures:
+class TaskRates:
     """Totals for one task name over all worker nodes. ``failed`` and ``retried`` count from node start."""
 
     name: str
-    began: float | None
+    start_rate: float | None
     """Tasks started per second."""
     failed: int
-    failed_lately: int
+    recently_failed: int
     retried: int
-    retried_lately: int
+    recently_retried: int
     ran: float | None
     """Mean run time in seconds of the tasks that succeeded recently, or of all if none did."""
     trend: tuple[float, ...]
@@ -92,14 +92,14 @@ class TaskFigures:
 
 
 @dataclass(frozen=True)
-class Figures:
+class ClusterRates:
     """The rates of all queues, nodes and tasks, and the metric sources (``SOURCES``) that are down."""
 
-    queues: tuple[QueueFigures, ...] = ()
-    nodes: tuple[NodeFigures, ...] = ()
-    tasks: tuple[TaskFigures, ...] = ()
-    silent: tuple[str, ...] = ()
-    dead_letters_lately: int = 0
+    queues: tuple[QueueRates, ...] = ()
+    nodes: tuple[NodeRates, ...] = ()
+    tasks: tuple[TaskRates, ...] = ()
+    sources_down: tuple[str, ...] = ()
+    recent_dead_letters: int = 0
 
     @property
     def dead_letters(self) -> int:
@@ -119,28 +119,28 @@ class Watch:
         #: Node -> the time since which it has had no free slot and started no task.
         self._full: dict[str, float] = {}
 
-    def take(self, text: str, at: float, drained: Collection[str] = ()) -> Figures:
+    def take(self, text: str, at: float, drained: Collection[str] = ()) -> ClusterRates:
         """Add a reading in Prometheus' ``text`` format, and return the current rates.
 
         ``at`` is a monotonic time in seconds; ``drained`` names the worker nodes on drained hosts.
         """
         now = _parsed(text)
-        silent = tuple(
+        sources_down = tuple(
             source for source, up in _sums(now, "clusterkit_source_up", "source").items() if not up
         )
-        if silent:  # its counters will jump when the source returns
+        if sources_down:  # its counters will jump when the source returns
             self._steps.clear()
         elif self._last:
             self._steps.append((at - self._at, _increase(now, self._last)))
-        self._at, self._last = at, {} if silent else now
+        self._at, self._last = at, {} if sources_down else now
         # Worker nodes report at every other reading.
         steps = list(self._steps)[len(self._steps) % 2 :]
         recent = _Increase(sum(seconds for seconds, _ in steps), _total(grown for _, grown in steps))
-        return Figures(
+        return ClusterRates(
             tuple(self._queues(now, recent)),
             tuple(self._nodes(now, recent, drained)),
             tuple(self._tasks(now, recent)),
-            silent,
+            sources_down,
             round(sum(recent.of("clusterkit_dead_letters_total", "queue").values())),
         )
 
@@ -148,7 +148,7 @@ class Watch:
         self._trends[kind, name].append(value)
         return tuple(self._trends[kind, name])
 
-    def _queues(self, now: Samples, recent: _Increase) -> Iterable[QueueFigures]:
+    def _queues(self, now: Samples, recent: _Increase) -> Iterable[QueueRates]:
         ready, unacknowledged, consumers = (
             _sums(now, f"clusterkit_queue_{what}", "queue")
             for what in ("messages_ready", "messages_unacknowledged", "consumers")
@@ -159,26 +159,26 @@ class Watch:
         ]
         counted = "clusterkit_queue_messages_acknowledged_total" in now  # older releases lack this metric
         for name, messages in ready.items():
-            came = max(finished[name] + sum(one[name] for one in more), 0)
-            yield QueueFigures(
+            publish_rate = max(finished[name] + sum(one[name] for one in more), 0)
+            yield QueueRates(
                 name,
                 int(messages),
                 int(unacknowledged[name]),
                 int(consumers[name]),
-                recent.per_second(came) if counted else None,
+                recent.per_second(publish_rate) if counted else None,
                 recent.per_second(finished[name]) if counted else None,
                 self._trend("queue", name, messages),
             )
 
-    def _nodes(self, now: Samples, recent: _Increase, drained: Collection[str]) -> Iterable[NodeFigures]:
+    def _nodes(self, now: Samples, recent: _Increase, drained: Collection[str]) -> Iterable[NodeRates]:
         up, consuming, busy, slots = (
             _sums(now, f"clusterkit_{what}", "node")
             for what in ("node_up", "node_consuming", "worker_busy_slots", "worker_slots")
         )
-        began = recent.of("clusterkit_tasks_started_total", "node")
-        waited = recent.buckets("clusterkit_task_wait_seconds_bucket", "node")
+        start_rate = recent.of("clusterkit_tasks_started_total", "node")
+        wait_p95 = recent.buckets("clusterkit_task_wait_seconds_bucket", "node")
         just_started = (
-            _sums(self._steps[-1][1], "clusterkit_tasks_started_total", "node") if self._steps else began
+            _sums(self._steps[-1][1], "clusterkit_tasks_started_total", "node") if self._steps else start_rate
         )
         for name in dict.fromkeys((*up, *busy, *drained)):
             if slots[name] and busy[name] >= slots[name] and not just_started[name]:
@@ -194,21 +194,21 @@ class Watch:
                 problem = "takes no tasks"
             else:
                 problem = f"full for {full // 60:.0f}m" if full >= _FULL_AFTER else ""
-            yield NodeFigures(
+            yield NodeRates(
                 name,
                 int(busy[name]),
                 int(slots[name]),
-                recent.per_second(began[name]),
-                _quantile(waited[name]),
+                recent.per_second(start_rate[name]),
+                _quantile(wait_p95[name]),
                 problem,
                 self._trend("node", name, busy[name]),
             )
 
-    def _tasks(self, now: Samples, recent: _Increase) -> Iterable[TaskFigures]:
+    def _tasks(self, now: Samples, recent: _Increase) -> Iterable[TaskRates]:
         failed, retried = (
             _sums(now, f"clusterkit_tasks_{what}_total", "task") for what in ("failed", "retried")
         )
-        began, fails, retries = (
+        start_rate, fails, retries = (
             recent.of(f"clusterkit_tasks_{what}_total", "task") for what in ("started", "failed", "retried")
         )
         ran = [
@@ -218,8 +218,8 @@ class Watch:
         for name, ever in _sums(now, "clusterkit_tasks_started_total", "task").items():
             if not ever:
                 continue
-            per_second = recent.per_second(began[name])
-            yield TaskFigures(
+            per_second = recent.per_second(start_rate[name])
+            yield TaskRates(
                 name,
                 per_second,
                 int(failed[name]),
@@ -231,7 +231,7 @@ class Watch:
             )
 
 
-def silence(cluster: Cluster, source: str) -> str:
+def source_down_message(cluster: Cluster, source: str) -> str:
     """Return the message to show when ``source``, a source of the metrics, is down."""
     logs = cluster.log_command("metrics", "flower")
     return f"no metrics from the {SOURCES[source]}: check the log with `{logs}`"

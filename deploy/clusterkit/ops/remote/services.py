@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.playbook import Outcome
-    from clusterkit.ops.remote.timings import Ran
+    from clusterkit.ops.remote.timings import TaskRun
 
 #: Seconds that a host or supervisord has to reply.
 TIMEOUT: Final = 3
@@ -78,16 +78,16 @@ def _statuses(host: str, services: Iterable[_Service]) -> tuple[ServiceStatus, .
 
 def timed_out(outcome: Outcome) -> list[str]:
     """Return the hosts whose reply to the `status` playbook is incomplete but that may still be up."""
-    answers = outcome.of(Task.ASK_FOR_UNITS)
+    answers = outcome.of(Task.QUERY_UNITS)
     return [
         *(host for host, result in answers.items() if not _CLOCK.search(result["stdout"])),
-        *(one.host for one in outcome.failures if one.result.get("timedout") or _SLOW.search(one.said)),
+        *(one.host for one in outcome.failures if one.result.get("timedout") or _SLOW.search(one.message)),
     ]
 
 
 def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
     """Parse the results of the `status` playbook. A host without a complete reply gets a single entry."""
-    answers = {host: result["stdout"] for host, result in outcome.of(Task.ASK_FOR_UNITS).items()}
+    answers = {host: result["stdout"] for host, result in outcome.of(Task.QUERY_UNITS).items()}
     complete = {host: text for host, text in answers.items() if _CLOCK.search(text)}
     slow = timed_out(outcome)
     return Hosts(
@@ -133,9 +133,9 @@ def _with_missing(
     return (*services, *missing)
 
 
-def _clock_offset(now: int, ran: Ran) -> int:
+def _clock_offset(now: int, ran: TaskRun) -> int:
     """Return the offset in seconds of a host's clock that read ``now`` during the task ``ran``."""
-    return round(now - min(max(now, ran.began - 1), ran.ended))  # `now` is rounded down to whole seconds
+    return round(now - min(max(now, ran.start - 1), ran.end))  # `now` is rounded down to whole seconds
 
 
 def of_units(host: str, output: str) -> tuple[ServiceStatus, ...]:
@@ -154,7 +154,7 @@ def _units(tags: dict[str, dict[str, str]], units: list[dict[str, str]], now: in
         name = unit.get("Id", "").removeprefix("clusterkit-").removesuffix(".service")
         if name not in tags:  # not one of the kit's units
             continue
-        state = unit_states.word(unit)
+        state = unit_states.supervisor_state(unit)
         # `@` and a Unix time; empty if the unit never ran.
         since = int(unit["ActiveEnterTimestamp"].lstrip("@") or now)
         uptime = max(now - since, 0) if state == "RUNNING" else 0

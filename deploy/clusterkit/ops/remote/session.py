@@ -43,7 +43,7 @@ _RECONNECT_TIMEOUT: Final = 10
 _STORE_TIMEOUT: Final = 1.3
 
 
-def ask(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Outcome:
+def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Outcome:
     """Run the read-only playbook ``name``. Unreachable hosts are returned in the outcome's ``failures``."""
     return playbook.run(cluster, name, {**base_variables(cluster), **variables}, partial=True)
 
@@ -63,11 +63,11 @@ def _hosts(cluster: Cluster, seconds: int) -> Hosts:
         return of_supervisor(cluster)
     # The task outlasts the connection's timeout, so that ssh can report a host that is down.
     limits = {"status_connect_seconds": seconds, "status_seconds": seconds + 2}
-    outcome = ask(cluster, "status", limits)
+    outcome = query(cluster, "status", limits)
     if slow := timed_out(outcome):
         limits = {"status_connect_seconds": _RECONNECT_TIMEOUT, "status_seconds": _HOST_TIMEOUT}
         # A shared connection to a host that lost power hangs; a new one fails.
-        again = ask(cluster, "status", {"status_hosts": slow, "ansible_control_path": "none", **limits})
+        again = query(cluster, "status", {"status_hosts": slow, "ansible_control_path": "none", **limits})
         outcome = outcome.retried(slow, again)
     return of_systemd(cluster, outcome)
 
@@ -143,7 +143,7 @@ def check(cluster: Cluster, deadline: float) -> probes.Probes:
     return probes.probe(operator_app(cluster), cluster, deadline=deadline)
 
 
-def prove(cluster: Cluster, progress: Progress, advice: Callable[[probes.Probes], str]) -> probes.Probes:
+def verify(cluster: Cluster, progress: Progress, advice: Callable[[probes.Probes], str]) -> probes.Probes:
     """Probe every queue of every worker node, as the last phase of a deployment.
 
     ``advice`` returns the next step to show if some nodes did not answer.
@@ -154,7 +154,7 @@ def prove(cluster: Cluster, progress: Progress, advice: Callable[[probes.Probes]
     progress.start(PROBE)
     app = operator_app(cluster)
     metrics.expect(cluster, app.backend.client)
-    result = probes.probe(app, cluster, deadline=PROBE_DEADLINE, report=progress.doing, busy_will_do=True)
+    result = probes.probe(app, cluster, deadline=PROBE_DEADLINE, report=progress.doing, accept_busy=True)
     if not result.complete:
         raise ClusterUnhealthyError(
             "not every worker node answered:\n  " + "\n  ".join(result.describe_missing()),

@@ -169,7 +169,7 @@ def collect(
             if name in consumed and not queues[name].consumers
             else queues[name]
             for name in sorted(queues)
-            if not queue_problems.CELERYS_OWN.match(name)
+            if not queue_problems.INTERNAL_QUEUES.match(name)
         ),
         services,
         urls.pages(cluster),

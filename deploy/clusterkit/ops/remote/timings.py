@@ -18,22 +18,22 @@ _MAX_ROWS = 20
 
 
 @dataclass(frozen=True)
-class Ran:
+class TaskRun:
     """One run of an Ansible task on one host; times are Unix times."""
 
     phase: str
     task: str
     host: str
-    began: float
-    ended: float
+    start: float
+    end: float
     uuid: str
     """Ansible's task id. Names are not unique within a play."""
 
     @classmethod
     def of(cls, event: dict[str, Any]) -> Self:
         """Create a run from the data of ansible-runner's ``runner_on_ok`` event."""
-        began, ended = (datetime.fromisoformat(event[key]).timestamp() for key in ("start", "end"))
-        return cls(event["play"], event["task"], event["host"], began, ended, event["task_uuid"])
+        start, end = (datetime.fromisoformat(event[key]).timestamp() for key in ("start", "end"))
+        return cls(event["play"], event["task"], event["host"], start, end, event["task_uuid"])
 
 
 @dataclass(frozen=True)
@@ -49,20 +49,20 @@ class TaskTime:
     """The host that finished last."""
 
 
-def by_task(ran: Sequence[Ran]) -> list[TaskTime]:
+def by_task(ran: Sequence[TaskRun]) -> list[TaskTime]:
     """Group the runs by task and return each task's duration, in order of start time."""
-    found: dict[str, list[Ran]] = {}
-    for run in sorted(ran, key=lambda run: run.began):
+    found: dict[str, list[TaskRun]] = {}
+    for run in sorted(ran, key=lambda run: run.start):
         found.setdefault(run.uuid, []).append(run)
     times = []
     for runs in found.values():
-        first, last = runs[0], max(runs, key=lambda run: run.ended)
+        first, last = runs[0], max(runs, key=lambda run: run.end)
         hosts = len({run.host for run in runs})
-        times.append(TaskTime(first.phase, first.task, hosts, last.ended - first.began, last.host))
+        times.append(TaskTime(first.phase, first.task, hosts, last.end - first.start, last.host))
     return times
 
 
-def table(ran: Sequence[Ran], total: float) -> Table:
+def table(ran: Sequence[TaskRun], total: float) -> Table:
     """Return a table of the slowest tasks, with a last row for the remainder of ``total`` seconds."""
     times = sorted(by_task(ran), key=lambda task: -task.seconds)
     result = new_table("Where the time went", "phase", "task", "hosts", "s", "last on", right=("hosts", "s"))

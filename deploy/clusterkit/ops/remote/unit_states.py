@@ -21,7 +21,7 @@ _STATES = {
 }
 
 
-def word(properties: Mapping[str, str]) -> str:
+def supervisor_state(properties: Mapping[str, str]) -> str:
     """Return supervisord's name for the ActiveState and SubState that ``systemctl show`` reports."""
     if properties["SubState"].startswith("auto-restart"):
         return "BACKOFF"

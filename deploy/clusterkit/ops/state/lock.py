@@ -37,7 +37,7 @@ _descriptors: ContextVar[tuple[int, ...]] = ContextVar("descriptors", default=()
 
 
 @contextlib.contextmanager
-def alone(cluster: Cluster, *, state_only: bool = False) -> Iterator[AuditEntry]:
+def cluster_lock(cluster: Cluster, *, state_only: bool = False) -> Iterator[AuditEntry]:
     """Hold the cluster's lock during the block, and append the command to the audit log afterwards.
 
     Yield the audit entry, so that the command can add to it. The lock is re-entrant: nested calls share one
@@ -58,7 +58,7 @@ def alone(cluster: Cluster, *, state_only: bool = False) -> Iterator[AuditEntry]
         entry = _this_command()
         _write(file, json.dumps(entry.to_json()))
         try:
-            with _recorded(cluster, entry):
+            with _audited(cluster, entry):
                 token, shared = _entry.set(entry), _descriptors.set((file.fileno(),))
                 try:
                     yield entry
@@ -101,13 +101,13 @@ def descriptors() -> tuple[int, ...]:
 
 
 @contextlib.contextmanager
-def recorded(cluster: Cluster) -> Iterator[None]:
+def audited(cluster: Cluster) -> Iterator[None]:
     """Append the command to the audit log without taking the lock; for commands that only move messages.
 
     Messages may have to be moved during a release or drain that lasts hours, and neither should wait for a
     dump. Without the lock, a killed command leaves no entry.
     """
-    with _recorded(cluster, _this_command()):
+    with _audited(cluster, _this_command()):
         yield
 
 
@@ -121,7 +121,7 @@ def _this_command() -> AuditEntry:
 
 
 @contextlib.contextmanager
-def _recorded(cluster: Cluster, entry: AuditEntry) -> Iterator[None]:
+def _audited(cluster: Cluster, entry: AuditEntry) -> Iterator[None]:
     start = time.monotonic()
     try:
         yield
@@ -134,7 +134,7 @@ def _recorded(cluster: Cluster, entry: AuditEntry) -> Iterator[None]:
         audit.write(cluster, entry)
 
 
-def note(hosts: Iterable[str] = (), release: str = "", hooks: Iterable[dict[str, Any]] = ()) -> None:
+def add_to_audit(hosts: Iterable[str] = (), release: str = "", hooks: Iterable[dict[str, Any]] = ()) -> None:
     """Add changed hosts, a release or hook results to the lock holder's audit entry, if the lock is held."""
     entry = _entry.get()
     if entry:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 #: "issue": the new CA has issued all certificates, the old one is still trusted. "drop": it no longer is.
 Step = Literal["settled", "trust", "issue", "drop"]
 
-AUTHORITY_LIFETIME: Final = timedelta(days=10 * 365)
+CA_LIFETIME: Final = timedelta(days=10 * 365)
 #: The maximum that browsers have accepted from public CAs in recent years.
 CERTIFICATE_LIFETIME: Final = timedelta(days=397)
 #: A certificate that expires sooner is a status problem, and the next deployment renews it.
@@ -116,7 +116,7 @@ class Pki:
         }
 
     @property
-    def authority_end(self) -> datetime:
+    def ca_expiry(self) -> datetime:
         """The time at which the issuing CA expires (UTC)."""
         return x509.load_pem_x509_certificates(self.ca.encode())[0].not_valid_after_utc
 
@@ -366,7 +366,7 @@ def _new_ca(now: datetime) -> Certificate:
     # The name must be unique: when two CAs are trusted, a verifier finds the issuer by name.
     name = _name(f"clusterkit authority {now:%Y-%m-%d} {secrets.token_hex(4)}")
     builder = (
-        _builder(name, key.public_key(), now, now + AUTHORITY_LIFETIME)
+        _builder(name, key.public_key(), now, now + CA_LIFETIME)
         .issuer_name(name)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)

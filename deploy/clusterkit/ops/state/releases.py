@@ -96,7 +96,7 @@ class Record:
             return None
         return None if current.how == "release" and current.source == cluster.app_source else current
 
-    def before(self) -> ReleaseEntry | None:
+    def previous(self) -> ReleaseEntry | None:
         """Return the rollback target: the last complete release other than the newest entry's."""
         newest = self.entries[-1].id if self.entries else ""
         return next(
@@ -107,7 +107,7 @@ class Record:
         """Return the newest entry of a release."""
         return next((entry for entry in reversed(self.entries) if entry.id == release_id), None)
 
-    def begin(self, entry: ReleaseEntry) -> None:
+    def start(self, entry: ReleaseEntry) -> None:
         """Record that the rollout of ``entry`` has started."""
         self._before = self.entries
         self._drop_unfinished()
@@ -125,7 +125,7 @@ class Record:
         """Return whether ``hooks`` must run: the release or the hooks are new, or their last run failed."""
         return not self.current or (self.current.id, self.current.hooks) != (release_id, hooks)
 
-    def went_through(self, hooks: list[str]) -> None:
+    def record_hooks(self, hooks: list[str]) -> None:
         """Record that ``hooks`` succeeded for the latest release."""
         self._write([*self.entries[:-1], replace(self.entries[-1], hooks=hooks)])
 
@@ -133,7 +133,7 @@ class Record:
         """Write the loaded history back, after all hosts have returned to the release they ran then."""
         self._write(self.entries)
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Discard a started rollout that reached no host, restoring any earlier unfinished one."""
         self._write(self._before)
 
@@ -145,7 +145,7 @@ class Record:
         self._drop_unfinished()
         self._write([*self.entries, new_entry(release_id, how, source, tasks)])
 
-    def stayed(self) -> None:
+    def discard_unfinished(self) -> None:
         """Discard an unfinished rollout, after all hosts have returned to the current release."""
         if self.unfinished:
             self._drop_unfinished()

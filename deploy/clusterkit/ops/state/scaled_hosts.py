@@ -51,7 +51,7 @@ def unfinished(cluster: Cluster) -> list[str]:
         return []
 
 
-def begin(cluster: Cluster, hosts: Iterable[str]) -> None:
+def start(cluster: Cluster, hosts: Iterable[str]) -> None:
     """Mark ``hosts`` as unfinished, so that they are removed unless `finish` is called for them."""
     write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
 
@@ -74,18 +74,18 @@ def spare_for(cluster: Cluster, host: str) -> float:
     return now - float(since) if named == host and now - float(last) < _STALE_AFTER else 0.0
 
 
-def note_spare(cluster: Cluster, host: str) -> None:
+def record_spare(cluster: Cluster, host: str) -> None:
     """Record that this run found ``host`` to be spare; an empty name means that all hosts are needed."""
     now = time.time()
     _spare(cluster).write_text(host and f"{host} {now - spare_for(cluster, host)} {now}", encoding="utf-8")
 
 
-def failed_before(cluster: Cluster) -> float:
+def seconds_since_failure(cluster: Cluster) -> float:
     """Return the seconds since adding hosts failed; infinite if the last attempt succeeded."""
     return time.time() - _failed(cluster).stat().st_mtime if _failed(cluster).exists() else math.inf
 
 
-def note_join(cluster: Cluster, *, failed: bool) -> None:
+def record_join(cluster: Cluster, *, failed: bool) -> None:
     """Record whether the latest attempt to add hosts failed."""
     if failed:
         _failed(cluster).touch()

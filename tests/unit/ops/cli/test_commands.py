@@ -167,11 +167,11 @@ def test_the_record_shows_each_command_as_it_was_typed_and_the_one_that_runs(
     assert call("cluster", "audit").output == "nothing was changed on cluster test from this checkout\n"
     for typed in (["cluster", "release", "--source", "shop[redis]"], ["cluster", "drain", "h1"]):
         monkeypatch.setattr("sys.argv", ["clusterkit", *typed])
-        with lock.alone(inventory.load()):
+        with lock.cluster_lock(inventory.load()):
             running = call("cluster", "audit")
     assert "cluster release --source shop[redis]" in running.output
     assert [one["outcome"] for one in json.loads(call("cluster", "audit", "--json").output)] == ["ok", "ok"]
-    with lock.alone(inventory.load()):
+    with lock.cluster_lock(inventory.load()):
         found = json.loads(call("cluster", "audit", "--json", "--lines", "1").output)
     assert [(one["command"], one["outcome"]) for one in found] == [
         ("cluster drain h1", "ok"),

@@ -109,7 +109,7 @@ def test_tail_returns_complete_new_lines_also_after_rotation(tmp_path: Path) -> 
 def test_the_record_of_a_killed_session_is_ignored(inventory: Inventory) -> None:
     cluster = inventory.load()
     session = DevSession("/project", ["worker-io"], [DevProcess("worker-io.b", 7, 1.0)])
-    with lock.alone(cluster):
+    with lock.cluster_lock(cluster):
         dev_session.save(cluster, session)
         assert dev_session.load(cluster) == session
     assert dev_session.load(cluster) is None

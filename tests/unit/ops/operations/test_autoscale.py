@@ -63,7 +63,7 @@ def test_a_host_is_spare_since_all_runs_have_found_it_so(
     cluster.state_dir.mkdir(parents=True)
     for at, host in runs.items():
         monkeypatch.setattr(time, "time", lambda at=at: at)
-        scaled_hosts.note_spare(cluster, host)
+        scaled_hosts.record_spare(cluster, host)
     assert scaled_hosts.spare_for(cluster, "a") == seconds
 
 

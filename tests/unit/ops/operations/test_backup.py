@@ -18,7 +18,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.operations import backup
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.state import secrets
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.vault import Vault
 from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.conftest import Inventory
@@ -140,7 +140,10 @@ def test_a_fresh_checkout_takes_over_a_private_home_only_with_its_backup(
     shutil.rmtree(cluster.state_dir)
     backup.put_in_place(content, cluster, cluster.directory, keep_inventory=True)
     refused = pytest.raises(PreflightError, match="another checkout")
-    with contextlib.nullcontext() if own else refused, alone(cluster):  # as the deployment that follows does
+    with (
+        contextlib.nullcontext() if own else refused,
+        cluster_lock(cluster),
+    ):  # as the deployment that follows does
         pass
 
 

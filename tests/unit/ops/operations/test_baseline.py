@@ -153,7 +153,7 @@ def look(cluster: Cluster) -> baseline.Unchanged | None:
 
 def test_a_release_that_did_not_go_through_its_hooks_is_a_change(deployed: Cluster) -> None:
     assert look(deployed) is None
-    Record.load(deployed).went_through([])
+    Record.load(deployed).record_hooks([])
     assert look(deployed) == baseline.Unchanged("r1", ())
 
 

@@ -35,7 +35,7 @@ def test_brokers_are_told_in_the_order_of_their_restarts_without_those_that_had_
 
     outcome = Outcome(
         {
-            Task.KEEP_RESTART: {"h1": kept("3.14"), "h3": kept("2")},
+            Task.RECORD_RESTART: {"h1": kept("3.14"), "h3": kept("2")},
             Task.SETTLE_QUEUES: {"h3": {"changes": ["enabled khepri_db"]}, "h1": {}},
         }
     )

@@ -113,7 +113,7 @@ def found(five: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch) -> dic
 
     def asked(cluster: Cluster, name: str, *rest: Any, **more: Any) -> Outcome:
         outcome = run(cluster, name, *rest, **more)
-        return Outcome({**outcome.results, Task.LOOK_FOR_PACKAGE: offers})
+        return Outcome({**outcome.results, Task.QUERY_PACKAGE: offers})
 
     monkeypatch.setattr(playbook, "run", asked)
     monkeypatch.setattr(host_upgrade, "_check_health", lambda _: None)

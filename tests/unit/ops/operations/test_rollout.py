@@ -175,15 +175,15 @@ def record(tmp_path: Path) -> Record:
 
 
 def roll(record: Record, one: ReleaseEntry) -> None:
-    record.begin(one)
+    record.start(one)
     record.complete()
 
 
 def test_a_rollback_goes_to_the_release_before(record: Record) -> None:
     roll(record, entry("one"))
-    assert record.before() is None
+    assert record.previous() is None
     roll(record, entry("two"))
-    before = record.before()
+    before = record.previous()
     assert before
     assert before.id == "one"
 
@@ -191,41 +191,41 @@ def test_a_rollback_goes_to_the_release_before(record: Record) -> None:
 def test_a_release_that_got_stuck_is_gone_back_from_to_what_most_hosts_run(record: Record) -> None:
     roll(record, entry("one"))
     roll(record, entry("two"))
-    record.begin(entry("three"))
+    record.start(entry("three"))
     assert record.unfinished
     assert record.current
-    before = record.before()
+    before = record.previous()
     assert before
     assert (record.current.id, before.id) == ("two", "two")
 
 
 def test_tasks_of_a_release_that_got_stuck_may_have_been_sent_too(record: Record) -> None:
     roll(record, entry("one"))
-    record.begin(replace(entry("two"), tasks={"tasks.b": "cpu"}))
+    record.start(replace(entry("two"), tasks={"tasks.b": "cpu"}))
     assert record.tasks() == {"tasks.a": None, "tasks.b": "cpu"}
 
 
 def test_one_that_failed_on_its_canary_is_forgotten(record: Record) -> None:
     roll(record, entry("one"))
-    record.begin(entry("two"))
-    record.give_up()
+    record.start(entry("two"))
+    record.abandon()
     assert [one.id for one in record.entries] == ["one"]
 
 
 def test_one_that_failed_on_its_canary_leaves_the_one_that_got_stuck_before_it(record: Record) -> None:
     roll(record, entry("one"))
     roll(record, entry("two"))
-    record.begin(entry("three"))
-    record.begin(entry("four"))
-    record.give_up()
-    before = record.before()
+    record.start(entry("three"))
+    record.start(entry("four"))
+    record.abandon()
+    before = record.previous()
     assert record.unfinished
     assert before
     assert (record.unfinished.id, before.id) == ("three", "two"), "not back to one, which no host runs"
 
 
 def test_a_release_is_new_until_all_hosts_had_it_however_often_that_was_tried(record: Record) -> None:
-    record.begin(entry("one"))
+    record.start(entry("one"))
     assert record.is_new("one")
     record.complete()
     roll(record, entry("two"))
@@ -241,8 +241,8 @@ def test_an_up_that_deploys_the_same_again_is_no_new_entry(record: Record) -> No
 
 def test_an_up_that_keeps_the_release_ends_one_that_got_stuck(record: Record) -> None:
     roll(record, entry("one"))
-    record.begin(entry("two"))
-    record.stayed()
+    record.start(entry("two"))
+    record.discard_unfinished()
     assert [one.id for one in record.entries] == ["one"]
 
 

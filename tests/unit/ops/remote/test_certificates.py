@@ -151,7 +151,7 @@ def test_host_that_missed_a_rotation_is_due(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("left", [80 * DAY, -DAY], ids=["soon", "already"])
 def test_expiring_ca_is_due_with_all_certificates(tmp_path: Path, left: timedelta) -> None:
-    result = due(found(good_for(300 * DAY)), kept(tmp_path, age=pki.AUTHORITY_LIFETIME - left))
+    result = due(found(good_for(300 * DAY)), kept(tmp_path, age=pki.CA_LIFETIME - left))
     assert result.ca
     assert result.line() == "due: the certificate authority and every certificate"
 
@@ -170,9 +170,9 @@ def test_only_the_hosts_that_are_due_get_another_certificate(tmp_path: Path) -> 
 
 
 def test_reading_expired_certificates_changes_nothing(tmp_path: Path) -> None:
-    kept(tmp_path, age=pki.AUTHORITY_LIFETIME + DAY)
+    kept(tmp_path, age=pki.CA_LIFETIME + DAY)
     files = {path: path.read_bytes() for path in (tmp_path / "pki").iterdir()}
-    assert pki.stored(tmp_path / "pki").authority_end < NOW
+    assert pki.stored(tmp_path / "pki").ca_expiry < NOW
     assert {path: path.read_bytes() for path in (tmp_path / "pki").iterdir()} == files
     with pytest.raises(PreflightError, match="does not exist yet"):
         pki.stored(tmp_path / "other")

@@ -49,7 +49,7 @@ class Deployments:
         """Deploy a release; return the logged events."""
         self.log.write_text("")
         cluster = self._inventory.load()
-        with lock.alone(cluster):
+        with lock.cluster_lock(cluster):
             record = Record.load(cluster)
             progress = Progress("", [], Console(file=self.printed, width=200))
             environment = app_environment.load(cluster)
@@ -59,7 +59,7 @@ class Deployments:
                     log.write(f"services {release}\n")
                 if error:
                     raise error
-                record.begin(releases.new_entry(release, how, ".", {}))
+                record.start(releases.new_entry(release, how, ".", {}))
                 record.complete()
         return self.events
 

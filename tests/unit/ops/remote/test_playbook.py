@@ -147,7 +147,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import lock
 cluster = loader.load(sys.argv[1], pathlib.Path(sys.argv[2]))
-with lock.alone(cluster):
+with lock.cluster_lock(cluster):
     playbook.run(cluster, "look", {"password": os.environ["PASSWORD"]})
 """
 
@@ -184,7 +184,7 @@ def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
             )
         finally:
             proceed.touch()
-    with lock.alone(cluster):  # the next command waits instead of being refused
+    with lock.cluster_lock(cluster):  # the next command waits instead of being refused
         assert (locked, playbook_processes(cluster), files_with_secret(cluster.root)) == (True, [], [])
     assert not after.exists()
 

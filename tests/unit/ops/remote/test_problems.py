@@ -123,7 +123,7 @@ def test_ignores_retiring_service_and_advises_preflight_for_unreachable_host(
 
 def test_names_each_unresponsive_worker_service_once(cluster: Cluster) -> None:
     missing = {"default": ["io@h1", "io@h2"], "cpu": ["cpu@h2"]}
-    assert problems.of_missing(cluster, Probes({}, missing)) == (
+    assert problems.probe_advice(cluster, Probes({}, missing)) == (
         "check the log with `make cluster-logs CLUSTER=test SERVICE=worker-cpu`,"
         " then restart with `make cluster-restart CLUSTER=test SERVICE='worker-cpu worker-io'`"
     )

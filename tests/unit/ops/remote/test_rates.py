@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from clusterkit.ops.remote.models import UNRESPONSIVE
-from clusterkit.ops.remote.rates import Figures, Watch
+from clusterkit.ops.remote.rates import ClusterRates, Watch
 
 _NODE = 'node="cpu@h1"'
 _WORKER = f'{_NODE},worker="cpu@h1"'
 
 
-def reading(began: int = 0, *, busy: int = 1, ready: int = 0, finished: int = 0, more: str = "") -> str:
+def reading(started: int = 0, *, busy: int = 1, ready: int = 0, finished: int = 0, more: str = "") -> str:
     """Return the metrics of a cluster with one queue and one worker node."""
     return f"""\
 clusterkit_source_up{{source="broker"}} 1
@@ -19,13 +19,13 @@ clusterkit_node_up{{{_NODE}}} 1
 clusterkit_node_consuming{{{_NODE}}} 1
 clusterkit_worker_slots{{{_WORKER}}} 4
 clusterkit_worker_busy_slots{{{_WORKER}}} {busy}
-clusterkit_tasks_started_total{{{_WORKER},task="shop.pay"}} {began}
+clusterkit_tasks_started_total{{{_WORKER},task="shop.pay"}} {started}
 clusterkit_queue_messages_ready{{queue="cpu"}} {ready}
 clusterkit_queue_messages_acknowledged_total{{queue="cpu"}} {finished}
 {more}"""
 
 
-def watched(*texts: str, drained: tuple[str, ...] = (), watch: Watch | None = None) -> Figures:
+def watched(*texts: str, drained: tuple[str, ...] = (), watch: Watch | None = None) -> ClusterRates:
     """Return the rates after reading ``texts`` five seconds apart."""
     watch = watch or Watch()
     return [watch.take(text, 5.0 * number, drained) for number, text in enumerate(texts)][-1]
@@ -33,36 +33,38 @@ def watched(*texts: str, drained: tuple[str, ...] = (), watch: Watch | None = No
 
 def test_computes_per_second_rates() -> None:
     found = watched(reading(100), reading(100, ready=30, finished=10), reading(150, ready=50, finished=20))
-    assert [(task.name, task.began) for task in found.tasks] == [("shop.pay", 5.0)]
-    assert [(queue.came, queue.finished, queue.trend) for queue in found.queues] == [(7.0, 2.0, (0, 30, 50))]
+    assert [(task.name, task.start_rate) for task in found.tasks] == [("shop.pay", 5.0)]
+    assert [(queue.publish_rate, queue.finished, queue.trend) for queue in found.queues] == [
+        (7.0, 2.0, (0, 30, 50))
+    ]
     (node,) = found.nodes
-    assert (node.name, node.busy, node.slots, node.began, node.problem) == ("cpu@h1", 1, 4, 5.0, "")
+    assert (node.name, node.busy, node.slots, node.start_rate, node.problem) == ("cpu@h1", 1, 4, 5.0, "")
 
 
 def test_rates_are_unknown_before_two_reports() -> None:
     found = watched(reading(100), reading(150))
-    assert [task.began for task in found.tasks] == [None]
-    assert [queue.came for queue in found.queues] == [None]
+    assert [task.start_rate for task in found.tasks] == [None]
+    assert [queue.publish_rate for queue in found.queues] == [None]
 
 
 def test_returning_node_causes_no_spike() -> None:
     away = reading().replace(_WORKER, f'{_NODE},worker="cpu.b@h1"')
     found = watched(reading(100), away, reading(90_000), reading(90_010), reading(90_020))
-    assert [task.began for task in found.tasks] == [1.0]
+    assert [task.start_rate for task in found.tasks] == [1.0]
 
 
 def test_restarted_node_counts_from_zero() -> None:
-    assert [task.began for task in watched(reading(100), reading(100), reading(20)).tasks] == [2.0]
+    assert [task.start_rate for task in watched(reading(100), reading(100), reading(20)).tasks] == [2.0]
 
 
 def test_reports_a_source_that_is_down_and_keeps_the_others() -> None:
     away = 'clusterkit_source_up{source="results"} 0\nclusterkit_queue_messages_ready{queue="cpu"} 3\n'
     watch = Watch()
     found = watched(reading(100), reading(150), reading(200), away, watch=watch)
-    assert found.silent == ("results",)
-    assert [(queue.ready, queue.came) for queue in found.queues] == [(3, None)]
+    assert found.sources_down == ("results",)
+    assert [(queue.ready, queue.publish_rate) for queue in found.queues] == [(3, None)]
     again = watched(reading(900), reading(900), reading(910), watch=watch)
-    assert [task.began for task in again.tasks] == [1.0]
+    assert [task.start_rate for task in again.tasks] == [1.0]
 
 
 def test_reports_why_a_node_runs_no_tasks() -> None:
@@ -88,9 +90,9 @@ def test_wait_is_the_95th_percentile() -> None:
         return reading(more="".join(lines))
 
     before = waits(7, 7, 7, 7, 7, 7)
-    assert [node.waited for node in watched(before, before, before).nodes] == [None]
+    assert [node.wait_p95 for node in watched(before, before, before).nodes] == [None]
     found = watched(before, before, waits(7, 7, 7, 97, 107, 107))
-    assert [node.waited for node in found.nodes] == [pytest.approx(3.0)]
+    assert [node.wait_p95 for node in found.nodes] == [pytest.approx(3.0)]
 
 
 def test_dead_letter_queue_needs_no_consumer() -> None:
@@ -102,5 +104,5 @@ clusterkit_dead_letters_total{queue="cpu",reason="rejected"} 40
     found = watched(
         reading(ready=1, more=dead_letters), reading(ready=1, more=dead_letters), reading(ready=1, more=now)
     )
-    assert (found.dead_letters, found.dead_letters_lately) == (12, 3)
-    assert {queue.name: queue.is_left_alone for queue in found.queues} == {"cpu": True, "celery.dead": False}
+    assert (found.dead_letters, found.recent_dead_letters) == (12, 3)
+    assert {queue.name: queue.lacks_consumer for queue in found.queues} == {"cpu": True, "celery.dead": False}

@@ -13,7 +13,7 @@ from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote import problems, services, unit_states
 from clusterkit.ops.remote.models import ServiceStatus
 from clusterkit.ops.remote.playbook import Failure, Outcome, Task
-from clusterkit.ops.remote.timings import Ran
+from clusterkit.ops.remote.timings import TaskRun
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -68,8 +68,8 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
 ) -> None:
     cluster = inventory.load()
     first, second, *_ = cluster.hosts
-    task_name = Task.ASK_FOR_UNITS
-    ran = [Ran("Status", task_name, first, 1797971600.5, 1797971601.5, "1")]
+    task_name = Task.QUERY_UNITS
+    ran = [TaskRun("Status", task_name, first, 1797971600.5, 1797971601.5, "1")]
     outcome = Outcome(
         {task_name: {first: {"stdout": "now=1797971752\r\n"}}}, [Failure(task_name, second, {})], ran
     )
@@ -90,7 +90,7 @@ def test_groups_hosts_by_log_shipping_error(inventory: Inventory) -> None:
         + OUTPUT
     )
     cluster = inventory.load()
-    answers = Outcome({Task.ASK_FOR_UNITS: {host: {"stdout": output} for host in cluster.hosts}})
+    answers = Outcome({Task.QUERY_UNITS: {host: {"stdout": output} for host in cluster.hosts}})
     assert services.of_systemd(cluster, answers).unsent == {}, "the inventory has no collector any more"
     cluster = cluster.model_copy(update={"logs": "https://logs.example.org"})
     found = services.of_systemd(cluster, answers)
@@ -105,7 +105,7 @@ def test_groups_hosts_by_log_shipping_error(inventory: Inventory) -> None:
 def test_truncated_reply_counts_as_a_timeout(inventory: Inventory) -> None:
     cluster = inventory.load()
     cut = {host: {"stdout": OUTPUT[:at]} for host, at in zip(cluster.hosts, (700, -3), strict=True)}
-    found = services.of_systemd(cluster, Outcome({Task.ASK_FOR_UNITS: cut}))
+    found = services.of_systemd(cluster, Outcome({Task.QUERY_UNITS: cut}))
     assert [one.state for one in found.services] == ["no answer in time"] * 2
 
 
@@ -126,7 +126,7 @@ def test_truncated_reply_counts_as_a_timeout(inventory: Inventory) -> None:
 def test_a_timeout_is_distinguished_from_a_failed_connection(
     inventory: Inventory, result: dict[str, object], state: str
 ) -> None:
-    outcome = Outcome(failures=[Failure(Task.ASK_FOR_UNITS, "h1", result)])
+    outcome = Outcome(failures=[Failure(Task.QUERY_UNITS, "h1", result)])
     assert services.of_systemd(inventory.load(), outcome).services[0].state == state
 
 
@@ -140,7 +140,7 @@ def test_only_a_filesystem_that_is_nearly_full_and_has_little_space_counts_as_fu
         "tmpfs                65536         0     65536       0% /tmp\r\n"
     )
     found = services.of_systemd(
-        inventory.load(), Outcome({Task.ASK_FOR_UNITS: {"h1": {"stdout": df + OUTPUT}}})
+        inventory.load(), Outcome({Task.QUERY_UNITS: {"h1": {"stdout": df + OUTPUT}}})
     )
     assert found.full_disks == {("h1", "/"): 0}
 

@@ -328,7 +328,7 @@ def test_unfinished_release_is_resumed_with_its_original_command(
     record = releases.Record(tmp_path / "releases.json", [])
     monkeypatch.setattr(releases.Record, "load", lambda _: record)
     record.deployed("one", "up", ".", {})
-    record.begin(entry)
+    record.start(entry)
     (problem,) = collect().problems
     assert f": run `{command}` to finish it" in problem
     assert ("to roll back" in problem) == (entry.id != "one")
@@ -355,7 +355,7 @@ def test_reports_full_queue() -> None:
 
 
 def test_reports_dead_letters_blocked_in_their_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_problems, "COUNTED", 0)
+    monkeypatch.setattr(queue_problems, "STATS_DELAY", 0)
     (problem,) = collect(queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2)}).problems
     assert "2 dead letters cannot leave queue cpu: run `make cluster-up`" in problem
 
@@ -366,7 +366,7 @@ def test_reports_unfinished_release_unless_it_is_in_progress(
     record = releases.Record(tmp_path / "releases.json", [])
     monkeypatch.setattr(releases.Record, "load", lambda _: record)
     record.deployed("one", "up", ".", {})
-    record.begin(releases.new_entry("two", "release", ".", {}))
+    record.start(releases.new_entry("two", "release", ".", {}))
     (problem,) = collect().problems
     assert problem == (
         "release two did not reach all worker hosts: run `make cluster-release` to finish it,"

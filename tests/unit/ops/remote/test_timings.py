@@ -5,7 +5,7 @@ from __future__ import annotations
 from rich.console import Console
 
 from clusterkit.ops.remote import timings
-from clusterkit.ops.remote.timings import Ran, TaskTime
+from clusterkit.ops.remote.timings import TaskRun, TaskTime
 
 
 def event(task: str, host: str, start: int, end: int, uuid: str = "") -> dict[str, str]:
@@ -21,10 +21,10 @@ def event(task: str, host: str, start: int, end: int, uuid: str = "") -> dict[st
 
 
 RAN = [
-    Ran.of(event("Start", "h2", 3, 9)),
-    Ran.of(event("Look", "h1", 0, 1)),
-    Ran.of(event("Look", "h2", 0, 3)),
-    Ran.of(event("Start", "h1", 3, 5)),
+    TaskRun.of(event("Start", "h2", 3, 9)),
+    TaskRun.of(event("Look", "h1", 0, 1)),
+    TaskRun.of(event("Look", "h2", 0, 3)),
+    TaskRun.of(event("Start", "h1", 3, 5)),
 ]
 
 
@@ -36,7 +36,7 @@ def test_duration_spans_first_start_to_last_finish() -> None:
 
 
 def test_tasks_with_the_same_name_are_kept_apart() -> None:
-    again = [Ran.of(event("Look", "h1", 20, 21, "the second"))]
+    again = [TaskRun.of(event("Look", "h1", 20, 21, "the second"))]
     assert [each.seconds for each in timings.by_task([*RAN, *again])] == [3.0, 6.0, 1.0]
 
 
@@ -50,7 +50,7 @@ def test_lists_slowest_first_and_the_remainder_last() -> None:
 
 
 def test_tasks_beyond_the_limit_share_a_row() -> None:
-    ran = [Ran("Broker", f"task {number}", "h1", number, number + 1, str(number)) for number in range(25)]
+    ran = [TaskRun("Broker", f"task {number}", "h1", number, number + 1, str(number)) for number in range(25)]
     console = Console(width=120)
     with console.capture() as capture:
         console.print(timings.table(ran, 25))

@@ -10,7 +10,7 @@ import pytest
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import identity, pki, secrets
-from clusterkit.ops.state.lock import alone
+from clusterkit.ops.state.lock import cluster_lock
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def test_a_checkout_that_was_moved_keeps_its_state(
     inventory: Inventory, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     cluster = inventory.load()
-    with alone(cluster):
+    with cluster_lock(cluster):
         secrets.of(cluster)
     root = shutil.copytree(inventory.root, tmp_path_factory.mktemp("moved") / "kit")
     identity.check_inventory(loader.load("test", root))
@@ -57,8 +57,8 @@ def test_a_private_home_outside_the_checkout_is_refused_to_other_state(inventory
     cookie = cluster.home / "rabbitmq" / ".erlang.cookie"
     cookie.parent.mkdir(parents=True)
     cookie.write_text(secrets.of(cluster).erlang_cookie)
-    with alone(cluster):
+    with cluster_lock(cluster):
         pass
     shutil.rmtree(cluster.state_dir)
-    with pytest.raises(PreflightError, match="another checkout"), alone(cluster):
+    with pytest.raises(PreflightError, match="another checkout"), cluster_lock(cluster):
         pass

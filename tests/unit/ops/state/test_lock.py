@@ -28,7 +28,7 @@ from pathlib import Path
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import lock
 sys.argv = ["clusterkit", "cluster", "up", "--cluster", "test"]
-with lock.alone(loader.load("test", Path({root!r}))):
+with lock.cluster_lock(loader.load("test", Path({root!r}))):
     print("held", flush=True)
     time.sleep(1000)
 """
@@ -57,7 +57,7 @@ def holder(root: Path) -> subprocess.Popen[str]:
 def test_second_command_is_refused_with_the_holders_details(cluster: Cluster, inventory: Inventory) -> None:
     process = holder(inventory.root)
     try:
-        with pytest.raises(PreflightError) as refused, lock.alone(cluster):
+        with pytest.raises(PreflightError) as refused, lock.cluster_lock(cluster):
             pass
         running = lock.holder(cluster)
     finally:
@@ -78,7 +78,7 @@ def test_a_killed_command_leaves_no_lock_and_the_next_one_records_it(
     process.send_signal(signal.SIGKILL)
     process.wait()
     assert lock.holder(cluster) is None
-    with lock.alone(cluster):
+    with lock.cluster_lock(cluster):
         pass
     assert [(entry.command, entry.outcome) for entry in audit.entries(cluster, 10)] == [
         ("cluster up --cluster test", "killed"),
@@ -98,7 +98,7 @@ def test_a_killed_command_leaves_no_lock_and_the_next_one_records_it(
 def test_records_outcome_and_exit_code(
     cluster: Cluster, error: BaseException, outcome: str, code: int
 ) -> None:
-    with pytest.raises(type(error)), lock.alone(cluster):
+    with pytest.raises(type(error)), lock.cluster_lock(cluster):
         raise error
     (entry,) = audit.entries(cluster, 10)
     assert (entry.outcome, entry.code, entry.pid) == (outcome, code, os.getpid())
@@ -106,16 +106,16 @@ def test_records_outcome_and_exit_code(
 
 
 def test_records_changed_hosts_and_release(cluster: Cluster) -> None:
-    with lock.alone(cluster):
-        lock.note(hosts=["h2"])
-        lock.note(hosts=["h1", "h2"], release="abc")
+    with lock.cluster_lock(cluster):
+        lock.add_to_audit(hosts=["h2"])
+        lock.add_to_audit(hosts=["h1", "h2"], release="abc")
     (entry,) = audit.entries(cluster, 10)
     assert (entry.hosts, entry.release) == (["h1", "h2"], "abc")
-    lock.note(hosts=["h3"])  # ignored without the lock
+    lock.add_to_audit(hosts=["h3"])  # ignored without the lock
 
 
 def test_nested_locks_write_one_entry(cluster: Cluster) -> None:
-    with lock.alone(cluster), lock.alone(cluster):
+    with lock.cluster_lock(cluster), lock.cluster_lock(cluster):
         pass
     assert len(audit.entries(cluster, 10)) == 1
 
@@ -125,9 +125,9 @@ def test_moving_messages_is_recorded_while_another_command_has_the_lock(
 ) -> None:
     process = holder(inventory.root)
     try:
-        with pytest.raises(InterruptedByUserError), lock.recorded(cluster):
+        with pytest.raises(InterruptedByUserError), lock.audited(cluster):
             raise InterruptedByUserError("interrupted")
-        with lock.recorded(cluster), pytest.raises(PreflightError), lock.alone(cluster):
+        with lock.audited(cluster), pytest.raises(PreflightError), lock.cluster_lock(cluster):
             pass  # auditing does not take the lock
     finally:
         process.kill()
@@ -141,7 +141,7 @@ def test_audit_log_is_outside_the_state_directory(cluster: Cluster) -> None:
 
 def test_returns_the_last_entries_and_skips_a_truncated_line(cluster: Cluster) -> None:
     for _ in range(3):
-        with lock.alone(cluster):
+        with lock.cluster_lock(cluster):
             pass
     with audit.path(cluster).open("a") as file:
         file.write('{"since": "20')
@@ -166,7 +166,7 @@ def test_a_secret_in_the_arguments_is_not_recorded(arguments: list[str], shown: 
 
 
 def test_a_line_is_plain_json(cluster: Cluster) -> None:
-    with lock.alone(cluster):
+    with lock.cluster_lock(cluster):
         pass
     line = json.loads(audit.path(cluster).read_text())
     assert line["who"] == audit.person()

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.pki import (
-    AUTHORITY_LIFETIME,
+    CA_LIFETIME,
     CERTIFICATE_LIFETIME,
     RENEW_BEFORE,
     Identity,
@@ -164,7 +164,7 @@ def test_ca_lasts_ten_years_and_signs_only_host_certificates(directory: Path) ->
     basic = ca.extensions.get_extension_for_class(x509.BasicConstraints)
     usage = ca.extensions.get_extension_for_class(x509.KeyUsage).value
     key = ca.public_key()
-    assert ca.not_valid_after_utc == NOW + AUTHORITY_LIFETIME
+    assert ca.not_valid_after_utc == NOW + CA_LIFETIME
     assert (basic.critical, basic.value.ca, basic.value.path_length) == (True, True, 0)
     assert (usage.key_cert_sign, usage.digital_signature) == (True, False)
     assert isinstance(key, ec.EllipticCurvePublicKey)
@@ -263,7 +263,7 @@ def test_a_certificate_is_issued_again_when_less_than_60_days_are_left(
 
 
 def test_certificates_are_capped_at_the_ca_expiry_and_not_reissued(directory: Path) -> None:
-    end = certificate_end = NOW + AUTHORITY_LIFETIME
+    end = certificate_end = NOW + CA_LIFETIME
     ensure(directory, IDENTITIES, now=NOW)
     last = ensure(directory, IDENTITIES, now=end - 30 * DAY)
     assert last.expires() == dict.fromkeys(IDENTITIES, certificate_end)
@@ -272,7 +272,7 @@ def test_certificates_are_capped_at_the_ca_expiry_and_not_reissued(directory: Pa
 
 def test_expired_ca_is_reported_and_can_be_rotated(directory: Path) -> None:
     ensure(directory, IDENTITIES, now=NOW)
-    later = NOW + AUTHORITY_LIFETIME + DAY
+    later = NOW + CA_LIFETIME + DAY
     with pytest.raises(PreflightError, match=r"expired on \d{4}-\d\d-\d\d") as caught:
         ensure(directory, IDENTITIES, now=later)
     assert "make cluster-rotate" in caught.value.next_step
