@@ -25,7 +25,7 @@ from labcluster import FIGURES
 
 from clusterkit.runtime._config import counters
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 
 pytestmark = pytest.mark.long
 SETTINGS: dict[str, Any] = {
@@ -159,7 +159,7 @@ def stopped(cluster: LocalCluster, server: prometheus.Server, service: str, seen
 
 def result_store(cluster: LocalCluster) -> Any:
     """Return a client of the result store that may do everything."""
-    return backend.client(ClusterFile.load(cluster.home / "operator.json"), patience=PATIENCE)
+    return store_client(ClusterFile.load(cluster.home / "operator.json"), retry_for=PATIENCE)
 
 
 def problems(alert: str, server: prometheus.Server, folder: Path, span: dict[str, float]) -> str:

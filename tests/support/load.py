@@ -17,7 +17,7 @@ from harness import PATIENCE, ROOT, LocalCluster
 
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 
 SOURCE = ROOT / "tests" / "apps" / "ledger"
 
@@ -89,7 +89,7 @@ class Load:
         Only new ones are fetched: tests ask often, and a long load leaves tens of thousands.
         """
         file = ClusterFile.load(self._cluster.model.state_dir / "operator.json")
-        with backend.client(file, patience=PATIENCE) as store:
+        with store_client(file, retry_for=PATIENCE) as store:
             lines = store.lrange(f"clusterkit:executions:{self.run}", len(self._known), -1)
         self._known += [Execution(*json.loads(line)) for line in lines]
         return self._known

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 import celery
 from celery import current_app, uuid
 
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._publish.frames import Maker
 from clusterkit.runtime._publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime._publish.producer import AMQP
@@ -188,7 +189,7 @@ def submit_many(  # noqa: PLR0913
         NotAllowedError: This producer may not send to the queue.
         amqp.exceptions.ChannelError: The broker closed the channel, for example for a missing exchange.
     """
-    app = app or getattr(task, "app", None) or current_app._get_current_object()  # noqa: SLF001
+    app = app or getattr(task, "app", None) or internals.unwrap_proxy(current_app)
     if "progress" in options:
         warnings.warn("submit_many: progress= is deprecated, use on_progress=", DeprecationWarning, 2)
         on_progress = options.pop("progress") or on_progress

@@ -25,6 +25,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime import configure
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._config.cluster_file import (
     CONFIG_VARIABLE,
     DEFAULT_CLUSTER,
@@ -34,6 +35,7 @@ from clusterkit.runtime._config.cluster_file import (
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import join
 from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import describe_store, ping_store
 from clusterkit.runtime.errors import (
     IN_CHECKOUT,
     BadInputError,
@@ -197,11 +199,10 @@ def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection
 
 def _check_result_store(file: ClusterFile, timeout: float) -> None:
     try:
-        backend.ping(file, timeout)
+        ping_store(file, timeout)
     except redis.exceptions.RedisError as error:
         raise ClusterUnreachableError(
-            f"the result store of cluster {file.cluster!r} at {backend.describe(file)}"
-            f" did not answer: {error}",
+            f"the result store of cluster {file.cluster!r} at {describe_store(file)} did not answer: {error}",
             next_step=_status_advice(file.cluster),
         ) from error
 
@@ -323,7 +324,7 @@ def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> boo
         seen.add(id(one))
         if isinstance(one, ResultSet):
             waiting += one.results
-        elif (one._cache or {}).get("result") is error:  # noqa: SLF001
+        elif internals.cached_value(one) is error:
             return True
         waiting.append(getattr(one, "parent", None))
     return False

@@ -25,6 +25,7 @@ from celery import Celery, current_app
 
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin import calls
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._publish.dispatch import Chunk, Dispatcher
 from clusterkit.runtime._store import backend
 from clusterkit.runtime.errors import BadInputError
@@ -482,7 +483,7 @@ class ClusterExecutor(Executor):
 
 
 def _connected(app: Celery | None) -> Celery:
-    found: Celery = app or current_app._get_current_object()  # noqa: SLF001
+    found: Celery = app or internals.unwrap_proxy(current_app)
     if isinstance(found.backend, backend.Backend):
         return found
     if app is None:

@@ -23,7 +23,7 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state import secrets as secret_store
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.node_name import logical
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -220,7 +220,7 @@ def _control_queues(queues: list[Answer]) -> list[str]:
 
 def _ask_store(cluster: Cluster) -> dict[str, Any]:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
-    store = backend.client(file, patience=backend.PATIENCE, timeout=_STORE_TIMEOUT, decode_responses=True)
+    store = store_client(file, retry_for=RETRY_TIMEOUT, timeout=_STORE_TIMEOUT, decode_responses=True)
     try:
         with store:
             return {

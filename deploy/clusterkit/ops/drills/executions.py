@@ -10,7 +10,7 @@ from celery.backends.base import decompress_payload
 
 from clusterkit.runtime._builtin import drill
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -56,7 +56,7 @@ class Store:
     """The result store, as the operator reads it."""
 
     def __init__(self, operator_file: Path, drill_id: str) -> None:
-        self._client = backend.client(ClusterFile.load(operator_file), patience=_PATIENCE)
+        self._client = store_client(ClusterFile.load(operator_file), retry_for=_PATIENCE)
         self._drill = drill_id
         self._notes: list[dict[str, Any]] = []
 

@@ -34,7 +34,7 @@ from clusterkit.ops.state import secrets as secret_store
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.vault import ENCRYPTED, write_private
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -347,8 +347,8 @@ class _Store:
     def __init__(self, cluster: Cluster) -> None:
         self._name = cluster.name
         file = ClusterFile.load(cluster.state_dir / "operator.json")
-        self._client = backend.client(
-            file, patience=backend.PATIENCE, timeout=_STORE_TIMEOUT, decode_responses=True
+        self._client = store_client(
+            file, retry_for=RETRY_TIMEOUT, timeout=_STORE_TIMEOUT, decode_responses=True
         )
 
     def __enter__(self) -> Redis:

@@ -23,8 +23,8 @@ from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.schedule_keys import LOCK
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
-from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import revokes
+from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_addresses, store_client
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
@@ -98,7 +98,7 @@ def check(old: Cluster, new: Cluster, *, schedule_only: bool = False, force: boo
 
 
 def _stores(cluster: Cluster) -> set[tuple[str, int]]:
-    return {(place.host, place.port) for place in results.places(_file(cluster))}
+    return {(place.host, place.port) for place in store_addresses(_file(cluster))}
 
 
 def _file(cluster: Cluster) -> ClusterFile:
@@ -159,7 +159,7 @@ def _of_the_store(old: Cluster, new: Cluster) -> Iterator[str]:
 @contextlib.contextmanager
 def _both_stores(old: Cluster, new: Cluster, *, decode: bool = False) -> Iterator[tuple[Any, Any]]:
     source, target = (
-        results.client(_file(one), patience=results.PATIENCE, decode_responses=decode) for one in (old, new)
+        store_client(_file(one), retry_for=RETRY_TIMEOUT, decode_responses=decode) for one in (old, new)
     )
     try:
         with source, target:

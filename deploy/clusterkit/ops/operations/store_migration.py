@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.backends.base import KeyValueStoreBackend
 
 from clusterkit.runtime._store import rejections, revokes, settled
-from clusterkit.runtime._store.backend import NotConfirmedError
+from clusterkit.runtime._store.connection import NotConfirmedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -28,7 +28,8 @@ from clusterkit.ops.queues.transport import (
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, DEATHS, identity
-from clusterkit.runtime._store import backend, rejections, settled
+from clusterkit.runtime._store import rejections, settled
+from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -86,7 +87,7 @@ def letters(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tu
 
 def _with_reasons(cluster: Cluster, found: Iterator[Letter], warn: Report) -> Iterator[Letter]:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
-    store = backend.client(file, patience=0, timeout=_STORE_TIMEOUT)
+    store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
     answers = True
     try:
         while batch := list(islice(found, _BATCH)):
@@ -244,7 +245,7 @@ class _Callers:
 
     def __init__(self, cluster: Cluster, report: Report) -> None:
         file = ClusterFile.load(cluster.state_dir / "operator.json")
-        self._store = backend.client(file, patience=0, timeout=_STORE_TIMEOUT)
+        self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
         self._report = report
         self._answers = True
 

@@ -20,7 +20,7 @@ from clusterkit.runtime import client, configure
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._setup import join
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def status_of(cluster: Cluster, query_hosts: Callable[[], Hosts] | None = None) 
     apps.hold(app, clusterkit_publish_deadline=status.DEADLINE)  # a control command is published, too
     with (
         monitor(cluster) as broker,
-        contextlib.closing(backend.client(file, patience=0, timeout=_STORE_TIMEOUT)) as store,
+        contextlib.closing(store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)) as store,
     ):
         return status.collect(cluster, app, broker, store, query_hosts or partial(_hosts, cluster, TIMEOUT))
 
@@ -124,7 +124,7 @@ def store_master(cluster: Cluster) -> str:
     if not cluster.sentinel:
         return cluster.group("results")[0]
     file = ClusterFile.load(cluster.state_dir / "operator.json")
-    with contextlib.closing(backend.client(file, patience=backend.PATIENCE)) as store:
+    with contextlib.closing(store_client(file, retry_for=RETRY_TIMEOUT)) as store:
         return status.master_of(cluster, store)
 
 

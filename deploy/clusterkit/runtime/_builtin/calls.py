@@ -177,7 +177,7 @@ def register(app: Celery) -> None:
         else:
             outcome = _run(app, function, calls, stop=stop, flat=flat, common=common)
         outcome["by"] = f"{request.hostname}/{os.getpid()}"
-        backend.tell(request, _encoded(outcome), channel)
+        backend.publish_result(request, _encoded(outcome), channel)
 
 
 def _run(  # noqa: PLR0913

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from celery.exceptions import Reject
 
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import NotConfirmedError, RetryPolicy, store_client
 
 if TYPE_CHECKING:
     import celery
@@ -63,9 +63,9 @@ class Notes:
         """
         cluster = self._app.conf.clusterkit_cluster_file
         if self._client is None:
-            self._client = backend.client(cluster, patience=None)
+            self._client = store_client(cluster, retry_for=None)
         confirmed = safely and bool(cluster.result_master)
-        backend.Patience(None).call_with_retry(
+        RetryPolicy(None).call_with_retry(
             lambda: self._append(key(drill), json.dumps(note), confirmed=confirmed), lambda *_: None
         )
 
@@ -78,7 +78,7 @@ class Notes:
                 commands.wait(1, _CONFIRM_TIMEOUT)
             answers = commands.execute()
         if confirmed and not answers[-1]:
-            raise backend.NotConfirmedError("no replica of the result store has the note of an execution")
+            raise NotConfirmedError("no replica of the result store has the note of an execution")
 
 
 def register(app: Celery) -> None:

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.app.task import Context
 
+from clusterkit.runtime._compat import internals
+
 if TYPE_CHECKING:
     import celery
     from celery import Celery
@@ -25,4 +27,4 @@ def register(app: Celery) -> None:
     def errbacks(task: celery.Task, request: dict[str, Any], error: dict[str, Any]) -> None:
         """Call the ``errbacks`` of ``request``, whose task ended with ``error``."""
         backend = task.backend
-        backend._call_task_errbacks(Context(request), backend.exception_to_python(error), None)  # noqa: SLF001
+        internals.call_errbacks(backend, Context(request), backend.exception_to_python(error))

@@ -13,7 +13,7 @@ from celery import Celery
 from celery.app.defaults import DEFAULTS
 
 from clusterkit.runtime._compat import apps
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -47,7 +47,7 @@ def _results(cluster: ClusterFile) -> dict[str, Any]:
             "ssl_ca_certs": cluster.ca_file,
         }
     if cluster.result_master:
-        login = backend.places(cluster)[0]
+        login = store_addresses(cluster)[0]
         settings["result_backend_transport_options"] = {
             "master_name": cluster.result_master,
             "sentinel_kwargs": {

@@ -67,7 +67,7 @@ def ignore_environment(app: Celery) -> None:
 
 def assigned(app: Celery) -> dict[str, Any]:
     """Return the settings that were assigned to ``app.conf``, without loading the app's configuration."""
-    return dict(app.conf.changes if app.configured else app._preconf)  # noqa: SLF001 - no public way is lazy
+    return dict(app.conf.changes if app.configured else app._preconf)  # no public way is lazy
 
 
 def renew_tasks(app: Celery, settings: Container[str]) -> None:
@@ -75,7 +75,7 @@ def renew_tasks(app: Celery, settings: Container[str]) -> None:
 
     When Celery makes a task, it copies settings into the task's class, where that says nothing itself.
     """
-    for task in app._tasks.values():  # noqa: SLF001 - `tasks` would have Celery make all others now
+    for task in app._tasks.values():  # `tasks` would have Celery make all others now
         kind = type(task)
         # What the class said as it was written comes before.
         copied = set(itertools.dropwhile(lambda name: name != "__bound__", vars(kind)))

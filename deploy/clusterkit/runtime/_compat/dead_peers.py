@@ -35,7 +35,7 @@ _lost: dict[str, float] = {}
 
 def patch_dead_connections() -> None:
     """Change py-amqp so in this process; a second time changes nothing."""
-    SSLTransport._shutdown_transport = _say_goodbye  # noqa: SLF001 - there is no other way in
+    SSLTransport._shutdown_transport = _say_goodbye  # there is no other way in
     for owner, name, change in (
         (_AbstractTransport, "read_frame", _noticing),
         (_AbstractTransport, "write", _noticing),
@@ -95,7 +95,7 @@ def _remembering(collect: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(collect)
     def call(connection: Any) -> None:
-        address = getattr(connection._transport, "clusterkit_address", None)  # noqa: SLF001 - None once it has ended
+        address = getattr(connection._transport, "clusterkit_address", None)  # None once it has ended
         if address and not connection.is_closing:
             _lost[address] = time.monotonic()
         collect(connection)

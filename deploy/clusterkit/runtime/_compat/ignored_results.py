@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _REPLACED: Final = "Replaced by new task"
 _handle_ignore = TraceInfo.handle_ignore
 _freeze = Signature.freeze
-_apply_tasks = group._apply_tasks  # noqa: SLF001 - the one place that has a group's options and its results
+_apply_tasks = group._apply_tasks  # the one place that has a group's options and its results
 
 
 def patch_ignore_exception() -> None:
@@ -33,7 +33,7 @@ def patch_ignore_exception() -> None:
 def patch_ignored_results() -> None:
     """Mark the results of ``ignore_result`` tasks in a canvas as ignored, so that no caller waits."""
     Signature.freeze = _frozen
-    group._apply_tasks = _applied  # noqa: SLF001
+    group._apply_tasks = _applied
 
 
 def _handle(info: TraceInfo, task: Any, request: Any, **options: Any) -> None:
@@ -43,7 +43,7 @@ def _handle(info: TraceInfo, task: Any, request: Any, **options: Any) -> None:
     error = RuntimeError(f"{task.name} raised Ignore, so it has no result")
     if request.chord:
         task.backend.on_chord_part_return(request, states.FAILURE, error)
-    task.backend._fail_chain(request.chain, error)  # noqa: SLF001 - what Celery does for a task that failed
+    task.backend._fail_chain(request.chain, error)  # what Celery does for a task that failed
 
 
 def _frozen(signature: Signature, *args: Any, **options: Any) -> AsyncResult:

@@ -9,8 +9,7 @@ import socket
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from celery import signals
-from celery._state import get_current_task
+from celery import current_task, signals
 
 from clusterkit.runtime._config.node_name import logical
 
@@ -66,7 +65,7 @@ class JsonLines(logging.Formatter):
 
 def _task(record: logging.LogRecord) -> dict[str, str | None]:
     """Return which task an entry is about: the one that runs here, or the one that Celery tells of."""
-    task = get_current_task()
+    task = current_task
     if task and task.request.id:
         return {"task": task.name, "task_id": task.request.id, "root_id": task.request.root_id}
     told = record.args if isinstance(record.args, dict) and record.name.startswith("celery") else {}

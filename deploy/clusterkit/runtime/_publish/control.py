@@ -155,7 +155,7 @@ class Control(celery.app.control.Control):
         backend = self.app.backend
         if not isinstance(backend, Backend):
             return False
-        backend.note(names, longest_delay)
+        backend.record_revokes(names, longest_delay)
         return True
 
     def _longest_delay(self) -> int:

@@ -24,6 +24,7 @@ from celery.utils.log import get_logger
 from kombu.utils import json as kombu_json
 
 from clusterkit.runtime._builtin import calls
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._publish.frames import Maker
 from clusterkit.runtime._publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError, RefusedError
@@ -233,7 +234,7 @@ class Dispatcher:
         if self._listener is not None:
             if self._listener.connection.can_read(timeout=0):
                 return
-            sockets.append(self._listener.connection._sock)  # noqa: SLF001 - redis-py has no other way
+            sockets.append(internals.redis_socket(self._listener.connection))
         if self._pipeline is not None and self._pipeline.socket is not None:
             sockets.append(self._pipeline.socket)
         # Not select(), which takes no descriptor above 1023.
@@ -337,7 +338,7 @@ class Dispatcher:
     def _listen(self) -> None:
         if self._listener is not None or time.monotonic() < self._listen_at:
             return
-        store: Any = self._backend.hasty_client
+        store: Any = self._backend.fail_fast_client
         listener = store.pubsub(ignore_subscribe_messages=True)
         try:
             listener.subscribe(self._channel)
@@ -439,7 +440,7 @@ class Dispatcher:
         # Producers have rights to each kind of key, and to no command with both.
         for keys in filter(None, (received, claims)):
             with contextlib.suppress(*_STORE_ERRORS):
-                self._backend.hasty_client.delete(*keys)
+                self._backend.fail_fast_client.delete(*keys)
 
 
 def _understood(data: bytes) -> dict[str, Any]:

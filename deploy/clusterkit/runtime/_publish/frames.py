@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import celery
 import celery.local
-import kombu
 from amqp.serialization import dumps as amqp_dumps
 from celery import signals, uuid
 from celery.app.routes import MapRoute
@@ -24,6 +23,8 @@ from kombu.serialization import dumps
 from kombu.transport.pyamqp import Channel
 from kombu.utils.functional import maybe_evaluate
 
+from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat.publishing import BaseProducer
 from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._publish import argsrepr
 from clusterkit.runtime._publish.pipeline import Message, target
@@ -33,6 +34,7 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    import kombu
     from celery import Celery
 
 #: Seconds a message serves as pattern, so much may its copies be off: one with a time in it (ETA, expiry),
@@ -61,7 +63,7 @@ class Captured:
             number,
             self.content.properties["correlation_id"],
             self.target,
-            self.content._serialize_properties(),  # noqa: SLF001 - py-amqp's own sender calls it
+            internals.encode_properties(self.content),
             _bytes(self.content.body),
             self.priority,
         )
@@ -72,7 +74,7 @@ class Captured:
         return self.content.properties.get("priority") or 0
 
 
-class CapturingProducer(kombu.Producer):
+class CapturingProducer(BaseProducer):
     """A producer that keeps messages instead of sending them."""
 
     #: Has the kit's result backend not subscribe to a result before somebody waits for it.
@@ -90,7 +92,7 @@ class CapturingProducer(kombu.Producer):
         self._what = (body, options.get("serializer") or "json", options.get("compression"))
         super().publish(body, *args, **options)
 
-    def _publish(  # noqa: PLR0913, PLR0917 - kombu's signature
+    def send(  # noqa: PLR0913, PLR0917 - kombu's signature
         self,
         body: Any,
         priority: int,
@@ -105,6 +107,7 @@ class CapturingProducer(kombu.Producer):
         declare: list[Any],
         *_: Any,
     ) -> None:
+        """Append a serialized message to ``captured``."""
         content = Channel.prepare_message(
             None, body, priority, content_type, content_encoding, headers, properties
         )
@@ -161,7 +164,7 @@ class Maker:
                 next_step="call the task, or turn it off",
             )
         if isinstance(task, celery.local.Proxy):  # of @app.task or @shared_task; the latter is in every app
-            task = app.tasks.get(task.name) or task._get_current_object()  # noqa: SLF001
+            task = app.tasks.get(task.name) or internals.unwrap_proxy(task)
         self._app = app
         self._task = task
         self._options = dict(options)
@@ -231,7 +234,7 @@ def _alike(app: Celery, task: celery.Task | str) -> bool:
     return (
         kind.apply_async is celery.Task.apply_async
         and kind.shadow_name is celery.Task.shadow_name
-        and getattr(task, "_dump_pydantic_arguments", None) is None
+        and not internals.converts_arguments(task)
     )
 
 
@@ -248,7 +251,7 @@ class _Pattern:
         self._text_sizes = app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize
         self._levels = app.conf.task_repr_maxlevels
         self._id: bytes = content.properties["correlation_id"].encode()
-        whole = content._serialize_properties()  # noqa: SLF001 - py-amqp's own sender calls it
+        whole = internals.encode_properties(content)
         table = amqp_dumps("F", [headers])
         self._before, self._after = whole.split(table)
         marks = {"argsrepr": uuid(), "kwargsrepr": uuid()}

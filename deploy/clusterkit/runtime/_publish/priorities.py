@@ -6,8 +6,7 @@ import functools
 import warnings
 from typing import Any
 
-from amqp import Message, spec
-
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime._config.queues import DELAY
 
@@ -30,11 +29,9 @@ def fitted(priority: int | None, connection: Any, routing_key: str) -> int | Non
 
 def without(head: bytes) -> bytes:
     """Return a message's properties and headers, as they are sent, without its priority."""
-    message = Message()
-    message._load_properties(spec.Basic.CLASS_ID, head, 0)  # noqa: SLF001 - py-amqp's own reader calls it
+    message = internals.decode_properties(head)
     del message.properties["priority"]
-    plain: bytes = message._serialize_properties()  # noqa: SLF001 - py-amqp's own sender calls it
-    return plain
+    return internals.encode_properties(message)
 
 
 @functools.cache

@@ -12,20 +12,18 @@ from __future__ import annotations
 
 import functools
 import math
-import os
 import time
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 import celery.app.amqp
-import kombu
-import kombu.pools
 from amqp.exceptions import AccessRefused, MessageNacked
 from celery.app.routes import MapRoute
 from kombu.exceptions import EncodeError
 
 from clusterkit.runtime._compat import delays
 from clusterkit.runtime._compat.prefetch import TaskConsumer
+from clusterkit.runtime._compat.publishing import BaseAMQP, BaseProducer
 from clusterkit.runtime._config import hidden_arguments, publish_ids, size_limits
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, tracing
@@ -34,8 +32,6 @@ from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from celery import Celery
 
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
@@ -53,7 +49,7 @@ _LONGEST_WAIT: Final = 86_400.0
 other_pool: Final[ContextVar[Any]] = ContextVar("other_pool", default=None)
 
 
-class Producer(kombu.Producer):
+class Producer(BaseProducer):
     """A kombu producer with a deadline in seconds for each publish; None waits for ever."""
 
     def __init__(self, *args: Any, deadline: float | None = None, **kwargs: Any) -> None:
@@ -105,7 +101,7 @@ class Producer(kombu.Producer):
                 ) from problem
             time.sleep(RETRY_INTERVAL)
 
-    def _publish(  # noqa: PLR0913, PLR0917 - kombu's signature
+    def send(  # noqa: PLR0913, PLR0917 - kombu's signature
         self,
         body: Any,
         priority: int | None,
@@ -116,9 +112,10 @@ class Producer(kombu.Producer):
         routing_key: str,
         *args: Any,
     ) -> Any:
+        """Check the size of a serialized message, adapt its priority to the broker, and send it."""
         size_limits.check(body, headers.get("task"))
         priority = priorities.fitted(priority, self.connection.connection, routing_key)
-        return super()._publish(
+        return super().send(
             body, priority, content_type, content_encoding, headers, properties, routing_key, *args
         )
 
@@ -153,17 +150,10 @@ class CapturableAMQP(celery.app.amqp.AMQP):
         return other_pool.get() or super().producer_pool
 
 
-class AMQP(CapturableAMQP):
+class AMQP(CapturableAMQP, BaseAMQP):
     """Celery's message sender with the kit's producer, and its consumer with the kit's."""
 
     Consumer = TaskConsumer
-    _rtable: Any
-    _producer_pool: Any
-
-    def __init__(self, app: Celery) -> None:
-        super().__init__(app)
-        # kombu 5.7 notices only forks of multiprocessing, and a web server such as gunicorn forks by itself.
-        os.register_at_fork(after_in_child=self._leave_to_parent)
 
     @property
     def Producer(self) -> Callable[..., Producer]:  # noqa: N802 - Celery's name; beat makes its own with it
@@ -173,20 +163,7 @@ class AMQP(CapturableAMQP):
     @property
     def producer_pool(self) -> Any:
         """The app's own pool of producers: with kombu's, all apps of a broker had the first's deadline."""
-        other = other_pool.get()
-        if other is not None:
-            return other
-        if self._producer_pool is None:
-            limit = self.app.pool.limit
-            connections = kombu.pools.connections[self.app.connection_for_write()]
-            self._producer_pool = kombu.pools.ProducerPool(connections, limit=limit, Producer=self.Producer)
-        return self._producer_pool
-
-    def _leave_to_parent(self) -> None:
-        """Forget connections of the process that this one was forked from, which goes on with them."""
-        self._producer_pool = self.app._pool = None  # noqa: SLF001 - as Celery does after other forks
-        for pools in (kombu.pools.connections, kombu.pools.producers):
-            pools.clear()
+        return other_pool.get() or self.own_producer_pool()
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
         """Return what finds a task's queue."""
@@ -214,10 +191,10 @@ class AMQP(CapturableAMQP):
         cluster: ClusterFile | None = self.app.conf.get("clusterkit_cluster_file")
         if cluster:
             release = {name: {"queue": queue} for name, queue in cluster.tasks.items() if queue}
-            self._rtable = [*self._rtable, MapRoute(release)]
+            self.append_route(MapRoute(release))
 
-    def _create_task_sender(self) -> Callable[..., Any]:
-        send = super()._create_task_sender()
+    def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
+        """Return Celery's ``send``, extended with default options, publish time and tracing."""
         priority = self.app.conf.task_default_priority
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:

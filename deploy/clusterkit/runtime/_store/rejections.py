@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Pause
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ class Notes:
 
     def _connected(self) -> redis.Redis:
         if self._store is None:
-            self._store = backend.client(self._cluster, patience=0, timeout=_TIMEOUT)
+            self._store = store_client(self._cluster, retry_for=0, timeout=_TIMEOUT)
         return self._store
 
 

@@ -1,8 +1,4 @@
-"""What the result store knows of tasks that must not run, or shall end: a sorted set of notes.
-
-A note is the id of a task, or one of its stamps, with the time at which it was revoked. With a prefix it says
-something else of the same task.
-"""
+"""Revoked and aborted tasks in the result store: a sorted set of task ids and stamps, scored by time."""
 
 from __future__ import annotations
 
@@ -18,17 +14,16 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 KEY: Final = "clusterkit:revoked"
-#: Seconds for which a note is kept: 12 days.
+#: Seconds for which an entry is kept: 12 days.
 KEPT: Final = 2**20
-#: Notes that are written or read in one go: the store serves others in between.
-PART: Final = 1_000
-#: Before the id of a task that ran when it was revoked, and before that of one that shall end itself.
+#: Entries per command. The store serves other clients between commands.
+BATCH: Final = 1_000
+#: Prefixes for a task that was running when it was revoked, and for an aborted task.
 RUNS, ABORT = "runs:", "abort:"
-#: Before a note that is kept for longer; its time is that much later.
+#: Prefix for an entry that is kept longer. Its score is that much later.
 _LONG: Final = "long:"
-#: Seconds after which each node has said that it runs a revoked task, if it does: a main process that stands
-#: still for longer is ended.
-_SURE: Final = 60.0
+#: Seconds in which a node reports that it runs a revoked task. The watchdog kills a slower main process.
+_REPORT_WINDOW: Final = 60.0
 
 
 def names_of(task_id: str, headers: Mapping[str, Any] | None) -> list[str]:
@@ -43,46 +38,51 @@ def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
     return list(headers) if isinstance(headers, list) else names_of("", headers)[1:]
 
 
-def notes(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
-    """Return what is to be written about ``names``; ``seconds`` is for how much longer it is kept."""
+def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
+    """Return the members and scores that revoke ``names``, kept ``seconds`` longer than usual."""
     now = time.time()
     return {
-        note: at
+        member: at
         for name in names
-        for note, at in ((name, now), *(((_LONG + name, now + seconds),) if seconds else ()))
+        for member, at in ((name, now), *(((_LONG + name, now + seconds),) if seconds else ()))
     }
 
 
+def add(scores: dict[str, float], store: Any) -> None:
+    """Store the result of `entries`, without shortening the life of an existing entry."""
+    store.zadd(KEY, scores, gt=True)
+
+
 def forget(store: Any) -> None:
-    """Forget the notes whose time has come."""
+    """Delete expired entries."""
     store.zremrangebyscore(KEY, "-inf", time.time() - KEPT)
 
 
 def names(store: Any, cursor: int) -> tuple[int, list[bytes]]:
-    """Return some of the ids and stamps that were revoked, and where to go on; it begins and ends with 0."""
-    cursor, found = store.zscan(KEY, cursor, count=PART)
-    return cursor, [note.removeprefix(_LONG.encode()) for note, _ in found]
+    """Return the next cursor (0 when done) and a page of revoked ids and stamps. Start with cursor 0."""
+    cursor, found = store.zscan(KEY, cursor, count=BATCH)
+    return cursor, [member.removeprefix(_LONG.encode()) for member, _ in found]
 
 
 def has(store: Any, wanted: list[str]) -> bool:
-    """Whether one of the ids and stamps ``wanted`` was revoked."""
+    """Return whether any of the ``wanted`` ids or stamps is revoked."""
     found = store.zmscore(KEY, [prefix + name for name in wanted for prefix in ("", _LONG)])
     return any(at is not None for at in found)
 
 
-def asked(task_id: str) -> list[str]:
-    """Return the notes that ``outcome`` goes by."""
+def members_of(task_id: str) -> list[str]:
+    """Return the members whose scores `outcome` needs."""
     return [prefix + task_id for prefix in ("", _LONG, RUNS, ABORT)]
 
 
 def outcome(task_id: str, status: str, times: list[float | None]) -> dict[str, Any]:
-    """Return what is known of a task that has stored no more than ``status``: nothing, or its new state.
+    """Return the fields that override a task's stored ``status``, given the scores of `members_of`.
 
-    It is revoked when no node runs it: until then its state is the node's to say.
+    A task counts as revoked only if no node runs it. Otherwise that node stores the final state.
     """
-    noted, kept_longer, runs, aborted = times
-    is_sure = noted < time.time() - _SURE if noted is not None else kept_longer is not None
-    if is_sure and runs is None and status in {states.PENDING, states.RETRY}:
+    score, kept_longer, runs, aborted = times
+    is_certain = kept_longer is not None if score is None else score < time.time() - _REPORT_WINDOW
+    if is_certain and runs is None and status in {states.PENDING, states.RETRY}:
         error = TaskRevokedError("revoked")
         return {
             "task_id": task_id,

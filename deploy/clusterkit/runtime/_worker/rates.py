@@ -30,6 +30,7 @@ from kombu.exceptions import OperationalError
 from kombu.transport.native_delayed_delivery import MAX_LEVEL, calculate_routing_key, level_name
 
 from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 
 if TYPE_CHECKING:
     import logging
@@ -171,7 +172,7 @@ class Limiter:
         """Return the limit of ``task``, with nothing begun yet."""
         cluster = self._consumer.app.conf.get("clusterkit_cluster_file")
         if cluster and getattr(task, "rate_limit_per_cluster", False):
-            store = backend.client(cluster, patience=0, timeout=_TIMEOUT)
+            store = store_client(cluster, retry_for=0, timeout=_TIMEOUT)
             return ClusterRate(per_second, self._held, name=task.name, store=store)
         return Rate(per_second, self._held)
 

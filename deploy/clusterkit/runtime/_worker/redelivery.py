@@ -15,6 +15,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Pause
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ class Requeues:
 
     def __init__(self, app: Celery) -> None:
         cluster = app.conf.get("clusterkit_cluster_file")
-        self._store = cluster and backend.client(cluster, patience=0, timeout=_TIMEOUT)
+        self._store = cluster and store_client(cluster, retry_for=0, timeout=_TIMEOUT)
         self._pause = Pause()
 
     def record(self, requests: Sequence[Any]) -> None:
@@ -64,7 +65,7 @@ def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
     if not earlier or not isinstance(app.backend, backend.Backend):
         return
     try:
-        with app.backend.hasty_client.pipeline(transaction=False) as commands:
+        with app.backend.fail_fast_client.pipeline(transaction=False) as commands:
             commands.lrange(_key(request), 0, -1)
             commands.delete(_key(request))
             recorded, _ = commands.execute()

@@ -14,7 +14,7 @@ from celery.utils.log import get_logger
 from clusterkit.runtime._config import counters as counts
 from clusterkit.runtime._config.counters import Report, counters
 from clusterkit.runtime._config.node_name import logical, pool_of
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Pause
 from clusterkit.runtime._worker.workload import slots
@@ -67,7 +67,7 @@ class Reporter:
         self._told = now
         try:
             if self._store is None:
-                self._store = backend.client(self._cluster, patience=0, timeout=_TIMEOUT)
+                self._store = store_client(self._cluster, retry_for=0, timeout=_TIMEOUT)
             alive = counts.write(self._store, self._consumer.hostname, self._report(ended=ended))
             name = logical(self._consumer.hostname).partition("@")[0]
             self.peers = {node for node in map(logical, alive) if node.partition("@")[0] == name}

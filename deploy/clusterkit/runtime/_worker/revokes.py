@@ -125,7 +125,7 @@ def learn(app: Celery, consumer: Any) -> None:
 def _learn_more(app: Celery, consumer: Any, since: object, cursor: int) -> None:
     if since not in _doubts:  # the connection was lost again, and another round has begun
         return
-    store, pause = app.backend.hasty_client, _BREAK
+    store, pause = app.backend.fail_fast_client, _BREAK
     try:
         if not cursor:
             revokes.forget(store)
@@ -181,7 +181,7 @@ def _revoke(
     backend = state.app.backend
     if isinstance(backend, results.Backend):
         # A program without the kit has noted nothing. Of what may run here nobody shall say that it does not.
-        backend.note([*(() if noted else names), *(revokes.RUNS + request.id for request in here)])
+        backend.record_revokes([*(() if noted else names), *(revokes.RUNS + request.id for request in here)])
     for request in here:
         request.is_revoked = True
     worker_state.revoked.update(names[-worker_state.revoked.maxlen :])

@@ -11,7 +11,7 @@ import time
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.outbox.database import MESSAGES, run
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def count(using: Any) -> Backlog:
 
 def tell(cluster: ClusterFile, using: Any, ended: threading.Event) -> None:
     """Keep the result store informed of what waits in the outbox of ``using``, until ``ended``."""
-    store = backend.client(cluster, patience=0)
+    store = store_client(cluster, retry_for=0)
     while not ended.is_set():
         try:
             store.set(KEY, json.dumps(asdict(count(using))), ex=KEPT)

@@ -15,7 +15,7 @@ from django.utils import timezone
 from django_celery_beat.schedulers import DatabaseScheduler as Unlocked
 from redbeat.schedulers import ensure_conf
 
-from clusterkit.runtime._compat import registry
+from clusterkit.runtime._compat import beat, registry
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, ClockCheck
 
 if TYPE_CHECKING:
@@ -28,7 +28,6 @@ class DatabaseScheduler(Unlocked):
     """Of several schedulers the one with the lock sends tasks. Redbeat asks for the lock when beat starts."""
 
     lock: Any = None
-    _heap: Any
 
     def __init__(self, app: Celery, **options: Any) -> None:
         ensure_conf(app)
@@ -46,9 +45,8 @@ class DatabaseScheduler(Unlocked):
         now = datetime.now(UTC)
         set_back = now < self._clock_check.last
         if self._clock_check.is_due(now) and (self._reset_future_times(now) or set_back):
-            self._heap = None
-        if self._heap is None:  # the first time: another one may have been active for days meanwhile
-            self._initial_read = True
+            beat.invalidate_heap(self)
+        beat.reload_if_no_heap(self)  # another scheduler may have been active for days
         self.lock.extend(int(self.lock_timeout))
         seconds: float = super().tick(*arguments, **options)
         return seconds

@@ -29,7 +29,7 @@ from kombu.utils import json as kombu_json
 
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._builtin.errbacks import ERRBACKS
-from clusterkit.runtime._compat import registry
+from clusterkit.runtime._compat import internals, registry
 from clusterkit.runtime._config import counters, publish_ids, x_death
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._store import backend as results
@@ -178,7 +178,7 @@ def _parts(payload: Any) -> tuple[Any, Any, dict[str, Any]]:
 class Backend(results.Backend):
     """The kit's result backend, for a process without the app's code."""
 
-    def _call_task_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
+    def call_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
         """Have a worker call the errbacks of ``request``, in the queue that its task was in."""
         del traceback
         fields = {name: getattr(request, name, None) for name in _OF_ERRBACKS}
@@ -190,19 +190,21 @@ class Backend(results.Backend):
             root_id=request.root_id or request.id,
         )
 
-    def _get_result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
+    def result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
         """Mark every result that is stored here, those of a chord and a chain, too: for a replay."""
-        return {**super()._get_result_meta(*args, **options), settled.MARK: _place.times}
+        return {**super().result_meta(*args, **options), settled.MARK: _place.times}
 
     def end(self, notice: Notice, error: Exception) -> bool:
         """Store how the task of ``notice`` ended, and tell it; False if it had ended, or was replayed."""
         request, state = notice.request, notice.state
-        meta = self._get_result_meta(self.encode_result(error, state), state, None, request)
+        meta = self.result_meta(self.encode_result(error, state), state, None, request)
         value = self.encode({**meta, "task_id": request.id})
         if not settled.end(self.client, notice.death, value, self.expires):
             return False
         # Once more, in the same words: what is told shall be safe with a replica, as any result.
-        self.ensure(self._set, (self.get_key_for_task(request.id), value, None, channel_of(request)))
+        self.ensure(
+            self.write_and_publish, (self.get_key_for_task(request.id), value, None, channel_of(request))
+        )
         return True
 
 
@@ -259,9 +261,9 @@ class Teller:
         elif (request.ignore_result and request.task != CALL) or backend.end(notice, error):
             if request.chord:
                 backend.on_chord_part_return(request, notice.state, error)
-            backend._fail_chain(request.chain, error, state=notice.state)  # noqa: SLF001 - as mark_as_failure does
+            internals.fail_chain(backend, request.chain, error, state=notice.state)
             if request.errbacks:
-                backend._call_task_errbacks(request, error, None)  # noqa: SLF001
+                internals.call_errbacks(backend, request, error)
             self._send_event(notice, error)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
         settled.settle(backend.client, notice.death)

@@ -30,7 +30,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime._config.counters import EXPECTED
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.services.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -159,7 +159,7 @@ def main() -> None:
     options = json.loads(Path(sys.argv[1]).read_text(encoding="utf-8"))
     logging.basicConfig(format="[%(asctime)s: %(levelname)s] %(message)s", stream=sys.stderr)
     cluster = ClusterFile.load(os.environ[CONFIG_VARIABLE])
-    store = backend.client(cluster, patience=0, timeout=_ANSWER)
+    store = store_client(cluster, retry_for=0, timeout=_ANSWER)
     certificates = Certificates(store)
     if cluster.ca_file:
         threading.Thread(target=certificates.run, args=(cluster.ca_file,), daemon=True).start()

@@ -21,6 +21,7 @@ from redbeat.schedulers import get_redis
 from redbeat.schedules import rrule
 
 from clusterkit.runtime._compat import registry
+from clusterkit.runtime._compat.beat import EntryClock
 from clusterkit.runtime._compat.crontabs import BEGIN
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
 
@@ -64,7 +65,7 @@ def last_run_in_future(store: Any, now: datetime) -> list[str]:
     return found
 
 
-class Entry(RedBeatSchedulerEntry):
+class Entry(EntryClock, RedBeatSchedulerEntry):
     """An entry of the schedule. Its times are in UTC."""
 
     @classmethod
@@ -91,8 +92,6 @@ class Entry(RedBeatSchedulerEntry):
         """Return the present time."""
         now: datetime = maybe_make_aware(super().default_now())
         return now.astimezone(UTC)
-
-    _default_now = default_now
 
     @property
     def due_at(self) -> datetime | None:

@@ -12,7 +12,7 @@ from celery.exceptions import Reject
 from kombu.utils.imports import symbol_by_name
 
 from clusterkit.runtime import configure
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import store_client
 
 app = configure(Celery("promises"))
 #: What `grow` keeps.
@@ -44,7 +44,7 @@ class UnprintableError(BaseException):
 
 def note(task: celery.Task) -> None:
     """Append the process to the list of the task's runs."""
-    with backend.client(app.conf.clusterkit_cluster_file, patience=30) as store:
+    with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
         store.rpush(f"clusterkit:executions:{task.request.id}", os.getpid())
 
 
@@ -111,7 +111,7 @@ app.task(name="promises.app.ignored", ignore_result=True)(echo.run)
 def note_time(of: str) -> None:
     """Note when this began, among the runs ``of`` a test."""
     began = time.time()
-    with backend.client(app.conf.clusterkit_cluster_file, patience=30) as store:
+    with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
         store.rpush(f"clusterkit:executions:{of}", str(began))
 
 
@@ -133,7 +133,7 @@ def sleep_once(task: celery.Task, seconds: float) -> str:
 def hold(task: celery.Task, gate: str) -> str:
     """Wait until a test has opened the gate."""
     note(task)
-    with backend.client(app.conf.clusterkit_cluster_file, patience=30) as store:
+    with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
         while not store.exists(f"clusterkit:executions:{gate}"):
             time.sleep(0.2)
     return "ended"

@@ -29,7 +29,7 @@ STEPS: Final = {
     "pool": ("batches.py", "greenlets.py", "slots.py", "asynpool.py", "pool.py"),
     "tracer": ("fast_trace_task",),
     "task": ("benchwork/kit.py",),
-    "result": ("results.py", "backends/base.py"),
+    "result": ("_store/backend.py", "_store/chords.py", "backends/base.py"),
     "events": ("dispatcher.py", "events.py", "send_event"),
     "log": ("tasklog.py", "logging/__init__.py"),
     "acks": ("acks.py",),

@@ -14,7 +14,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._store.backend import places
+from clusterkit.runtime._store.connection import store_addresses
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -101,7 +101,7 @@ def test_newer_settings_are_written_where_older_kits_ignore_them(name: str, tmp_
         "cluster role broker_url result_url queues default_queue celery_app ca_file broker_name"
         " result_master result_expires stock tasks"
     )
-    assert places(replace(file, result_url=written["result_url"])) == places(file)
+    assert store_addresses(replace(file, result_url=written["result_url"])) == store_addresses(file)
     assert ClusterFile.load(tmp_path / "cluster.json") == file
 
 

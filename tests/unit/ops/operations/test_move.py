@@ -18,7 +18,7 @@ from clusterkit.ops.state import secrets
 from clusterkit.runtime._config import counters
 from clusterkit.runtime._config.schedule_keys import LOCK, STATICS
 from clusterkit.runtime._store import revokes
-from clusterkit.runtime._store.backend import NotConfirmedError
+from clusterkit.runtime._store.connection import NotConfirmedError
 from tests.unit.ops.conftest import Inventory
 
 RESULT, CHORD = "celery-task-meta-1", "celery-taskset-meta-1"

@@ -14,7 +14,7 @@ from ports import free_ports
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import metrics
-from clusterkit.runtime._store.backend import NotNowError
+from clusterkit.runtime._store.connection import TransientReplyError
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def test_promtool_accepts_the_exported_configuration(inventory: Inventory, tmp_p
 def test_full_result_store_does_not_fail_a_deployment() -> None:
     class Full:
         def set(self, *_: object) -> None:
-            raise NotNowError("command not allowed when used memory > 'maxmemory'.")
+            raise TransientReplyError("command not allowed when used memory > 'maxmemory'.")
 
     store: Any = Full()
     metrics.expect(loader.load("local", ROOT), store)

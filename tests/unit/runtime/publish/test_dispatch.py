@@ -30,7 +30,7 @@ class Store:
     def __init__(self, app: Celery) -> None:
         self.exception_to_python = Backend(app).exception_to_python
         self.deleted: list[set[Any]] = []
-        self.hasty_client = SimpleNamespace(
+        self.fail_fast_client = SimpleNamespace(
             pubsub=self.away, delete=lambda *keys: self.deleted.append(set(keys))
         )
 

@@ -36,11 +36,19 @@ from resultstore import (
 from sqlalchemy import MetaData, StaticPool, create_engine
 
 from clusterkit.ops.state import pki
+from clusterkit.runtime._compat import result_consumer
 from clusterkit.runtime._config import counters as counts
 from clusterkit.runtime._config import schedule_keys
 from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime._store import backend as results
-from clusterkit.runtime._store import revokes, settled
+from clusterkit.runtime._store import chords, connection, revokes, settled
+from clusterkit.runtime._store.connection import (
+    Address,
+    RetryPolicy,
+    StoreLoginError,
+    ping_store,
+    store_client,
+)
 from clusterkit.runtime._worker.rates import ClusterRate
 from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError
 from clusterkit.runtime.outbox import backlog
@@ -65,7 +73,7 @@ def cluster(tmp_path: Path) -> Iterator[Store]:
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let nobody wait for long."""
-    monkeypatch.setattr(results, "PATIENCE", 1.0)
+    monkeypatch.setattr(connection, "RETRY_TIMEOUT", 1.0)
 
 
 # What needs no server.
@@ -82,14 +90,14 @@ def test_no_setting_has_the_password() -> None:
 
 
 def test_a_password_with_signs_is_read_from_its_url() -> None:
-    place = results.Place.parse("rediss://worker:a%2Fb%40c@10.0.0.1:6379/2")
+    place = Address.parse("rediss://worker:a%2Fb%40c@10.0.0.1:6379/2")
     assert (place.username, place.password, place.port, place.database) == ("worker", "a/b@c", 6379, 2)
 
 
 def test_patience_ends_after_its_time_with_the_last_error() -> None:
     begin = time.monotonic()
     with pytest.raises(redis.exceptions.ConnectionError, match="away"):
-        results.Patience(0.7).call_with_retry(raising(redis.exceptions.ConnectionError("away")), ignore)
+        RetryPolicy(0.7).call_with_retry(raising(redis.exceptions.ConnectionError("away")), ignore)
     assert 0.5 <= time.monotonic() - begin < 60
 
 
@@ -102,7 +110,7 @@ def test_without_an_end_patience_goes_on_until_it_works(monkeypatch: pytest.Monk
             raise errors.pop()
         return "done"
 
-    assert results.Patience(None).call_with_retry(do, ignore) == "done"
+    assert RetryPolicy(None).call_with_retry(do, ignore) == "done"
 
 
 @pytest.mark.parametrize(
@@ -117,7 +125,7 @@ def test_what_waiting_does_not_help_fails_at_once(error: Exception) -> None:
         raise error
 
     with pytest.raises(type(error)):
-        results.Patience(20).call_with_retry(do, ignore)
+        RetryPolicy(20).call_with_retry(do, ignore)
     assert tried == [1]
 
 
@@ -129,12 +137,12 @@ def test_submitting_does_not_wait_for_the_store_and_waiting_ends_with_a_reason(
         results.attach(app, cluster_file(result_url="redis://producer:x@127.0.0.1:1/0"))
         return app.send_task("add", (1, 2))
 
-    monkeypatch.setattr(results, "PATIENCE", 60.0)
+    monkeypatch.setattr(connection, "RETRY_TIMEOUT", 60.0)
     begin = time.monotonic()
     submit()
     assert time.monotonic() - begin < 60
-    monkeypatch.setattr(results, "PATIENCE", 1.0)
-    with pytest.raises(redis.exceptions.ConnectionError, match="has not answered"):
+    monkeypatch.setattr(connection, "RETRY_TIMEOUT", 1.0)
+    with pytest.raises(redis.exceptions.ConnectionError, match="has been unreachable"):
         submit().get(timeout=60)
 
 
@@ -277,7 +285,7 @@ def test_a_delayed_write_does_not_replace_a_success(store: Store) -> None:
     ids=str,
 )
 def test_a_permanent_error_reply_is_not_retried(store: Store, command: tuple[Any, ...]) -> None:
-    client = results.client(store.file("operator"), patience=0)  # a retry would raise a ConnectionError
+    client = store_client(store.file("operator"), retry_for=0)  # a retry would raise a ConnectionError
     client.set("a-string", "text")
     with pytest.raises(redis.exceptions.ResponseError):
         run(client, *command)
@@ -289,7 +297,7 @@ def test_a_permanent_error_reply_is_not_retried(store: Store, command: tuple[Any
 def test_the_revoke_lookup_retries_an_unknown_error_reply(store: Store) -> None:
     """BUSY: an operator's script occupies the server until SCRIPT KILL, or for two minutes."""
     backend, admin = store.app("worker").backend, store.admin(ADDRESSES[0])
-    backend.note(["revoked-while-busy"])
+    backend.record_revokes(["revoked-while-busy"])
     admin.config_set("lua-time-limit", 10)
     script = "local stop = redis.call('TIME')[1] + 120 while redis.call('TIME')[1] + 0 < stop do end"
 
@@ -302,7 +310,7 @@ def test_the_revoke_lookup_retries_an_unknown_error_reply(store: Store) -> None:
     with ThreadPoolExecutor(1) as thread, pytest.MonkeyPatch.context() as patch:
         thread.submit(admin.eval, script, 0)
         wait_until("the server is busy", is_busy)
-        patch.setattr(results, "watchdog", SimpleNamespace(beat=lambda: is_busy() and admin.script_kill()))
+        patch.setattr(connection, "watchdog", SimpleNamespace(beat=lambda: is_busy() and admin.script_kill()))
         try:
             assert revokes.has(backend.client, ["revoked-while-busy"])
         finally:
@@ -491,14 +499,14 @@ def test_what_was_revoked_is_known_until_its_time_has_passed(
 ) -> None:
     revoker, worker = store.app("revoker").backend, store.app("worker").backend.client
     ids = [f"task-{number}" for number in range(2_500)]
-    revoker.note(ids)
-    revoker.note(["delayed"], 3_600)
+    revoker.record_revokes(ids)
+    revoker.record_revokes(["delayed"], 3_600)
     monkeypatch.setattr(revokes, "KEPT", 0)
     revokes.forget(worker)
     assert revokes.has(worker, ["another", "delayed"])
     assert not revokes.has(worker, ["another", "task-1"])
     monkeypatch.undo()
-    revoker.note(ids)
+    revoker.record_revokes(ids)
     cursor, found = revokes.names(worker, 0)
     while cursor:
         cursor, more = revokes.names(worker, cursor)
@@ -512,16 +520,16 @@ def test_who_waits_for_a_revoked_task_is_told_when_no_node_runs_it(
     producer, worker = store.app("producer"), store.app("worker").backend
     runs, started, waits = (AsyncResult(name, app=producer) for name in ("runs", "started", "waits"))
     worker.store_result("started", {}, "STARTED")
-    store.app("revoker").backend.note([runs.id, started.id, waits.id])
-    worker.note([revokes.RUNS + runs.id])
+    store.app("revoker").backend.record_revokes([runs.id, started.id, waits.id])
+    worker.record_revokes([revokes.RUNS + runs.id])
     assert [one.state for one in (runs, started, waits)] == ["PENDING", "STARTED", "PENDING"]
-    monkeypatch.setattr(results, "_LOOK_INTERVAL", 0.1)
+    monkeypatch.setattr(result_consumer, "_POLL_INTERVAL", 0.1)
     told: list[Any] = []
     waiting = threading.Thread(
         target=lambda: told.append(waits.get(timeout=300, propagate=False)), daemon=True
     )
     waiting.start()
-    monkeypatch.setattr(revokes, "_SURE", -60.0)  # a node that runs it would have said so by now
+    monkeypatch.setattr(revokes, "_REPORT_WINDOW", -60.0)  # a node that runs it would have said so by now
     waiting.join(timeout=300)
     assert (waits.state, [type(one) for one in told]) == ("REVOKED", [TaskRevokedError])
     assert [one.state for one in (runs, started)] == ["PENDING", "STARTED"]
@@ -555,7 +563,7 @@ def test_a_certificate_from_one_of_the_systems_cas_is_refused(
     pem.write_text(system.hosts["h1"].certificate + system.hosts["h1"].key)
     tls = ["--tls-port", str(port), "--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no"]
     url = f"redis://127.0.0.1:{port}/0"
-    trusting = results.client(cluster_file(result_url=url, ca_file=str(system.ca_path)), patience=0)
+    trusting = store_client(cluster_file(result_url=url, ca_file=str(system.ca_path)), retry_for=0)
     file = cluster_file(result_url=url, ca_file=str(own.ca_path), result_master=master)
     log = tmp_path / "log"
     command = [program(), "--bind", "127.0.0.1", "--port", "0", "--logfile", str(log), *map(str, tls)]
@@ -563,7 +571,7 @@ def test_a_certificate_from_one_of_the_systems_cas_is_refused(
         try:
             wait_until("the server answers", trusting.ping)
             with pytest.raises(redis.exceptions.ConnectionError):
-                results.client(file, patience=0).ping()
+                store_client(file, retry_for=0).ping()
             wait_until("the client has refused the CA", lambda: "alert unknown ca" in log.read_text())
         finally:
             server.kill()
@@ -575,9 +583,9 @@ def test_without_a_login_nothing_works(store: Store) -> None:
 
 
 def test_ping_tells_a_wrong_password_at_once(store: Store) -> None:
-    results.ping(store.file("producer"), timeout=60)
-    with pytest.raises(results.StoreLoginError, match="password of producer 'web'") as refused:
-        results.ping(store.file("producer-web", password="wrong"), timeout=60)
+    ping_store(store.file("producer"), timeout=60)
+    with pytest.raises(StoreLoginError, match="password of producer 'web'") as refused:
+        ping_store(store.file("producer-web", password="wrong"), timeout=60)
     assert "make producer-export NAME=web" in refused.value.next_step
 
 
@@ -651,7 +659,7 @@ def test_a_master_without_replicas_stores_nothing(cluster: Store, impatient: Non
             cluster.processes[address].kill()
     backend = cluster.app("producer").backend
     with pytest.raises(redis.exceptions.ConnectionError, match=r"NOREPLICAS|no replica"):
-        backend.ensure(backend._set_chord_key, ("celery-taskset-meta-x.s", 3))
+        backend.ensure(backend.write_chord_key, ("celery-taskset-meta-x.s", 3))
 
 
 def test_the_last_part_of_a_chord_calls_back_although_the_first_answer_was_lost(cluster: Store) -> None:
@@ -659,8 +667,8 @@ def test_the_last_part_of_a_chord_calls_back_although_the_first_answer_was_lost(
     backend.set_chord_size("chord", 1)
     keys = [backend.get_key_for_group("chord", end) for end in (".j", ".t", ".s", ".d", "", ".c")]
     arguments = ["task", "[1, 2, 3]", 1, 0, 60, 60, 60, "the-token"]
-    lost = backend._count_chord_part(keys, arguments)
-    again = backend._count_chord_part(keys, arguments)
+    lost = backend.count_chord_part(keys, arguments)
+    again = backend.count_chord_part(keys, arguments)
     assert (lost[0], lost[3]) == (again[0], again[3]) == (1, 1)
 
 
@@ -672,11 +680,11 @@ def test_a_part_that_comes_again_calls_back_only_if_the_first_was_lost_before_it
     backend.set_chord_size(first, 1)
     keys = [backend.get_key_for_group(first, end) for end in (".j", ".t", ".s", ".d", "", ".c")]
     arguments = ["task", "[1, 2, 3]", 1, 0, 600, 600, 600]
-    assert backend._count_chord_part(keys, [*arguments, "first"])[3] == 1
+    assert backend.count_chord_part(keys, [*arguments, "first"])[3] == 1
     meanwhile = {
         "is lost": lambda: backend.client.delete(keys[5]),  # as when its claim expires
         "calls back": lambda: backend._chord_cleanup_script([keys[5], *keys[:4]], ["first", 600]),
         "fails the chord": lambda: backend.client.delete(keys[2]),
     }
-    monkeypatch.setattr(results, "watchdog", SimpleNamespace(beat=meanwhile[first]))
-    assert backend._count_chord_part(keys, [*arguments, "second"])[3] == calls_back
+    monkeypatch.setattr(chords, "watchdog", SimpleNamespace(beat=meanwhile[first]))
+    assert backend.count_chord_part(keys, [*arguments, "second"])[3] == calls_back

@@ -1,0 +1,25 @@
+"""Mixins for the private attributes of Celery's and django-celery-beat's schedulers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class EntryClock:
+    """Mixin for a schedule entry: RedBeat's private clock calls the public ``default_now``."""
+
+    default_now: Any
+
+    def _default_now(self) -> Any:
+        return self.default_now()
+
+
+def invalidate_heap(scheduler: Any) -> None:
+    """Make ``scheduler`` recompute all due times at its next tick."""
+    scheduler._heap = None
+
+
+def reload_if_no_heap(scheduler: Any) -> None:
+    """Make django-celery-beat's ``scheduler`` reread its database if it has no due times yet."""
+    if scheduler._heap is None:
+        scheduler._initial_read = True

@@ -1,0 +1,62 @@
+"""Base classes that expose the private publishing hooks of kombu and Celery under public names."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any
+
+import celery.app.amqp
+import kombu
+import kombu.pools
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from celery import Celery
+
+
+class BaseProducer(kombu.Producer):
+    """A producer whose subclasses can override `send`."""
+
+    def _publish(self, *args: Any) -> Any:
+        return self.send(*args)
+
+    def send(self, *args: Any) -> Any:
+        """Send a serialized message. Takes the positional arguments of kombu's ``Producer._publish``."""
+        return super()._publish(*args)
+
+
+class BaseAMQP(celery.app.amqp.AMQP):
+    """``app.amqp`` with a producer pool per app and process, and a hook around each task message."""
+
+    _rtable: Any
+    _producer_pool: Any
+
+    def __init__(self, app: Celery) -> None:
+        super().__init__(app)
+        # kombu 5.7 detects only the forks of multiprocessing, but servers such as gunicorn call os.fork().
+        os.register_at_fork(after_in_child=self._forget_connections)
+
+    def own_producer_pool(self) -> Any:
+        """Return a pool of this app's ``Producer``. kombu's pool is shared by all apps of a broker."""
+        if self._producer_pool is None:
+            limit = self.app.pool.limit
+            connections = kombu.pools.connections[self.app.connection_for_write()]
+            self._producer_pool = kombu.pools.ProducerPool(connections, limit=limit, Producer=self.Producer)
+        return self._producer_pool
+
+    def append_route(self, route: Any) -> None:
+        """Add a route with lower precedence than ``task_routes``."""
+        self._rtable = [*self._rtable, route]
+
+    def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
+        """Return the function to use as ``send_task_message``, given Celery's."""
+        return send
+
+    def _create_task_sender(self) -> Callable[..., Any]:
+        return self.wrap_task_sender(super()._create_task_sender())
+
+    def _forget_connections(self) -> None:
+        self._producer_pool = self.app._pool = None  # not closed: the parent process still uses them
+        for pools in (kombu.pools.connections, kombu.pools.producers):
+            pools.clear()

@@ -1,0 +1,93 @@
+"""Chord accounting that survives a failover, a lost worker process, nesting and repeated application."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import states
+from celery.app.task import Context
+from celery.backends.redis import CHORD_PART_RETURN_LUA
+from celery.canvas import chord, group, maybe_signature
+
+from clusterkit.runtime._compat.internals import Chain
+from clusterkit.runtime._store.connection import RETRY_INTERVAL
+from clusterkit.runtime._store.replication import ReplicatedBackend
+from clusterkit.runtime._util.watchdog import watchdog
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+#: The suffixes that Celery adds to a group's key for the chord's counters.
+_COUNTER_SUFFIXES: Final = (".j", ".t", ".s", ".d", ".c")
+
+
+def _final_tasks(signature: Any) -> Iterator[Any]:
+    """Yield the last tasks of ``signature``, which are the ones that an enclosing chord counts."""
+    if isinstance(signature, group):
+        for task in signature.tasks:
+            yield from _final_tasks(maybe_signature(task))
+    elif isinstance(signature, Chain):
+        yield from _final_tasks(maybe_signature(signature.tasks[-1]))
+    elif isinstance(signature, chord):
+        yield from _final_tasks(signature.body)
+    else:
+        yield signature
+
+
+class ChordBackend(ReplicatedBackend):
+    """The part of the result backend that counts the header tasks of chords."""
+
+    def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
+        """Reset the chord's counters, because a frozen chord has the same ids each time it is applied.
+
+        Celery resets them only before it sends the last header task, and so misses faster tasks. After a
+        failure it does not reset them, so the next run fails with the old error.
+
+        Also remove the error callbacks of an enclosing chord, which Celery copies to this one. They would run
+        twice, because `chord_error_from_stack` fails the enclosing chord too.
+        """
+        for part in _final_tasks(body):
+            outer = maybe_signature(part.options.get("chord"))
+            if outer and (callbacks := part.options.get("link_error")):
+                others = [one for end in _final_tasks(outer) for one in end.options.get("link_error") or ()]
+                part.options["link_error"] = [one for one in callbacks if one not in others]
+        group_id = header_result_args[0]
+        self.client.delete(*(self.get_key_for_group(group_id, kind) for kind in _COUNTER_SUFFIXES))
+        super().apply_chord(header_result_args, body, **options)
+
+    def chord_error_from_stack(self, callback: Any, exc: Exception | None = None) -> Any:
+        """Fail a chord. Unlike Celery, also count the failure in the chord that encloses it."""
+        try:
+            return super().chord_error_from_stack(callback, exc)
+        finally:
+            for part in _final_tasks(callback):
+                request = Context(part.options)
+                request.id, request.group = request.get("task_id"), request.get("group_id")
+                if request.chord:
+                    self.on_chord_part_return(request, states.FAILURE, exc)
+
+    def write_chord_key(self, key: Any, value: Any) -> None:
+        """Store a chord's size or its header's results."""
+        self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
+
+    def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
+        """Count a finished header task. The last item returned is 1 if the caller must send the body.
+
+        Celery's script lets one caller claim the body. If the master dies before replying, the retry finds
+        the caller's own claim, which still counts. A redelivered task that finds another process's claim
+        waits until that process has sent the body or the claim has expired: after 6 s, or 21 s once
+        publishing has started (Celery 5.7's defaults).
+        """
+
+        def count(pipe: Any) -> None:
+            # EVAL, not EVALSHA: a new master does not have the script yet.
+            pipe.eval(CHORD_PART_RETURN_LUA, len(keys), *keys, *args)
+
+        while True:
+            ready, more, size, claimed = self.ensure(self.replicated, (count,))
+            complete = size and ready == int(size) + int(more or 0)
+            if not complete or claimed or self.client.get(keys[5]) == str(args[7]).encode():
+                return [ready, more, size, int(bool(complete))]
+            watchdog.beat()  # this may be a worker's main process
+            time.sleep(RETRY_INTERVAL)

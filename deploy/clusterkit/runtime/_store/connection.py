@@ -1,0 +1,273 @@
+"""Clients of the result store, which is either one server or a master that Sentinel elects.
+
+Every command goes to the current master, and is retried until it succeeds or the caller's time is up.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote, urlsplit
+
+import redis.exceptions
+from celery.utils.log import get_logger
+from redis.backoff import ConstantBackoff
+from redis.connection import Connection, ConnectionPool
+from redis.retry import Retry
+from redis.sentinel import Sentinel, SentinelConnectionPool
+
+from clusterkit.runtime._compat.redis_client import (
+    CONNECTION_ERRORS,
+    MasterConnection,
+    MasterSSLConnection,
+    TLSConnection,
+    short_message,
+)
+from clusterkit.runtime._util.watchdog import watchdog
+from clusterkit.runtime.errors import NotAllowedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from clusterkit.runtime._config.cluster_file import ClusterFile
+
+logger = get_logger(__name__)
+
+#: Seconds for which producers retry a command. A failover takes about 10 s; a single server has to
+#: restart. Workers and schedulers retry forever.
+RETRY_TIMEOUT: Final = 30.0
+#: The following are also in seconds.
+RETRY_INTERVAL: Final = 0.5
+_LOG_INTERVAL = 10.0
+_CONNECT_TIMEOUT, _REPLY_TIMEOUT = 3.0, 5.0
+_SENTINEL_TIMEOUT = 1.5  # short, because there are other Sentinels to try
+#: The server's default `maxclients`, so in effect no limit.
+_MAX_CONNECTIONS = 10_000
+#: Probe an idle connection after 5 s, and drop it after 15 s. Units: s, s, probes, ms.
+_KEEPALIVE: Final[dict[int, int]] = {
+    getattr(socket, name): value
+    for name, value in {
+        "TCP_KEEPIDLE": 5,
+        "TCP_KEEPINTVL": 3,
+        "TCP_KEEPCNT": 3,
+        "TCP_USER_TIMEOUT": 15_000,
+    }.items()
+    if hasattr(socket, name)
+}
+#: Error replies that a retry cannot fix, because the command itself is wrong; redis-py removes the prefix
+#: ERR. Every other reply is retried: MISCONF, OOM, READONLY, NOREPLICAS, BUSY and so on.
+_PERMANENT: Final = re.compile(
+    "WRONGTYPE|unknown (sub)?command|wrong number of arguments|syntax error|value is not|invalid expire time"
+    "|Protocol error|string exceeds maximum|DB index is out of range|No such master"
+    "|Error compiling script|user_script:|ACL failure in script|The user executing the script",
+    re.IGNORECASE,
+)
+#: redis-py puts this between a pipeline's command, which may contain any text, and the error reply.
+_IN_PIPELINE: Final = " of pipeline caused error: "
+
+
+class TransientReplyError(redis.exceptions.ConnectionError):
+    """An error reply that may be temporary: the disk or memory is full, or the server is a replica."""
+
+
+class StoreRefusedError(NotAllowedError, redis.exceptions.NoPermissionError):
+    """The result store's ACL denies a command to this process's user."""
+
+
+class StoreLoginError(NotAllowedError, redis.exceptions.AuthenticationError):
+    """The result store rejected this process's password."""
+
+
+class NotConfirmedError(redis.exceptions.ConnectionError):
+    """No replica confirmed a write, so a failover could lose it."""
+
+
+@dataclass(frozen=True)
+class Address:
+    """The address and credentials of a server or a Sentinel."""
+
+    host: str
+    port: int
+    username: str
+    password: str
+    database: int
+
+    @classmethod
+    def parse(cls, url: str) -> Address:
+        """Parse a ``redis://`` or ``sentinel://`` URL."""
+        parts = urlsplit(url)
+        return cls(
+            host=parts.hostname or "localhost",
+            port=parts.port or 6379,
+            username=unquote(parts.username or ""),
+            password=unquote(parts.password or ""),
+            database=int(parts.path.strip("/") or 0),
+        )
+
+
+def store_addresses(cluster: ClusterFile) -> list[Address]:
+    """Return the addresses of the result store's server, or of its Sentinels."""
+    return [Address.parse(url) for url in cluster.result_url.split(";")]
+
+
+def describe_store(cluster: ClusterFile) -> str:
+    """Return the result store's hosts and ports for use in messages."""
+    return ", ".join(f"{address.host}:{address.port}" for address in store_addresses(cluster))
+
+
+class RetryPolicy(Retry):
+    """A redis-py retry policy that is limited by ``seconds`` (None: unlimited), not by attempts.
+
+    With ``cluster``, permission errors name the user and the inventory key that grants the permission.
+    """
+
+    def __init__(self, seconds: float | None, cluster: ClusterFile | None = None) -> None:
+        super().__init__(ConstantBackoff(RETRY_INTERVAL), -1, CONNECTION_ERRORS)
+        self.seconds = seconds
+        self.cluster = cluster
+
+    def call_with_retry(
+        self, do: Callable[[], Any], fail: Callable[..., Any], *args: Any, **more: Any
+    ) -> Any:
+        """Call ``do`` until it succeeds, and return its result. After ``seconds``, raise the last error."""
+        start = logged_at = time.monotonic()
+
+        def failed(error: Exception, *count: int) -> None:
+            nonlocal logged_at
+            watchdog.beat()  # this may be a worker's main process
+            fail(error, *count)
+            now = time.monotonic()
+            if self.seconds is not None and (
+                now - start >= self.seconds or isinstance(error, redis.exceptions.AuthenticationError)
+            ):
+                raise error
+            if now - logged_at >= _LOG_INTERVAL:
+                logged_at = now
+                logger.warning("Result store unavailable for %.0f s: %s", now - start, short_message(error))
+
+        return super().call_with_retry(lambda: _translated(do, self.cluster), failed, *args, **more)
+
+
+def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAllowedError:
+    if isinstance(error, redis.exceptions.AuthenticationError):
+        return StoreLoginError(
+            f"the result store rejected the password of {cluster.who}", next_step=cluster.renewal
+        )
+    return StoreRefusedError(
+        f"{cluster.who} may not run this command on the result store: {error}",
+        next_step="in the inventory, a producer needs `results: true` to read results, `forget: true` to"
+        " delete them, and `results: true` or `chords: true` to send chords; then run make cluster-up",
+    )
+
+
+def _translated(do: Callable[[], Any], cluster: ClusterFile | None) -> Any:
+    """Call ``do``. Raise a transient error reply as a connection error, so the retry finds the master."""
+    try:
+        return do()
+    except (redis.exceptions.AuthenticationError, redis.exceptions.NoPermissionError) as error:
+        if cluster is None or isinstance(error, NotAllowedError):  # from a nested command
+            raise
+        raise _refusal(error, cluster) from error
+    except redis.exceptions.NoScriptError:  # redis-py loads the script and calls it again
+        raise
+    except redis.exceptions.ResponseError as error:
+        reply = str(error).rpartition(_IN_PIPELINE)[2]
+        if _PERMANENT.match(reply):
+            raise
+        raise TransientReplyError(reply) from error
+
+
+def store_client(
+    cluster: ClusterFile,
+    *,
+    retry_for: float | None,
+    decode_responses: bool = False,
+    timeout: float | None = None,
+) -> redis.Redis:
+    """Return a client of the cluster's result store. It connects on first use.
+
+    ``retry_for`` is the number of seconds for which a command is retried (None: forever; 0: no retries).
+    ``timeout`` is the socket timeout in seconds.
+    """
+    addresses = store_addresses(cluster)
+    options: dict[str, Any] = {
+        "username": addresses[0].username,
+        "password": addresses[0].password,
+        "socket_connect_timeout": min(timeout or _CONNECT_TIMEOUT, _CONNECT_TIMEOUT),
+        "socket_timeout": timeout or _REPLY_TIMEOUT,
+        "socket_keepalive": True,
+        "socket_keepalive_options": _KEEPALIVE,
+        # With RESP3, redis-py sends commands that the ACLs deny.
+        "protocol": 2,
+    }
+    if hasattr(redis, "DriverInfo"):
+        # Redis 7.0 has no CLIENT SETINFO.
+        options["driver_info"] = None
+    if cluster.ca_file:
+        # Sentinel returns IP addresses; the servers' certificates include them.
+        options |= {"ssl_ca_certs": cluster.ca_file, "ssl_cert_reqs": "required", "ssl_check_hostname": True}
+    pool_options: dict[str, Any] = {
+        # Greenlets share a client, and each of them may be storing a result; redis-py's limit is 100.
+        "max_connections": _MAX_CONNECTIONS,
+        "db": addresses[0].database,
+        "decode_responses": decode_responses,
+        "retry": RetryPolicy(retry_for, cluster),
+    }
+    if cluster.result_master:
+        return redis.Redis(connection_pool=_master_pool(cluster, addresses, options, pool_options))
+    return redis.Redis(
+        connection_pool=ConnectionPool(
+            connection_class=TLSConnection if cluster.ca_file else Connection,
+            host=addresses[0].host,
+            port=addresses[0].port,
+            **options,
+            **pool_options,
+        )
+    )
+
+
+def _master_pool(
+    cluster: ClusterFile, addresses: list[Address], options: dict[str, Any], pool_options: dict[str, Any]
+) -> ConnectionPool:
+    sentinels = Sentinel(  # type: ignore[no-untyped-call]
+        [(address.host, address.port) for address in addresses],
+        sentinel_kwargs={
+            **options,
+            "ssl": bool(cluster.ca_file),
+            "socket_connect_timeout": min(options["socket_connect_timeout"], _SENTINEL_TIMEOUT),
+            "socket_timeout": min(options["socket_timeout"], _SENTINEL_TIMEOUT),
+            "retry": RetryPolicy(0, cluster),
+        },
+    )
+    if cluster.ca_file:
+        for sentinel in sentinels.sentinels:
+            sentinel.connection_pool.connection_class = TLSConnection
+    return SentinelConnectionPool(  # type: ignore[no-untyped-call]
+        cluster.result_master,
+        sentinels,
+        connection_class=MasterSSLConnection if cluster.ca_file else MasterConnection,
+        **options,
+        **pool_options,
+    )
+
+
+def ping_store(cluster: ClusterFile, timeout: float) -> None:
+    """Ping the result store with a ``timeout`` in seconds. With Sentinel, also wait for a failover.
+
+    Raises:
+        redis.exceptions.RedisError: the store is unreachable, or rejected the credentials.
+    """
+    retry_for = max(timeout, RETRY_TIMEOUT) if cluster.result_master else 0
+    store = store_client(cluster, retry_for=retry_for, timeout=timeout)
+    try:
+        store.ping()
+    finally:
+        store.close()
+
+
+def retry_timeout_of(cluster: ClusterFile) -> float | None:
+    """Return the seconds for which the role of ``cluster`` retries a command; None means forever."""
+    return None if cluster.may_wait_for_broker else RETRY_TIMEOUT

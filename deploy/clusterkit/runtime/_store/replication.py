@@ -1,0 +1,75 @@
+"""The part of the result backend that retries writes until a replica has confirmed them."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from clusterkit.runtime._compat.result_backend import BaseBackend
+from clusterkit.runtime._store.connection import (
+    NotConfirmedError,
+    RetryPolicy,
+    retry_timeout_of,
+    store_client,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import redis
+
+    from clusterkit.runtime._config.cluster_file import ClusterFile
+
+#: Milliseconds in which a replica must confirm a write.
+_CONFIRM_TIMEOUT = 2_000
+
+
+class ReplicatedBackend(BaseBackend):
+    """A backend whose ``client`` retries each command for `retry_timeout` seconds."""
+
+    @cached_property
+    def cluster(self) -> ClusterFile:
+        """The cluster file of this process."""
+        cluster: ClusterFile = self.app.conf.clusterkit_cluster_file
+        return cluster
+
+    @cached_property
+    def retry_timeout(self) -> float | None:
+        """The seconds for which a command is retried; None means forever."""
+        return retry_timeout_of(self.cluster)
+
+    @cached_property
+    def fail_fast_client(self) -> redis.Redis:
+        """A client that never retries, for callers that must detect a lost connection at once."""
+        return store_client(self.cluster, retry_for=0)
+
+    def create_client(self) -> redis.Redis:
+        """Return the client that Celery uses as ``client``."""
+        return store_client(self.cluster, retry_for=self.retry_timeout)
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:  # noqa: ARG002 - Celery's signature
+        """Return False: the client has already retried."""
+        return False
+
+    def ensure(self, fun: Callable[..., Any], args: tuple[Any, ...], **_: Any) -> Any:
+        """Return ``fun(*args)``, retrying for up to `retry_timeout` seconds."""
+        return RetryPolicy(self.retry_timeout).call_with_retry(lambda: fun(*args), lambda *_: None)
+
+    def replicated(self, write: Callable[[Any], object]) -> Any:
+        """Run the one command that ``write`` adds to a pipeline, wait for a replica; return the reply."""
+        with self.client.pipeline(transaction=False) as pipe:
+            write(pipe)
+            self.request_confirmation(pipe)
+            replies = pipe.execute()
+        self.check_confirmation(replies)
+        return replies[0]
+
+    def request_confirmation(self, pipe: Any) -> None:
+        """Add a WAIT for one replica to ``pipe``, if the store is replicated."""
+        if self.cluster.result_master:
+            pipe.execute_command("WAIT", 1, _CONFIRM_TIMEOUT)
+
+    def check_confirmation(self, replies: list[Any]) -> None:
+        """Raise `NotConfirmedError` unless the second reply, that of WAIT, counts a replica."""
+        if self.cluster.result_master and not replies[1]:
+            raise NotConfirmedError("no replica of the result store has confirmed a write")
