@@ -54,7 +54,7 @@ class ServedCertificate:
 class Certificates:
     """The certificates that a cluster's servers presented at the time ``now``."""
 
-    ca: datetime | None
+    ca_expiry: datetime | None
     """Expiry of the issuing CA; None if the control machine has no copy of it."""
     served: tuple[ServedCertificate, ...]
     now: datetime
@@ -75,12 +75,10 @@ class Certificates:
 
     def problems(self) -> list[str]:
         """Return a message with the fix for each certificate that is untrusted or expires within 60 days."""
-        ca_expiring = self.ca is not None and self.ca - self.now < RENEW_BEFORE
-        # A certificate cannot outlive its CA, so renewing it alone would not help.
-        command = f"{self.command} AUTHORITY=1" if ca_expiring else self.command
-        found = []
-        if self.ca and ca_expiring:
-            found.append(f"the certificate authority {_describe_expiry(self.ca, self.now)}: {command}")
+        found, command = [], self.command
+        if self.ca_expiry and self.ca_expiry - self.now < RENEW_BEFORE:
+            command += " AUTHORITY=1"  # no certificate outlives its CA, so renewing only those would not help
+            found.append(f"the certificate authority {_describe_expiry(self.ca_expiry, self.now)}: {command}")
         expiring = [one for one in self.served if one.expiry and one.expiry - self.now < RENEW_BEFORE]
         found += [
             f"the certificate of {self._names(same)} {_describe_expiry(expiry, self.now)}: {command}"
@@ -111,8 +109,8 @@ class Certificates:
             hosts = [host for host, expiry in expiries.items() if expiry == first]
             subject = "all hosts" if len(hosts) == len(expiries) else ", ".join(hosts)
             parts.append(f"valid until {_date(first)} ({subject})")
-        if self.ca:
-            parts.append(f"CA valid until {_date(self.ca)}")
+        if self.ca_expiry:
+            parts.append(f"CA valid until {_date(self.ca_expiry)}")
         unreachable = [f"{one.host} {one.server}" for one in self.served if not one.expiry]
         if unreachable:
             parts.append(f"unreachable: {', '.join(unreachable)}")
@@ -121,7 +119,7 @@ class Certificates:
     def to_json(self) -> dict[str, Any]:
         """Return a JSON-serialisable dict. Times are ISO 8601 in UTC; ``days_left`` is rounded down."""
         return {
-            "authority": _expiry_json(self.ca, self.now),
+            "authority": _expiry_json(self.ca_expiry, self.now),
             "hosts": [
                 {
                     "host": one.host,

@@ -35,6 +35,7 @@ _IF_PERSISTENT: Final = "if this lasts more than a minute"
 _MAX_OUTBOX_AGE: Final = 60
 #: Allowed clock offset in seconds; the same as in ansible/playbooks/preflight.yml.
 _CLOCK_TOLERANCE: Final = 30
+_MAX_NAMES: Final = 3
 
 
 @dataclass(frozen=True)
@@ -241,13 +242,18 @@ def of_release(cluster: Cluster) -> list[Problem]:
     if unfinished.how == "rollback":
         resume = cluster.make("cluster-rollback", RELEASE=unfinished.id)
     else:  # a pinned release was built from a source other than the inventory's
-        resume = cluster.make(
-            "cluster-release", **({"APP_SOURCE": unfinished.source} if unfinished.pinned else {})
-        )
+        source = {"APP_SOURCE": unfinished.source} if unfinished.pinned else {}
+        resume = cluster.make("cluster-release", **source)
     advice = f"run `{resume}` to finish it"
     if record.current and record.current.id != unfinished.id:
         advice += f", or `{cluster.make('cluster-rollback', RELEASE=record.current.id)}` to roll back"
     return [Problem(f"release {unfinished.id} did not reach all worker hosts", advice)]
+
+
+def list_names(names: list[str]) -> str:
+    """Join the first three ``names`` for a message, and count the rest."""
+    more = len(names) - _MAX_NAMES
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 def of_store(write_error: str) -> list[Problem]:

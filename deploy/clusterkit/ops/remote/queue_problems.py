@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.remote.problems import Problem, restart, restart_broker, up
+from clusterkit.ops.remote.problems import Problem, list_names, restart, restart_broker, up
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
 from clusterkit.runtime._util.quorum_members import UNKNOWN
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_|celeryev|.*pidbox|" + re.escape(NOTICES))
 #: Seconds to wait for fresh queue statistics; RabbitMQ updates them every 5 s.
 STATS_DELAY: Final = 6.0
-_MAX_NAMES: Final = 3
 
 Declared = dict[str, list[dict[str, Any]]]
 
@@ -95,8 +94,7 @@ def _binding_key(binding: dict[str, Any]) -> tuple[str, ...]:
 
 def _subject(names: Iterable[str]) -> str:
     unique = list(dict.fromkeys(names))
-    more = f" and {len(unique) - _MAX_NAMES} more" if len(unique) > _MAX_NAMES else ""
-    return f"{', '.join(unique[:_MAX_NAMES])}{more} {'is' if len(unique) == 1 else 'are'}"
+    return f"{list_names(unique)} {'is' if len(unique) == 1 else 'are'}"
 
 
 def _task_queues(cluster: Cluster, queues: dict[str, Queue], consumed: Collection[str]) -> list[Problem]:
@@ -231,7 +229,7 @@ def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem,
         own = name in cluster.queues or name == DEAD_LETTERS or INTERNAL_QUEUES.match(name)
         if own or queue.consumers:
             continue
-        messages = queue.ready + queue.unacknowledged + queue.held
+        messages = queue.messages
         what = f"queue {name} is not in the inventory any more and holds {messages or 'no'} messages"
         found.append((Problem(what, _removal_advice(cluster, name)), bool(messages)))
     return found

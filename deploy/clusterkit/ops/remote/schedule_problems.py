@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kombu.utils.encoding import bytes_to_str
 
-from clusterkit.ops.remote.problems import Problem, restart
+from clusterkit.ops.remote.problems import Problem, list_names, restart
 from clusterkit.runtime._compat.crontabs import BEGIN
 from clusterkit.runtime._config.schedule_keys import DUE, LOCK, PREFIX
 from clusterkit.runtime.services.scheduler import last_run_in_future
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 #: Well above the 35 s that a standby scheduler needs to take over.
 _OVERDUE: Final = timedelta(minutes=5)
-_MAX_NAMES: Final = 3
 
 
 def check(cluster: Cluster, store: Any) -> list[Problem]:
@@ -35,17 +34,14 @@ def check(cluster: Cluster, store: Any) -> list[Problem]:
     # Entries with a custom schedule class always have the due time BEGIN.
     late = store.zrangebyscore(DUE, f"({BEGIN.timestamp()}", (now - _OVERDUE).timestamp(), withscores=True)
     if late and not store.exists(LOCK):
-        names = _listed([bytes_to_str(key).removeprefix(PREFIX) for key, _ in late])
+        names = list_names([bytes_to_str(key).removeprefix(PREFIX) for key, _ in late])
         minutes = (now.timestamp() - late[0][1]) / 60
         what = f"the schedule is overdue by {minutes:.0f} min ({names}), and no scheduler is active"
         found.append(Problem(what, restart(cluster, "scheduler")))
     if future := last_run_in_future(store, now):
-        what = f"the schedule has last runs in the future ({_listed(future)}), so these entries are not sent"
+        what = (
+            f"the schedule has last runs in the future ({list_names(future)}), so these entries are not sent"
+        )
         advice = "correct the clocks of the scheduler hosts; the schedule then recovers within a minute"
         found.append(Problem(what, advice))
     return found
-
-
-def _listed(names: list[str]) -> str:
-    more = len(names) - _MAX_NAMES
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -125,33 +125,26 @@ class Pki:
         return {name: host.end for name, host in self.hosts.items()}
 
 
-def ensure(
-    directory: Path,
-    identities: Mapping[str, Identity],
-    *,
-    vault_password_file: Path | None = None,
-    now: datetime | None = None,
-) -> Pki:
+def ensure(directory: Path, identities: Mapping[str, Identity], *, now: datetime | None = None) -> Pki:
     """Return the certificates in ``directory``, issuing those that are missing, expiring or for other names.
 
-    Files get mode 0600 and the directory 0700. With a vault password (default: the file named by
-    ``$ANSIBLE_VAULT_PASSWORD_FILE``) the keys are encrypted. Certificates of hosts not in ``identities`` are
-    deleted, but stay valid until the CA is rotated.
+    Files get mode 0600 and the directory 0700. The keys are encrypted if ``$ANSIBLE_VAULT_PASSWORD_FILE`` is
+    set. Certificates of hosts not in ``identities`` are deleted, but stay valid until the CA is rotated.
 
     Raises:
         PreflightError: the files are damaged or readable by other users, the CA has expired, or the vault
             password is missing or wrong. Nothing was changed.
     """
-    return _change(lambda state, _: state, directory, identities, vault_password_file, now)
+    return _change(lambda state, _: state, directory, identities, now)
 
 
-def stored(directory: Path, *, vault_password_file: Path | None = None) -> Pki:
+def stored(directory: Path) -> Pki:
     """Return the certificates in ``directory`` without renewing any, even if they have expired.
 
     Raises:
         PreflightError: the files are missing, damaged or unprotected, or the vault password is unusable.
     """
-    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT, vault_password_file)
+    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT)
     with store.opened() as file:
         if not file.content:
             raise PreflightError(
@@ -162,21 +155,14 @@ def stored(directory: Path, *, vault_password_file: Path | None = None) -> Pki:
 
 
 def rotate(
-    directory: Path,
-    identities: Mapping[str, Identity],
-    *,
-    ca: bool = False,
-    vault_password_file: Path | None = None,
-    now: datetime | None = None,
+    directory: Path, identities: Mapping[str, Identity], *, ca: bool = False, now: datetime | None = None
 ) -> Pki:
     """Reissue every host's certificate with a new key or, with ``ca``, start a CA rotation.
 
     An unfinished CA rotation is resumed. If the CA has expired, the "trust" step is skipped. Raises the same
     errors as ``ensure``.
     """
-    return _change(
-        _ca_rotated if ca else _certificates_rotated, directory, identities, vault_password_file, now
-    )
+    return _change(_ca_rotated if ca else _certificates_rotated, directory, identities, now)
 
 
 def renew(
@@ -184,7 +170,6 @@ def renew(
     identities: Mapping[str, Identity],
     hosts: Collection[str],
     *,
-    vault_password_file: Path | None = None,
     now: datetime | None = None,
 ) -> Pki:
     """Reissue the certificates of ``hosts`` with new keys. Raises the same errors as ``ensure``."""
@@ -194,16 +179,11 @@ def renew(
             state, hosts={name: existing for name, existing in state.hosts.items() if name not in hosts}
         )
 
-    return _change(without, directory, identities, vault_password_file, now)
+    return _change(without, directory, identities, now)
 
 
 def advance(
-    directory: Path,
-    identities: Mapping[str, Identity],
-    deployed: Pki,
-    *,
-    vault_password_file: Path | None = None,
-    now: datetime | None = None,
+    directory: Path, identities: Mapping[str, Identity], deployed: Pki, *, now: datetime | None = None
 ) -> Pki:
     """Move a CA rotation to its next step, once ``deployed`` has reached every host.
 
@@ -214,7 +194,7 @@ def advance(
     def next_step(state: _State, _: datetime) -> _State:
         return state.next() if (state.step, state.bundle) == (deployed.step, deployed.ca) else state
 
-    return _change(next_step, directory, identities, vault_password_file, now)
+    return _change(next_step, directory, identities, now)
 
 
 @dataclass(frozen=True)
@@ -254,12 +234,11 @@ def _change(
     change: Callable[[_State, datetime], _State],
     directory: Path,
     identities: Mapping[str, Identity],
-    vault_password_file: Path | None,
     now: datetime | None,
 ) -> Pki:
     """Apply ``change`` to the stored state, issue missing certificates and save, atomically under a lock."""
     now = (now or datetime.now(UTC)).replace(microsecond=0)
-    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT, vault_password_file)
+    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT)
     ca_path = directory / _CA_FILE
     with store.opened() as file:
         state = _read(file.content, store) if file.content else _initial_state(store.path, ca_path, now)

@@ -87,19 +87,17 @@ def forget(cluster: Cluster, *users: str) -> None:
         file.save({**file.content, **kept})
 
 
-def ensure(
-    path: Path, vault_password_file: Path | None = None, *, producers: Collection[str] = ()
-) -> Secrets:
+def ensure(path: Path, *, producers: Collection[str] = ()) -> Secrets:
     """Return the secrets in ``path``, generating missing ones, including those of the users ``producers``.
 
     A new file gets mode 0600 and its directory 0700. Existing entries are kept, so a later version can add
-    users. The file is replaced atomically, and concurrent calls return the same secrets. With a vault
-    password (default: the file named by ``$ANSIBLE_VAULT_PASSWORD_FILE``) it is encrypted.
+    users. The file is replaced atomically, and concurrent calls return the same secrets. It is encrypted
+    if ``$ANSIBLE_VAULT_PASSWORD_FILE`` is set.
 
     Raises:
         PreflightError: the file is damaged or readable by other users, or the vault password is unusable.
     """
-    store = SecretFile(path, _DESCRIPTION, _COMMENT, vault_password_file)
+    store = SecretFile(path, _DESCRIPTION, _COMMENT)
     users = {
         "broker": (*ROLES, *producers),
         "results": (*RESULT_ROLES, *producers),

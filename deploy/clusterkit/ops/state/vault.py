@@ -33,16 +33,11 @@ _DIRECTORY_MODE = 0o700
 
 @dataclass(frozen=True)
 class SecretFile:
-    """A YAML file of secrets in a private directory.
-
-    ``description`` names the content in errors, and ``comment`` is the file's header. ``password_file`` is a
-    text file or a script that prints the vault password (default: ``$ANSIBLE_VAULT_PASSWORD_FILE``).
-    """
+    """A private YAML file of secrets. ``description`` names it in errors; ``comment`` is its header."""
 
     path: Path
     description: str
     comment: str = ""
-    password_file: Path | None = None
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[OpenedFile]:
@@ -52,7 +47,7 @@ class SecretFile:
             PreflightError: other users can read the file, it is not a YAML mapping, or the vault password
                 is missing or wrong. The file is unchanged.
         """
-        vault = self._vault()
+        vault = from_environment()
         with _locked(self.path.parent):
             stored = self._stored()
             encrypted = stored is not None and stored.startswith(ENCRYPTED)
@@ -65,9 +60,6 @@ class SecretFile:
             f"cannot read {self.description} from {self.path}: {reason}",
             next_step="restore the file from a backup: the running cluster accepts only the secrets it had",
         )
-
-    def _vault(self) -> Vault | None:
-        return Vault(self.password_file.expanduser()) if self.password_file else from_environment()
 
     def _stored(self) -> bytes | None:
         try:

@@ -511,27 +511,33 @@ def test_concurrent_processes_get_the_same_certificates(directory: Path) -> None
     assert [process.returncode for process in running] == [0, 0]
 
 
-def test_with_a_vault_password_the_keys_are_encrypted(directory: Path, vault_password: Path) -> None:
+def test_with_a_vault_password_the_keys_are_encrypted(
+    directory: Path, vault_password: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plain = ensure(directory, IDENTITIES)
-    encrypted = ensure(directory, IDENTITIES, vault_password_file=vault_password)
+    monkeypatch.setenv(VAULT_VARIABLE, str(vault_password))
+    encrypted = ensure(directory, IDENTITIES)
     assert encrypted == plain
     assert state(directory).read_bytes().startswith(b"$ANSIBLE_VAULT;")
     assert encrypted.ca_path.read_text() == plain.ca
-    trust = rotate(directory, IDENTITIES, ca=True, vault_password_file=vault_password)
-    issue = advance(directory, IDENTITIES, trust, vault_password_file=vault_password)
+    trust = rotate(directory, IDENTITIES, ca=True)
+    issue = advance(directory, IDENTITIES, trust)
     assert issue.step == "issue"
     assert state(directory).read_bytes().startswith(b"$ANSIBLE_VAULT;")
 
 
 def test_encrypted_keys_are_not_read_nor_replaced_without_the_password(
-    directory: Path, vault_password: Path
+    directory: Path, vault_password: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ensure(directory, IDENTITIES, vault_password_file=vault_password)
+    monkeypatch.setenv(VAULT_VARIABLE, str(vault_password))
+    ensure(directory, IDENTITIES)
+    monkeypatch.delenv(VAULT_VARIABLE)
     before = state(directory).read_bytes()
     with pytest.raises(PreflightError, match="is encrypted") as caught:
         rotate(directory, IDENTITIES)
     assert VAULT_VARIABLE in caught.value.next_step
     vault_password.write_text("open barley\n")
+    monkeypatch.setenv(VAULT_VARIABLE, str(vault_password))
     with pytest.raises(PreflightError, match="cannot be decrypted"):
-        rotate(directory, IDENTITIES, vault_password_file=vault_password)
+        rotate(directory, IDENTITIES)
     assert state(directory).read_bytes() == before

@@ -40,6 +40,13 @@ def vault_password(tmp_path: Path) -> Path:
     return file
 
 
+def ensure_with(password_file: Path, path: Path) -> Secrets:
+    """Call ``ensure`` with the vault password in ``password_file``."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(VAULT_VARIABLE, str(password_file))
+        return ensure(path)
+
+
 def passwords(secrets: Secrets) -> list[str]:
     return [
         *secrets.broker.values(),
@@ -220,11 +227,11 @@ def test_to_ansible_returns_plain_values(path: Path) -> None:
 
 
 def test_with_a_vault_password_the_file_is_encrypted(path: Path, vault_password: Path) -> None:
-    secrets = ensure(path, vault_password)
+    secrets = ensure_with(vault_password, path)
     assert path.read_bytes().startswith(b"$ANSIBLE_VAULT;1.1;AES256")
     assert mode(path) == 0o600
     written = path.stat()
-    assert ensure(path, vault_password) == secrets
+    assert ensure_with(vault_password, path) == secrets
     assert path.stat().st_ino == written.st_ino
 
 
@@ -234,19 +241,19 @@ def test_reads_the_vault_password_file_from_the_environment(
     monkeypatch.setenv(VAULT_VARIABLE, str(vault_password))
     secrets = ensure(path)
     monkeypatch.delenv(VAULT_VARIABLE)
-    assert ensure(path, vault_password) == secrets
+    assert ensure_with(vault_password, path) == secrets
 
 
 def test_a_program_may_print_the_vaults_password(path: Path, vault_password: Path) -> None:
-    secrets = ensure(path, vault_password)
+    secrets = ensure_with(vault_password, path)
     program = vault_password.with_name("print-password")
     program.write_text(f"#!/bin/sh\ncat {vault_password}\n")
     program.chmod(0o700)
-    assert ensure(path, program) == secrets
+    assert ensure_with(program, path) == secrets
 
 
 def test_ansible_vault_reads_what_was_encrypted(path: Path, vault_password: Path) -> None:
-    secrets = ensure(path, vault_password)
+    secrets = ensure_with(vault_password, path)
     shown = subprocess.run(
         [str(Path(sys.executable).with_name("ansible-vault")), "view", str(path)],
         env={**os.environ, VAULT_VARIABLE: str(vault_password)},
@@ -259,12 +266,12 @@ def test_ansible_vault_reads_what_was_encrypted(path: Path, vault_password: Path
 def test_a_plain_file_is_encrypted_at_the_next_run(path: Path, vault_password: Path) -> None:
     secrets = ensure(path)
     assert secrets.erlang_cookie in path.read_text()
-    assert ensure(path, vault_password) == secrets
+    assert ensure_with(vault_password, path) == secrets
     assert path.read_bytes().startswith(b"$ANSIBLE_VAULT;")
 
 
 def test_an_encrypted_file_without_the_password_is_left_alone(path: Path, vault_password: Path) -> None:
-    ensure(path, vault_password)
+    ensure_with(vault_password, path)
     before = path.read_bytes()
     with pytest.raises(PreflightError, match="is encrypted, and no vault password file is set") as caught:
         ensure(path)
@@ -273,11 +280,11 @@ def test_an_encrypted_file_without_the_password_is_left_alone(path: Path, vault_
 
 
 def test_wrong_vault_password_is_reported_without_revealing_it(path: Path, vault_password: Path) -> None:
-    ensure(path, vault_password)
+    ensure_with(vault_password, path)
     before = path.read_bytes()
     vault_password.write_text("open barley\n")
     with pytest.raises(PreflightError, match="cannot be decrypted with the password in") as caught:
-        ensure(path, vault_password)
+        ensure_with(vault_password, path)
     assert VAULT_VARIABLE in caught.value.next_step
     assert "barley" not in error_text(caught.value)
     assert path.read_bytes() == before
@@ -287,11 +294,11 @@ def test_wrong_vault_password_is_reported_without_revealing_it(path: Path, vault
 def test_a_damaged_encrypted_file_is_refused_and_left_alone(
     path: Path, vault_password: Path, cut: int
 ) -> None:
-    ensure(path, vault_password)
+    ensure_with(vault_password, path)
     path.write_bytes(path.read_bytes()[:cut])
     before = path.read_bytes()
     with pytest.raises(PreflightError, match="cannot be decrypted") as caught:
-        ensure(path, vault_password)
+        ensure_with(vault_password, path)
     assert "backup" in caught.value.next_step
     assert path.read_bytes() == before
 
@@ -306,6 +313,6 @@ def test_reports_an_unusable_vault_password_file(
     if content:
         vault_password.chmod(0o700)
     with pytest.raises(PreflightError, match="cannot get the vault password") as caught:
-        ensure(path, vault_password)
+        ensure_with(vault_password, path)
     assert VAULT_VARIABLE in caught.value.next_step
     assert path.read_bytes() == before
