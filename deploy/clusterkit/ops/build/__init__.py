@@ -1,1 +1,1 @@
-"""What is built or fetched here and carried to hosts."""
+"""Artifacts that are built or downloaded on the control machine: releases, bundles, images, servers."""

@@ -1,4 +1,4 @@
-"""Makes the app's wheel, whatever its source is: a package, a plain folder, a wheel or a git URL."""
+"""Build the app's wheel from any kind of source: a package, a plain folder, a wheel or a git URL."""
 
 from __future__ import annotations
 
@@ -20,43 +20,38 @@ from clusterkit.ops.common.errors import ReleaseError
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import AppSource
 
-#: Where the exact versions are that a project was tried with, each as ``[[package]]`` with name and version.
+#: Supported lock files. Each lists ``[[package]]`` tables with a name and a version.
 _LOCKS: Final = ("uv.lock", "poetry.lock", "pdm.lock")
-_NAME_IT: Final = (
-    "if the app needs that, name it in its pyproject.toml (docs/howto/bring-your-own-app.md has the lines)"
+_PACKAGING_ADVICE: Final = (
+    "if the app needs them, add them in pyproject.toml (see docs/howto/bring-your-own-app.md)"
 )
-_IGNORED: Final = ".gitignore names it, or it has the settings of this machine"
-#: What says where packages are from, and an address with a password that is not taken from the environment.
+_IGNORED: Final = "files listed in .gitignore and .env files are not deployed"
+#: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
 _BUILD_FILES: Final = re.compile(
     r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml)"
 )
 _PASSWORD: Final = re.compile(r"://[^/\s@:]*:(?!\$\{)[^/\s@]+@")
-#: Files that a release lacks and that are named.
-_SHOWN: Final = 8
+_MAX_LISTED: Final = 8
 
 
 @dataclass(frozen=True)
 class App:
-    """An app that can be installed."""
+    """An app's wheel and the inputs for resolving its dependencies."""
 
     wheel: Path
     extras: str = ""
-    """Those asked for, as pip takes them: ``[worker,reports]``."""
+    """The requested extras, in pip's syntax: ``[worker,reports]``."""
     folder: Path | None = None
-    """Its project, if it was built from one."""
+    """The project folder, if the wheel was built from one."""
     requirements: Path | None = None
-    """What says what it needs besides, as uv reads it: a ``requirements.txt`` or a ``pyproject.toml``."""
+    """A ``requirements.txt`` or ``pyproject.toml`` with further dependencies, for uv to read."""
     lock: Path | None = None
     """The project's own lock file."""
     remarks: tuple[str, ...] = ()
 
 
 def make(source: AppSource, name: str, target: Path) -> App:
-    """Build the app that is called ``name`` (``celery_app``) in ``target``.
-
-    Raises:
-        ReleaseError: it cannot be built.
-    """
+    """Build the app in the folder ``target``, or raise `ReleaseError`. ``name`` is its ``celery_app``."""
     if source.kind == "wheel":
         return App(Path(source.location), source.extras)
     folder = Path(source.location)
@@ -65,64 +60,59 @@ def make(source: AppSource, name: str, target: Path) -> App:
     if plain_folder.is_package(folder):
         wheel = build(folder, target / "wheel")
         _check_module(re.split("[.:]", name)[0], folder, wheel)
-        needs = folder / "pyproject.toml" if _uses_uv(folder) else None
-        remarks = _remarks(project.left_out(folder, wheel), _NAME_IT)
+        requirements = folder / "pyproject.toml" if _uses_uv(folder) else None
+        remarks = _remarks(project.left_out(folder, wheel), _PACKAGING_ADVICE)
     else:
-        needs = plain_folder.requirements(folder)
+        requirements = plain_folder.requirements(folder)
         wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel")
         remarks = _remarks(plain_folder.left_out(folder), _IGNORED)
     _check_passwords(wheel)
-    return App(wheel, source.extras, folder, needs, lock(folder), remarks)
+    return App(wheel, source.extras, folder, requirements, lock(folder), remarks)
 
 
 def _check_module(module: str, folder: Path, wheel: Path) -> None:
-    """Refuse an app that is beside its package: `celery -A` finds it in the folder, a host does not."""
+    """Reject an app module outside the package: `celery -A` finds it locally, but it is not deployed."""
     with zipfile.ZipFile(wheel) as archive:
         packed = {PurePosixPath(name).parts[0] for name in archive.namelist()}
     if (folder / f"{module}.py").exists() and not packed & {module, f"{module}.py"}:
         raise ReleaseError(
-            f"celery_app: {module}.py is beside the package in {folder}, so the release would be without it",
-            next_step=f"move it into the package, and name that too, as in celery_app: mycompany.{module}",
+            f"celery_app: {module}.py is outside the package in {folder}, so it would not be deployed",
+            next_step=f"move it into the package and use its full name, as in celery_app: mycompany.{module}",
         )
 
 
 def _check_passwords(wheel: Path) -> None:
-    """Refuse a password in what says where packages are from: every user of a host could read it."""
+    """Reject a wheel with a password in a package URL, which every user on a host could read."""
     with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if _BUILD_FILES.fullmatch(name)]
-        found = [name for name in names if _PASSWORD.search(_needs(archive, name))]
+        found = [name for name in names if _PASSWORD.search(_read_build_file(archive, name))]
     if found:
         raise ReleaseError(
             f"app_source: {PurePosixPath(found[0]).name} has a password that every user of a host could read",
-            next_step="leave it out, and give it to this machine alone: in ~/.netrc, or in a variable that"
-            " requirements.txt names as ${NAME}",
+            next_step="keep the password on this machine only: in ~/.netrc, or in an environment variable"
+            " that requirements.txt references as ${NAME}",
         )
 
 
-def _needs(archive: zipfile.ZipFile, name: str) -> str:
-    """Return what a build file says of packages: METADATA has the project's README below an empty line."""
+def _read_build_file(archive: zipfile.ZipFile, name: str) -> str:
+    """Return the text of a build file, without the README that follows the headers in METADATA."""
     text = archive.read(name).decode(errors="replace")
     return text.partition("\n\n")[0] if name.endswith("/METADATA") else text
 
 
 def build(folder: Path, target: Path) -> Path:
-    """Build the wheel of the package's project in ``folder``, as it says itself.
-
-    Raises:
-        ReleaseError: that failed.
-    """
-    back_end = plain_folder.pyproject(folder).get("build-system", {}).get("build-backend", "setuptools")
+    """Build the project in ``folder`` with its build backend. Return the wheel or raise `ReleaseError`."""
+    backend = plain_folder.pyproject(folder).get("build-system", {}).get("build-backend", "setuptools")
     with tempfile.TemporaryDirectory() as temporary:
         source = folder
-        if back_end.startswith("setuptools"):
-            # It leaves build/ behind, with files of earlier builds in it. Others build in place, where a
-            # project finds what is beside it.
+        if backend.startswith("setuptools"):
+            # Build a copy, because setuptools leaves stale files in build/. Other backends build in place,
+            # where a project can find its sibling folders.
             source = Path(temporary) / folder.name
             project.copy(folder, source)
             if (folder / ".git").exists():
-                (source / ".git").symlink_to(folder / ".git")  # some projects take their version from there
-        # Not --quiet: what the build back end says would be missing. The interpreter is named, or a project's
-        # .python-version would ask for the one that its developers have.
+                (source / ".git").symlink_to(folder / ".git")  # some projects read their version from git
+        # --quiet would hide the backend's errors. --python overrides the project's .python-version.
         command = ["uv", "build", "--wheel", "--python", sys.executable, "--out-dir", str(target)]
         if _has_build_requirements(folder):
             command.append("--no-build-isolation")
@@ -131,9 +121,9 @@ def build(folder: Path, target: Path) -> Path:
 
 
 def _has_build_requirements(folder: Path) -> bool:
-    """Whether the project needs only the setuptools of the kit's environment, and has no build code.
+    """Return whether the project has no setup.py and needs only the setuptools that is already installed.
 
-    An isolated environment would install and compile setuptools again, which is most of a small build.
+    An isolated build would install and compile setuptools again, which dominates the time of a small build.
     """
     system = plain_folder.pyproject(folder).get("build-system", {})
     if system.get("build-backend") != "setuptools.build_meta" or (folder / "setup.py").exists():
@@ -146,24 +136,29 @@ def _has_build_requirements(folder: Path) -> bool:
 
 
 def _uses_uv(folder: Path) -> bool:
-    """Whether the project may have packages from places that uv alone knows, such as a folder beside it."""
+    """Return whether the project may use package sources that only uv knows, such as a sibling folder."""
     found = lock(folder)
     return "uv" in plain_folder.pyproject(folder).get("tool", {}) or (
         found is not None and found.name == "uv.lock"
     )
 
 
-def _remarks(lacks: list[str], advice: str) -> tuple[str, ...]:
-    if not lacks:
+def _remarks(missing: list[str], advice: str) -> tuple[str, ...]:
+    if not missing:
         return ()
-    named = ", ".join([*lacks[:_SHOWN], *([f"{len(lacks) - _SHOWN} more"] if len(lacks) > _SHOWN else [])])
-    return (f"the release is without {named}: {advice}",)
+    named = ", ".join(
+        [
+            *missing[:_MAX_LISTED],
+            *([f"{len(missing) - _MAX_LISTED} more"] if len(missing) > _MAX_LISTED else []),
+        ]
+    )
+    return (f"the release does not include {named}: {advice}",)
 
 
 def lock(folder: Path) -> Path | None:
-    """Return the project's lock file: its own, or that of the repository which it is a part of."""
-    places = [folder, *folder.parents]
-    top = next((index for index, place in enumerate(places) if (place / ".git").exists()), 0)
+    """Return the lock file in the project or in a parent folder within its git repository, if any."""
+    parents = [folder, *folder.parents]
+    top = next((index for index, parent in enumerate(parents) if (parent / ".git").exists()), 0)
     return next(
-        (place / name for place in places[: top + 1] for name in _LOCKS if (place / name).exists()), None
+        (parent / name for parent in parents[: top + 1] for name in _LOCKS if (parent / name).exists()), None
     )

@@ -1,6 +1,6 @@
-"""Packs the RabbitMQ that an inventory names for its brokers, instead of the one that their Debian has.
+"""Pack the inventory's `rabbitmq_packages`, which replace Debian's RabbitMQ on the brokers.
 
-It gets to hosts as a bundle does, and counts there beside the host's own sources of packages.
+The archive is deployed like a bundle, and is used in addition to the host's own package sources.
 """
 
 from __future__ import annotations
@@ -18,23 +18,25 @@ if TYPE_CHECKING:
 
 
 def pack(cluster: Cluster) -> str:
-    """Return the path of the archive with the `rabbitmq_packages` of ``cluster``; empty when it has none."""
-    named = cluster.rabbitmq_packages
-    if not named:
+    """Write the `rabbitmq_packages` archive and return its path, or an empty string if there are none."""
+    source = cluster.rabbitmq_packages
+    if not source:
         return ""
-    alone = is_apt_source(named)
-    about = json.dumps({"source": named if alone else ""}).encode()
+    is_repository = is_apt_source(source)
+    metadata = json.dumps({"source": source if is_repository else ""}).encode()
     path = cluster.state_dir / "rabbitmq-packages.tar"
     path.parent.mkdir(parents=True, exist_ok=True)
     with tarfile.open(path, "w") as tar:
         entry = tarfile.TarInfo("bundle.json")
-        entry.size, entry.mode = len(about), 0o644
-        tar.addfile(entry, io.BytesIO(about))
-        for package in [] if alone else sorted((cluster.root / Path(named).expanduser()).glob("*.deb")):
+        entry.size, entry.mode = len(metadata), 0o644
+        tar.addfile(entry, io.BytesIO(metadata))
+        for package in (
+            [] if is_repository else sorted((cluster.root / Path(source).expanduser()).glob("*.deb"))
+        ):
             tar.add(package, package.name, filter=_readable)
     return str(path)
 
 
 def _readable(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-    entry.mode = 0o644  # apt reads it as a user of its own
+    entry.mode = 0o644  # apt reads packages as the user _apt
     return entry

@@ -1,8 +1,7 @@
-"""Makes a bundle: the distribution's packages for hosts that reach no registry, in one file.
+"""Build a bundle: a single file with the Debian packages that offline hosts need.
 
-A bundle is a tar of packages, their index as apt reads it, and ``bundle.json``, which tells the release
-and the architecture they are for. It has everything the packages depend on, down to libc: hosts take what
-they lack.
+A bundle is a tar archive of packages, their apt index, and ``bundle.json`` with the Debian release and the
+architecture. It includes all dependencies down to libc, and each host installs the ones that it lacks.
 """
 
 from __future__ import annotations
@@ -20,16 +19,15 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-#: Below the checkout.
+#: Relative to the checkout.
 FOLDER: Final = Path(".cluster") / "bundles"
-#: The file in a bundle that says what it is.
-_ABOUT: Final = "bundle.json"
-#: Seconds for fetching some 130 packages (70 MB); usually 10 to 30.
-_DEADLINE: Final = 1800
-_TAIL: Final = 15
+_METADATA: Final = "bundle.json"
+#: Seconds. Downloading about 130 packages (70 MB) usually takes 10 to 30.
+_TIMEOUT: Final = 1800
+_TAIL_LINES: Final = 15
 
-# Runs in a container of the release. Each of its arguments is a package, or several separated by |, of which
-# the first that there is will do. What it prints is the bundle; what the tools say goes to standard error.
+# Runs in a Debian container. Each argument is a package, or alternatives separated by | of which the first
+# available one is used. The bundle goes to stdout, and all other output to stderr.
 _SCRIPT: Final = r"""
 set -eu
 exec 3>&1 >&2
@@ -47,12 +45,12 @@ done
 mkdir -p /bundle/partial
 cd /bundle
 chown _apt partial
-# Resolved as for a machine that has nothing, so that it does not matter what a host has, and how old that is.
+# Resolve against an empty dpkg status, so that the bundle works whatever a host has installed.
 apt-get install --assume-yes --quiet --download-only --no-install-recommends \
     --option=Dir::State::status=/dev/null --option=Dir::Cache::archives=/bundle $names
 rm -rf partial lock
 for file in *.deb; do
-    # An epoch's colon is %3a in the name, which apt would take for a colon when it opens the file.
+    # apt writes an epoch's colon as %3a in the file name, but would decode it when opening the file.
     plain=$(echo "$file" | sed 's/_[0-9]*%3a/_/')
     [ "$plain" = "$file" ] || mv "$file" "$plain"
     dpkg-deb --field "$plain"
@@ -68,7 +66,7 @@ tar --create --numeric-owner --owner=0 --group=0 --mode=u=rwX,go=rX bundle.json 
 
 @dataclass(frozen=True)
 class Bundle:
-    """A bundle: where it is, for which release and architecture of Debian, and the packages it is for."""
+    """A bundle's path, its Debian release and architecture, and the packages that were requested."""
 
     path: Path
     release: str
@@ -79,14 +77,14 @@ class Bundle:
 def build(
     root: Path, release: str, wanted: Sequence[Sequence[str]], report: Callable[[str], None] = lambda _: None
 ) -> Bundle:
-    """Fetch the packages of Debian ``release`` (``trixie``), and all they depend on, into a bundle.
+    """Download packages of Debian ``release`` (such as ``trixie``) and their dependencies into a bundle.
 
-    Each of ``wanted`` is a list of packages, of which the first that the release has is taken. The
-    architecture is that of the Docker engine. An earlier bundle of that release is replaced.
+    Each item of ``wanted`` lists alternatives, of which the first available one is used. The architecture is
+    that of the Docker engine. An existing bundle for the release is replaced.
 
     Raises:
-        PreflightError: there is no Docker engine, or no image of that release.
-        DeployError: the packages cannot be had.
+        PreflightError: Docker or the release's base image is unavailable.
+        DeployError: the download failed.
     """
     folder = root / FOLDER
     folder.mkdir(parents=True, exist_ok=True)
@@ -107,33 +105,31 @@ def _run(command: list[str], output: Path, what: str) -> None:
                 input=_SCRIPT.encode(),
                 stdout=file,
                 stderr=subprocess.PIPE,
-                timeout=_DEADLINE,
+                timeout=_TIMEOUT,
                 check=False,
             )
     except subprocess.TimeoutExpired as error:
-        raise DeployError(f"{what} took more than {_DEADLINE} s", next_step="run it again") from error
+        raise DeployError(f"building {what} timed out after {_TIMEOUT} s", next_step="try again") from error
     if done.returncode:
-        lines = done.stderr.decode(errors="replace").strip().splitlines()[-_TAIL:]
+        lines = done.stderr.decode(errors="replace").strip().splitlines()[-_TAIL_LINES:]
         raise DeployError(
-            f"{what} cannot be made:\n" + "\n".join(f"  {line}" for line in lines),
-            next_step="a bundle is made on a machine that reaches the distribution's packages",
+            f"cannot build {what}:\n" + "\n".join(f"  {line}" for line in lines),
+            next_step="build the bundle on a machine that can reach Debian's package repositories",
         )
 
 
 def read(path: Path) -> Bundle:
-    """Return what the bundle in ``path`` is.
-
-    Raises:
-        PreflightError: there is none, or it is something else.
-    """
+    """Read the metadata of the bundle at ``path``. Raise `PreflightError` if it is missing or invalid."""
     try:
         with tarfile.open(path) as tar:
-            # The first file in it, so that not all has to be read.
+            # The metadata is the first member, so the rest of the archive need not be read.
             first = tar.next()
-            file = tar.extractfile(first) if first and first.name == _ABOUT else None
+            file = tar.extractfile(first) if first and first.name == _METADATA else None
             if file is None:
-                raise PreflightError(f"{path} is no bundle", next_step="make bundle makes one")
-            about = json.load(file)
+                raise PreflightError(f"{path} is not a bundle", next_step="create one with make bundle")
+            metadata = json.load(file)
     except (OSError, tarfile.TarError) as error:
-        raise PreflightError(f"{path} is no bundle: {error}", next_step="make bundle makes one") from error
-    return Bundle(path, about["release"], about["architecture"], tuple(about["packages"].split()))
+        raise PreflightError(
+            f"{path} is not a bundle: {error}", next_step="create one with make bundle"
+        ) from error
+    return Bundle(path, metadata["release"], metadata["architecture"], tuple(metadata["packages"].split()))

@@ -1,4 +1,4 @@
-"""Installs pinned conda-forge packages into a per-user cache.
+"""Install pinned conda-forge packages into a per-user cache.
 
 `python -m clusterkit.ops.build.conda SPECS LOCK` resolves the match specs in SPECS and writes the lock file.
 An installation reads only the lock: it downloads no index and solves nothing.
@@ -34,7 +34,7 @@ _CHANNEL: Final = "conda-forge"
 _PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 #: The oldest glibc that the pinned packages must support: that of RHEL 8 and Debian 10.
 _GLIBC: Final = "2.28"
-#: Dependencies that the servers never load. Erlang's package asks for Perl: 13 MB and 2,500 files.
+#: Dependencies that the servers never load. Erlang's package requires Perl: 13 MB and 2,500 files.
 _UNUSED: Final = frozenset({"perl", "libxcrypt"})
 #: Seconds. A short connect timeout makes the fallback quick; a caching proxy may be slow to respond.
 _TIMEOUT: Final = httpx.Timeout(60, connect=10)
@@ -44,7 +44,7 @@ _COMPLETE: Final = ".complete"
 
 
 class UnavailableError(Exception):
-    """The packages cannot be downloaded or installed on this machine; the message says why."""
+    """The packages cannot be downloaded or installed on this machine."""
 
 
 def pinned(lock: Path) -> dict[str, str]:
@@ -80,8 +80,8 @@ def is_installed(prefix: Path) -> bool:
     return (prefix / _COMPLETE).exists()
 
 
-def install(packages: Mapping[str, str], prefix: Path, doing: Callable[[str], None]) -> None:
-    """Install ``packages`` into ``prefix`` unless they are there, and report each step to ``doing``.
+def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], None]) -> None:
+    """Install ``packages`` into ``prefix`` unless they are installed, and pass each step to ``report``.
 
     Concurrent calls wait for the first one. An interrupted installation is removed and repeated.
 
@@ -91,7 +91,7 @@ def install(packages: Mapping[str, str], prefix: Path, doing: Callable[[str], No
     """
     if is_installed(prefix):
         return
-    doing(f"downloading the servers from {_CHANNEL}")
+    report(f"downloading the servers from {_CHANNEL}")
     work = prefix.with_suffix(".partial")
     try:
         prefix.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -104,7 +104,7 @@ def install(packages: Mapping[str, str], prefix: Path, doing: Callable[[str], No
             work.mkdir()
             try:
                 archives = _download_all(packages, work)
-                doing("unpacking the servers")
+                report("unpacking the servers")
                 asyncio.run(_link(archives, prefix, work))
             finally:
                 shutil.rmtree(work, ignore_errors=True)
@@ -123,7 +123,7 @@ def _channel() -> str:
 def _download_all(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
     """Download and verify ``packages``; return each file with its hash.
 
-    Not with rattler, which unpacks an archive before it has checked the hash, and has no connect timeout.
+    rattler is not used here: it unpacks an archive before checking its hash, and has no connect timeout.
     """
     channel = _channel()
     try:
@@ -135,7 +135,7 @@ def _download_all(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
             ThreadPoolExecutor(_DOWNLOADS) as pool,
         ):
             download = partial(_download, client, folder)
-            # The first alone, so that an unreachable channel costs one timeout.
+            # Download the first one alone, so that an unreachable channel costs only one timeout.
             first, *others = packages.items()
             return dict([download(first), *pool.map(download, others)])
     # httpx raises the last two for a proxy variable with a scheme that it does not support, such as SOCKS.

@@ -1,7 +1,4 @@
-"""The Docker engine and the images made on it: what is missing is installed, pulled, or made here.
-
-Only the lab and `compose/` need them; a cluster on hosts of its own does without Docker.
-"""
+"""Set up the Docker engine, and pull or build the images for the lab, bundles and `compose/`."""
 
 from __future__ import annotations
 
@@ -20,23 +17,23 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    Tell = Callable[[str], None]
+    Report = Callable[[str], None]
 
 Release = Literal["trixie", "bookworm", "forky"]
-#: Debian's releases that images are made of; the first one is the default.
+#: The Debian releases that images can be built on. The first is the default.
 RELEASES: Final[tuple[Release, ...]] = get_args(Release)
-#: Those that the Compose project's images are made of: Debian 12 has no Valkey.
+#: The releases that the Compose project supports. Debian 12 has no Valkey.
 ComposeRelease = Literal["trixie", "forky"]
 COMPOSE_RELEASES: Final[tuple[ComposeRelease, ...]] = get_args(ComposeRelease)
-#: Seconds another process may hold the package manager's lock.
+#: Seconds to wait for another process to release apt's lock.
 APT_LOCK_TIMEOUT: Final = 300
-#: Seconds a started engine may take to answer.
+#: Seconds to wait for the Docker engine to start.
 ENGINE_DEADLINE: Final = 60
-#: Seconds for fetching a base image of 30 MB; an unreachable registry is known after the engine's own 15.
+#: Seconds to pull a 30 MB base image. Docker itself reports an unreachable registry after 15.
 PULL_DEADLINE: Final = 300
-#: Seconds for making an image: packages are fetched meanwhile. Usually 10 to 40.
+#: Seconds to build an image, including package downloads. It usually takes 10 to 40.
 BUILD_DEADLINE: Final = 900
-#: Where systemd runs.
+#: This directory exists if systemd is running.
 SYSTEMD: Final = Path("/run/systemd/system")
 _LOG_TAIL: Final = 15
 
@@ -44,12 +41,10 @@ _LOG_TAIL: Final = 15
 def docker(
     *arguments: str, deadline: float | None = 60, environment: dict[str, str] | None = None, typed: str = ""
 ) -> str:
-    """Return what `docker ARGUMENTS` prints; ``environment`` is its own in place of this process's.
-
-    It reads ``typed`` from its standard input.
+    """Run `docker ARGUMENTS` and return its output. ``environment`` replaces the inherited environment.
 
     Raises:
-        DeployError: it failed, or took more than ``deadline`` seconds.
+        DeployError: the command failed, or took more than ``deadline`` seconds.
     """
     done = _run("docker", *arguments, deadline=deadline, environment=environment, typed=typed)
     if done.returncode:
@@ -58,28 +53,28 @@ def docker(
 
 
 def engine_problem() -> str:
-    """Return why no Docker engine answers, or an empty text when one does."""
+    """Return the reason why the Docker engine is unreachable, or an empty string if it responds."""
     done = _run("docker", "version", "--format", "{{.Server.Version}}", deadline=30)
     return (done.stderr.strip() or "docker version failed") if done.returncode else ""
 
 
-def ensure_engine(log: Path, tell: Tell) -> None:
-    """See to it that a Docker engine answers: root gets it installed and started when it does not.
+def ensure_engine(log: Path, tell: Report) -> None:
+    """Check that the Docker engine responds. As root, install and start it if necessary.
 
-    Where systemd does not run, the engine is started in the background and writes to ``log``.
+    Without systemd, the engine is started in the background and logs to ``log``.
 
     Raises:
-        PreflightError: there is none, and it is not ours to change that or it did not work.
+        PreflightError: the engine is unreachable, and could not be installed or started.
     """
     problem = engine_problem()
     if not problem:
         return
     if not sys.platform.startswith("linux"):
         raise PreflightError(
-            "Docker does not answer", [problem], next_step="start Docker Desktop, or what you use for it"
+            "cannot connect to Docker", [problem], next_step="start Docker Desktop or your Docker engine"
         )
     if os.geteuid() != 0 or os.environ.get("DOCKER_HOST"):
-        raise PreflightError("Docker does not answer", [problem], next_step=_advice(problem))
+        raise PreflightError("cannot connect to Docker", [problem], next_step=_advice(problem))
     if not shutil.which("dockerd"):
         install("docker.io", tell=tell)
     if engine_problem():
@@ -87,15 +82,11 @@ def ensure_engine(log: Path, tell: Tell) -> None:
         _start_engine(log)
 
 
-def install(*packages: str, tell: Tell) -> None:
-    """Install packages of the distribution on this machine; needs root.
-
-    Raises:
-        PreflightError: it has no apt-get, or that failed.
-    """
+def install(*packages: str, tell: Report) -> None:
+    """Install ``packages`` on this machine with apt-get, or raise `PreflightError`. Requires root."""
     names = " ".join(packages)
     if not shutil.which("apt-get"):
-        raise PreflightError(f"{names} is missing, and there is no apt-get to install it with")
+        raise PreflightError(f"cannot install {names}: this machine has no apt-get")
     tell(f"installing {names}")
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     wait = f"DPkg::Lock::Timeout={APT_LOCK_TIMEOUT}"
@@ -109,19 +100,19 @@ def install(*packages: str, tell: Tell) -> None:
             )
 
 
-def ensure_image(root: Path, name: str, release: str, tell: Tell) -> str:
-    """Return the tag of the image made from `compose/images/NAME` on Debian ``release``.
+def ensure_image(root: Path, name: str, release: str, tell: Report) -> str:
+    """Build the image `compose/images/NAME` on Debian ``release`` if necessary, and return its tag.
 
-    The tag has a digest of everything that goes in, so a changed Dockerfile, file or base makes a new image.
+    The tag contains a digest of the build context and the base image, so any change triggers a new build.
 
     Raises:
-        PreflightError: Debian's base image can be neither pulled nor made.
-        DeployError: building it failed.
+        PreflightError: the base image cannot be pulled or created.
+        DeployError: the build failed.
     """
     base = ensure_base(release, tell)
     context = root / "compose" / "images" / name
     tag = f"clusterkit-{name}:{release}-{_digest(context, docker('image', 'inspect', '-f', '{{.Id}}', base))}"
-    if not _have(tag):
+    if not _image_exists(tag):
         tell(f"building the image {name} on Debian {release}")
         docker(
             *("build", "--quiet", "--build-arg", f"DEBIAN={release}", "--tag", tag, str(context)),
@@ -130,14 +121,14 @@ def ensure_image(root: Path, name: str, release: str, tell: Tell) -> str:
     return tag
 
 
-def ensure_base(release: str, tell: Tell) -> str:
-    """Return the tag of Debian's own small image of ``release``, pulled or made with debootstrap.
+def ensure_base(release: str, tell: Report) -> str:
+    """Return the tag of Debian's slim image for ``release``, pulling it or creating it with debootstrap.
 
     Raises:
-        PreflightError: neither works here.
+        PreflightError: both methods failed.
     """
     tag = f"debian:{release}-slim"
-    if _have(tag):
+    if _image_exists(tag):
         return tag
     tell(f"pulling {tag}")
     try:
@@ -145,7 +136,7 @@ def ensure_base(release: str, tell: Tell) -> str:
     except DeployError as error:
         if os.geteuid() != 0:
             raise PreflightError(
-                f"there is no image {tag}, and only root can make it with debootstrap",
+                f"cannot pull the image {tag}, and only root can create it with debootstrap",
                 [error],
                 next_step="give Docker a registry it can reach (registry-mirrors in /etc/docker/daemon.json),"
                 " or run this once as root",
@@ -154,32 +145,32 @@ def ensure_base(release: str, tell: Tell) -> str:
     return tag
 
 
-def _debootstrap(release: str, tag: str, tell: Tell) -> None:
+def _debootstrap(release: str, tag: str, tell: Report) -> None:
     if not shutil.which("debootstrap"):
         install("debootstrap", "debian-archive-keyring", tell=tell)
-    tell(f"no registry: making {tag} with debootstrap")
-    # Not in /tmp, which may be mounted without device files or too small.
+    tell(f"no registry is reachable: creating {tag} with debootstrap")
+    # Avoid /tmp, which may be mounted nodev or be too small.
     with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="clusterkit-debian-") as folder:
-        system = Path(folder, "system")  # not the folder itself, which only its owner may enter
-        # Its script for sid makes all releases; one for a newer release than its own it does not have.
+        system = Path(folder, "system")  # the temporary folder itself has mode 0700
+        # The sid script works for all releases, including those newer than debootstrap itself.
         command = ("debootstrap", "--variant=minbase", release, str(system), "", "sid")
         done = _run(*command, deadline=BUILD_DEADLINE)
         if done.returncode:
             raise PreflightError(
-                f"{tag} can be neither pulled nor made: debootstrap failed",
+                f"cannot pull the image {tag}, and creating it with debootstrap failed",
                 _tail(done.stdout + done.stderr),
-                next_step="the machine needs a registry of images or Debian's packages",
+                next_step="give this machine access to an image registry or to a Debian mirror",
             )
-        # Package lists of testing are good for a week. Where this machine's apt takes older ones, as from a
-        # mirror that stands still, the image's does, too.
+        # Debian testing's package lists expire after a week. If this machine's apt accepts older ones, as for
+        # a frozen mirror, the image must accept them too.
         age = _run("apt-config", "dump", "Acquire::Check-Valid-Until", deadline=30).stdout
         (system / "etc" / "apt" / "apt.conf.d" / "age-of-lists").write_text(age, encoding="ascii")
         _import(system, tag)
 
 
 def _import(folder: Path, tag: str) -> None:
-    leave_out = ("./dev/*", "./var/cache/apt/archives/*.deb", "./var/lib/apt/lists/*")
-    options = ["--numeric-owner", *(f"--exclude={pattern}" for pattern in leave_out)]
+    excluded = ("./dev/*", "./var/cache/apt/archives/*.deb", "./var/lib/apt/lists/*")
+    options = ["--numeric-owner", *(f"--exclude={pattern}" for pattern in excluded)]
     with subprocess.Popen(["tar", "-C", folder, *options, "-c", "."], stdout=subprocess.PIPE) as packed:
         done = subprocess.run(
             ["docker", "import", "--change", 'CMD ["bash"]', "-", tag],
@@ -200,16 +191,18 @@ def _start_engine(log: Path) -> None:
     else:
         log_command = f"tail {log}"
         engine = _start_in_background(log)
-    if until(lambda: not engine_problem() or _ended(engine), ENGINE_DEADLINE) and not engine_problem():
+    if until(lambda: not engine_problem() or _has_exited(engine), ENGINE_DEADLINE) and not engine_problem():
         return
-    said = _tail(log.read_text(errors="replace")) if engine else ()
-    raise PreflightError("the Docker engine was started and does not answer", said, next_step=log_command)
+    log_tail = _tail(log.read_text(errors="replace")) if engine else ()
+    raise PreflightError(
+        "the Docker engine was started but is not responding", log_tail, next_step=log_command
+    )
 
 
 def _start_in_background(log: Path) -> subprocess.Popen[bytes]:
     log.parent.mkdir(parents=True, exist_ok=True)
     with log.open("ab") as output:
-        # A session of its own: the engine outlives the command, whatever ends that.
+        # A new session lets the engine outlive this command, even after Ctrl-C.
         return subprocess.Popen(
             ["dockerd"],
             stdin=subprocess.DEVNULL,
@@ -219,12 +212,12 @@ def _start_in_background(log: Path) -> subprocess.Popen[bytes]:
         )
 
 
-def _ended(process: subprocess.Popen[bytes] | None) -> bool:
+def _has_exited(process: subprocess.Popen[bytes] | None) -> bool:
     return process is not None and process.poll() is not None
 
 
 def until(condition: Callable[[], bool], seconds: float, pause: float = 0.1) -> bool:
-    """Wait until ``condition`` holds, looking every ``pause`` seconds; return whether it did in time."""
+    """Poll ``condition`` every ``pause`` seconds. Return whether it became true within ``seconds``."""
     end = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > end:
@@ -233,7 +226,7 @@ def until(condition: Callable[[], bool], seconds: float, pause: float = 0.1) -> 
     return True
 
 
-def _have(tag: str) -> bool:
+def _image_exists(tag: str) -> bool:
     return _run("docker", "image", "inspect", tag, deadline=30).returncode == 0
 
 
@@ -266,7 +259,7 @@ def _tail(text: str) -> list[str]:
 def _run(
     *command: str, deadline: float | None, environment: dict[str, str] | None = None, typed: str = ""
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command; one that is missing or takes too long has failed, with the exit code a shell gives."""
+    """Run a command. Report a missing command or a timeout with a shell's exit codes, 127 and 124."""
     try:
         return subprocess.run(
             command,
@@ -276,10 +269,10 @@ def _run(
             check=False,
             timeout=deadline,
             env=environment,
-            umask=0o022,  # what is made for an image is for all users of its hosts
+            umask=0o022,  # files in an image must be readable by all of its users
         )
     except FileNotFoundError:
-        return subprocess.CompletedProcess(command, 127, "", f"there is no command {command[0]}")
+        return subprocess.CompletedProcess(command, 127, "", f"{command[0]}: command not found")
     except subprocess.TimeoutExpired:
-        said = f"{' '.join(command[:2])} did not end within {deadline:g} s"
-        return subprocess.CompletedProcess(command, 124, "", said)
+        message = f"{' '.join(command[:2])} timed out after {deadline:g} s"
+        return subprocess.CompletedProcess(command, 124, "", message)

@@ -1,7 +1,7 @@
-"""Makes a wheel of a folder that is no package, as most Django projects are.
+"""Build a wheel from a folder that is not a Python package, such as a typical Django project.
 
-On hosts it is as it is here: a folder of its own on Python's path, with ``manage.py``, templates and files
-where the app's settings look for them.
+The folder keeps its layout on the hosts and is added to ``sys.path``, so the app's settings find
+``manage.py``, templates and other files in the usual places.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from clusterkit.runtime._deploy.hook import APP_FOLDER
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-#: The folder's name in a host's site-packages. No module can have it, so it hides none.
+#: The folder's name in site-packages. It is not a valid module name, so it cannot shadow a module.
 NAME: Final = APP_FOLDER
-#: uv builds this itself, and fetches nothing for it.
+#: uv has this build backend built in, so the build downloads nothing.
 _PYPROJECT: Final = f"""\
 [build-system]
 requires = ["uv_build"]
@@ -38,7 +38,7 @@ data.purelib = "lib"
 
 
 def is_package(folder: Path) -> bool:
-    """Whether ``folder`` says how it is built; a ``pyproject.toml`` may have just the settings of tools."""
+    """Return whether ``folder`` is a buildable package. A ``pyproject.toml`` may hold only tool settings."""
     settings = pyproject(folder)
     tools = settings.get("tool", {})
     if tools.get("poetry", {}).get("package-mode") is False:
@@ -47,11 +47,7 @@ def is_package(folder: Path) -> bool:
 
 
 def pyproject(folder: Path) -> dict[str, Any]:
-    """Return what the folder's ``pyproject.toml`` says, nothing if there is none.
-
-    Raises:
-        ReleaseError: it cannot be read.
-    """
+    """Parse the folder's ``pyproject.toml``; return {} if it has none. Raise `ReleaseError` if invalid."""
     path = folder / "pyproject.toml"
     try:
         return tomllib.loads(path.read_text()) if path.exists() else {}
@@ -60,37 +56,31 @@ def pyproject(folder: Path) -> dict[str, Any]:
 
 
 def requirements(folder: Path) -> Path:
-    """Return the file that says what the app in ``folder`` needs.
-
-    Raises:
-        ReleaseError: there is none.
-    """
+    """Return the file that lists the app's dependencies, or raise `ReleaseError` if there is none."""
     if "dependencies" in pyproject(folder).get("project", {}):
         return folder / "pyproject.toml"
     if (folder / "requirements.txt").exists():
         return folder / "requirements.txt"
     raise ReleaseError(
-        f"app_source: {folder} has neither a requirements.txt nor a pyproject.toml that says how it is built",
+        f"app_source: {folder} has neither a requirements.txt nor a pyproject.toml that lists dependencies",
         next_step=_advice(folder),
     )
 
 
 def _advice(folder: Path) -> str:
-    """Return what was probably meant by a folder that does not say what it needs."""
+    """Suggest a fix for a folder that does not declare its dependencies."""
     inside = [
         place.name for place in _folders(folder) if is_package(place) or (place / "requirements.txt").exists()
     ]
     if inside:
-        return (
-            f"name the project in it that has the app: {' or '.join(f'{folder}/{name}' for name in inside)}"
-        )
+        return f"set app_source to the app's project: {' or '.join(f'{folder}/{name}' for name in inside)}"
     if lists := sorted(folder.glob("requirements/*.txt")) or sorted(folder.glob("requirements*.txt")):
         names = " or ".join(f"-r {path.relative_to(folder)}" for path in lists)
         return f"write a requirements.txt with one line: {names}"
     for name, command in (("Pipfile", "pipenv requirements"), ("poetry.lock", "poetry export")):
         if (folder / name).exists():
             return f"{command} > requirements.txt"
-    return "write a requirements.txt with what the app needs, a package on each line, such as celery"
+    return "write a requirements.txt that lists the app's dependencies, one per line, such as celery"
 
 
 def _folders(folder: Path) -> Iterator[Path]:
@@ -100,19 +90,19 @@ def _folders(folder: Path) -> Iterator[Path]:
 
 
 def ignored(folder: Path) -> frozenset[Path]:
-    """Return what git ignores in ``folder``: databases, uploads and the like; nothing without git."""
-    # Whose repository it is does not matter for a list: make may run as another user.
+    """Return the paths in ``folder`` that git ignores, such as databases and uploads. Empty without git."""
+    # make may run as a user who does not own the repository, which is harmless for a listing.
     command = ["git", "-c", "safe.directory=*", "-C", str(folder), "ls-files", "-z", "--others", "--ignored"]
     try:
-        listed = run([*command, "--exclude-standard", "--directory"], f"asking git about {folder}")
+        listed = run([*command, "--exclude-standard", "--directory"], f"listing ignored files in {folder}")
     except ReleaseError:
         return frozenset()
-    # A folder that is ignored as a whole, as one for trying things out, is "./".
+    # git prints "./" if the whole folder is ignored, as a scratch folder may be.
     return frozenset(folder / name for name in listed.split("\0") if name.strip("./"))
 
 
 def left_out(folder: Path) -> list[str]:
-    """Return what :func:`wheel` leaves out and the app may need, relative to ``folder``."""
+    """Return the paths that `wheel` excludes but the app may need, relative to ``folder``."""
     paths = {*ignored(folder), *folder.glob(".env"), *folder.glob("*/.env")}
     return sorted(
         f"{path.relative_to(folder)}{'/' * path.is_dir()}"
@@ -125,7 +115,7 @@ def left_out(folder: Path) -> list[str]:
 
 
 def wheel(folder: Path, module: str, target: Path) -> Path:
-    """Build a wheel of ``folder`` in ``target``, with the part of it on Python's path that has ``module``."""
+    """Build a wheel of ``folder`` in ``target``. The wheel adds the parent of ``module`` to ``sys.path``."""
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary) / "lib" / NAME
         project.copy(folder, copy, ignored(folder))
@@ -133,14 +123,14 @@ def wheel(folder: Path, module: str, target: Path) -> Path:
         copy.with_name(f"{NAME}.pth").write_text(f"{entry}\n")
         python = pyproject(folder).get("project", {}).get("requires-python", ">=3")
         Path(temporary, "pyproject.toml").write_text(_PYPROJECT.format(python=python))
-        # The interpreter is named: it need not be what the project wants on the hosts.
+        # Use this interpreter: the Python version that the project requires may not be installed here.
         command = ["uv", "build", "--wheel", "--python", sys.executable, "--out-dir", str(target), temporary]
         run(command, f"packing {folder}")
     return next(target.glob("*.whl"))
 
 
 def import_root(folder: Path, module: str) -> Path:
-    """Return where ``module`` is: the folder itself, or one in it, such as ``src`` or ``backend``."""
+    """Return the folder that contains ``module``: ``folder`` itself, or a subfolder such as ``src``."""
     places = [folder, *_folders(folder)]
     return next(
         (place for place in places if (place / module).is_dir() or (place / f"{module}.py").exists()), folder

@@ -1,4 +1,4 @@
-"""The source of a project: the files that belong to it, and those that its wheel lacks."""
+"""Find a project's source files, and those that are missing from its wheel."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-#: What tools leave in a project, anywhere, and what they leave at its top alone: below that it is the app's.
-_LEAVINGS: Final = {".git", ".venv", ".cluster", "__pycache__", ".mypy_cache", ".ruff_cache", "node_modules"}
-_AT_TOP: Final = {"build", "dist", "venv"}
-#: Folders that a wheel does well to lack.
+#: Tool artifacts to exclude at any depth, and names to exclude only at the top level.
+_ARTIFACTS: Final = {".git", ".venv", ".cluster", "__pycache__", ".mypy_cache", ".ruff_cache", "node_modules"}
+_TOP_LEVEL_ARTIFACTS: Final = {"build", "dist", "venv"}
+#: Folders that a wheel is expected to omit.
 _TESTS: Final = {"test", "tests"}
 _IMPORT: Final = re.compile(r"^[ \t]*(?:from|import)[ \t]+(\w+)", re.MULTILINE)
 
 
 def leavings(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
-    """Return which ``names`` in a folder are no part of the source; ``top`` says it is the project's own.
+    """Return the ``names`` in ``folder`` that are not source files. ``top`` marks the project's root.
 
-    ``.env`` is none: it has this machine's settings, and passwords that any user of a host could read.
+    ``.env`` files are excluded: they hold local settings, and passwords that any user on a host could read.
     """
-    known = _LEAVINGS | _AT_TOP if top else _LEAVINGS
+    known = _ARTIFACTS | _TOP_LEVEL_ARTIFACTS if top else _ARTIFACTS
     return {
         name
         for name in names
@@ -36,7 +36,7 @@ def leavings(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
 
 
 def files(folder: Path, without: Collection[Path] = (), *, top: bool = True) -> Iterator[Path]:
-    """Yield the files of a project that are its source, but those in ``without``."""
+    """Yield a project's source files, except those in ``without``."""
     paths = {path.name: path for path in folder.iterdir() if path not in without}
     for name in paths.keys() - leavings(folder, paths, top=top):
         if paths[name].is_dir() and not paths[name].is_symlink():
@@ -46,7 +46,7 @@ def files(folder: Path, without: Collection[Path] = (), *, top: bool = True) -> 
 
 
 def copy(source: Path, target: Path, without: Collection[Path] = ()) -> None:
-    """Copy a project's source to ``target``, but what is in ``without``."""
+    """Copy a project's source files to ``target``, except those in ``without``."""
 
     def ignore(folder: str, names: list[str]) -> set[str]:
         left = leavings(Path(folder), names, top=Path(folder) == source)
@@ -56,9 +56,9 @@ def copy(source: Path, target: Path, without: Collection[Path] = ()) -> None:
 
 
 def left_out(project: Path, wheel: Path) -> list[str]:
-    """Return what the app may need and ``wheel`` lacks, relative to ``project``; a folder ends with a slash.
+    """Return the paths that ``wheel`` lacks but the app may need, relative to ``project``.
 
-    That is what the folders of its packages hold, and what its modules import from beside them.
+    These are files inside the packaged folders, and top-level modules that the app imports. Folders end in /.
     """
     with zipfile.ZipFile(wheel) as archive:
         packed = {PurePosixPath(name) for name in archive.namelist() if ".dist-info/" not in name}
@@ -78,12 +78,12 @@ def left_out(project: Path, wheel: Path) -> list[str]:
         if (path.parts[0] in tops or path.parts[0].removesuffix(".py") in imported)
         and not any(part in _TESTS or part.startswith(".") for part in path.parts)
     }
-    there = {folder for path in packed for folder in path.parents}
+    present = {folder for path in packed for folder in path.parents}
     prefix = "" if root == project else f"{root.name}/"
-    return sorted({f"{prefix}{_largest(path, there)}" for path in missing})
+    return sorted({f"{prefix}{_outermost_missing(path, present)}" for path in missing})
 
 
-def _largest(path: PurePosixPath, there: set[PurePosixPath]) -> str:
-    """Return the outermost folder of ``path`` that is not ``there``, else the path itself."""
-    gone = [folder for folder in path.parents if folder not in there]
-    return f"{gone[-1]}/" if gone else str(path)
+def _outermost_missing(path: PurePosixPath, present: set[PurePosixPath]) -> str:
+    """Return the outermost parent of ``path`` that is not in ``present``, or else ``path`` itself."""
+    absent = [folder for folder in path.parents if folder not in present]
+    return f"{absent[-1]}/" if absent else str(path)

@@ -1,8 +1,7 @@
-"""Builds a release on the control machine: archives of wheels that hosts install without an index.
+"""Build a release on the control machine: archives of wheels that hosts install without a package index.
 
-A release is the user's app, the kit's runtime and everything they need. Its id comes from the contents,
-so building the same thing twice gives the same release, and a host that has it has nothing to do. There is
-one archive for each Python that the hosts have; the release and its id are the same in all of them.
+A release contains the app, the clusterkit runtime and their dependencies. Its id is a digest of the contents,
+so an unchanged app gives the same release. It has one archive per Python version and architecture.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ if TYPE_CHECKING:
 __all__ = ["Release", "Target", "build", "kept", "own_target"]
 
 Report = Callable[[str], None]
-#: The project of the library that workers and producers install.
+#: The source of the runtime library that workers and producers install.
 RUNTIME: Final = Path(__file__).parents[2] / "runtime"
 
 
 @dataclass(frozen=True)
 class Release:
-    """A built release: its id, and an archive (a tar of wheels and ``requirements.txt``) per Python.
+    """A built release: its id and, per target, a tar archive of wheels and ``requirements.txt``.
 
-    ``remarks`` are about its building; one that was built before has none.
+    ``remarks`` are warnings from the build. They are empty if the release came from the cache.
     """
 
     id: str
@@ -48,13 +47,13 @@ class Release:
 
 
 def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda _: None) -> Release:
-    """Build the release of ``cluster``'s app for hosts like ``targets``, or find it built already.
+    """Build the release of the cluster's app for ``targets``, or return it from the cache.
 
-    ``report`` is told what is being done. Wheels of the kit and of what it needs are kept for all clusters
-    under ``.cluster/wheels``; releases under the cluster's state directory.
+    ``report`` receives progress messages. The runtime and its dependencies are cached for all clusters in
+    ``.cluster/wheels``, and releases in the cluster's state directory.
 
     Raises:
-        ReleaseError: the app could not be found, built, or its dependencies not be had.
+        ReleaseError: the app cannot be found or built, or its dependencies are unavailable.
     """
     _check_source(cluster.app, targets)
     lock = cluster.root / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
@@ -62,56 +61,54 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     builds.mkdir(parents=True, exist_ok=True)
     fingerprint = [_fingerprint(cluster.app), cluster.celery_app, tree_digest(RUNTIME), _file_digest(lock)]
     sources = _digest([*fingerprint, str(own_target())])
-    # The sources' fingerprint only saves building what is built; the id is the contents'.
+    # The source fingerprint is only a cache key. The release id is derived from the built contents.
     known = builds / f"sources-{sources}.json"
     if found := _built_before(known, targets):
         return found
     with tempfile.TemporaryDirectory(dir=builds) as temporary, ThreadPoolExecutor() as pool:
         work = Path(temporary)
         report("building the app and the kit's runtime; fetching wheels")
-        making = pool.submit(app_wheel.make, cluster.app, cluster.celery_app, work / "app")
-        own = pool.submit(runtime_wheel, cluster.root)
+        app_future = pool.submit(app_wheel.make, cluster.app, cluster.celery_app, work / "app")
+        runtime = pool.submit(runtime_wheel, cluster.root)
         cache = cluster.root / ".cluster" / "wheels"
         kit = {target: pool.submit(wheels.kit_wheels, lock, cache, target) for target in targets}
-        app = making.result()
-        _check_fits(app.wheel, targets)
-        same_kit = [_wheel_digest(own.result()), _file_digest(lock)]
-        built = _release(builds, _digest([*_contents(app), *same_kit]), targets)
+        app = app_future.result()
+        _check_compatible(app.wheel, targets)
+        kit_digests = [_wheel_digest(runtime.result()), _file_digest(lock)]
+        built = _release(builds, _digest([*_contents(app), *kit_digests]), targets)
         missing = {
             target: work / f"{target}.tar" for target, place in built.archives.items() if not place.exists()
         }
-        # While the app requires the same, it keeps the dependencies that were resolved for it.
-        resolved = builds / f"requirements-{_digest([wheelhouse.requirements(app), *same_kit])}.json"
-        if _same_neighbours(resolved, app) and (earlier := _built_before(resolved, missing)):
+        # Reuse the resolved dependencies as long as the app's requirements are unchanged.
+        resolved = builds / f"requirements-{_digest([wheelhouse.requirements(app), *kit_digests])}.json"
+        if _same_siblings(resolved, app) and (earlier := _built_before(resolved, missing)):
             for target, archive in missing.items():
                 wheelhouse.repack(archive, app, earlier.archives[target])
-            beside, pinned = json.loads(resolved.read_text())["beside"], True
+            siblings, pinned = json.loads(resolved.read_text())["beside"], True
         else:
-            report("resolving what the app needs besides")
+            report("resolving the app's dependencies")
             packed = [
-                pool.submit(wheelhouse.pack, archive, app, own.result(), kit[target].result(), target)
+                pool.submit(wheelhouse.pack, archive, app, runtime.result(), kit[target].result(), target)
                 for target, archive in missing.items()
             ]
-            beside = {str(folder): tree_digest(folder) for done in packed for folder in done.result().beside}
+            siblings = {
+                str(folder): tree_digest(folder) for done in packed for folder in done.result().beside
+            }
             pinned = all(done.result().pinned for done in packed)
-        if beside:
-            built = _release(builds, _digest([built.id, *sorted(beside.values())]), targets)
+        if siblings:
+            built = _release(builds, _digest([built.id, *sorted(siblings.values())]), targets)
         for target, archive in missing.items():
             archive.rename(built.archives[target])
         if missing and pinned:
-            resolved.write_text(json.dumps({"release": built.id, "beside": beside, "app": str(app.folder)}))
-    # What was beside it in a git repository is that commit's.
-    noted = beside if cluster.app.kind == "path" else {}
-    known.write_text(json.dumps({"release": built.id, "beside": noted}))
+            resolved.write_text(json.dumps({"release": built.id, "beside": siblings, "app": str(app.folder)}))
+    # For a git source, the commit already identifies the sibling projects.
+    recorded = siblings if cluster.app.kind == "path" else {}
+    known.write_text(json.dumps({"release": built.id, "beside": recorded}))
     return replace(built, remarks=app.remarks)
 
 
 def runtime_wheel(root: Path) -> Path:
-    """Return the wheel of the kit's runtime, which is built once for this state of its source.
-
-    Raises:
-        ReleaseError: it could not be built.
-    """
+    """Return the runtime's wheel, building it if its source changed. Raise `ReleaseError` on failure."""
     cache = root / ".cluster" / "wheels"
     folder = cache / f"runtime-{tree_digest(RUNTIME)}"
     if not folder.exists():
@@ -122,40 +119,40 @@ def runtime_wheel(root: Path) -> Path:
             try:
                 made.rename(folder)
             except OSError:
-                if not folder.exists():  # another cluster's command was faster
+                if not folder.exists():  # otherwise a concurrent build created it
                     raise
     return next(folder.glob("*.whl"))
 
 
 def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
-    """Return the release that ``known`` notes, if it is there and no project beside the app changed."""
+    """Return the release recorded in ``known`` if its archives exist and no sibling project has changed."""
     if not known.exists():
         return None
-    noted = json.loads(known.read_text())
-    built = _release(known.parent, noted["release"], targets)
-    beside = {Path(folder): digest for folder, digest in noted.get("beside", {}).items()}
-    same = all(folder.is_dir() and tree_digest(folder) == digest for folder, digest in beside.items())
+    recorded = json.loads(known.read_text())
+    built = _release(known.parent, recorded["release"], targets)
+    siblings = {Path(folder): digest for folder, digest in recorded.get("beside", {}).items()}
+    same = all(folder.is_dir() and tree_digest(folder) == digest for folder, digest in siblings.items())
     return built if same and all(archive.exists() for archive in built.archives.values()) else None
 
 
-def _same_neighbours(resolved: Path, app: App) -> bool:
-    """Return whether the projects beside the app in ``resolved``, if any, are those beside ``app``."""
-    noted = json.loads(resolved.read_text()) if resolved.exists() else {}
-    return not noted.get("beside") or noted.get("app") == str(app.folder)
+def _same_siblings(resolved: Path, app: App) -> bool:
+    """Return whether the sibling projects recorded in ``resolved``, if any, belong to ``app``."""
+    recorded = json.loads(resolved.read_text()) if resolved.exists() else {}
+    return not recorded.get("beside") or recorded.get("app") == str(app.folder)
 
 
 def kept(cluster: Cluster, release_id: str, targets: Collection[Target]) -> Release:
-    """Return a release that was built before, without building anything.
+    """Return an existing release without building anything.
 
     Raises:
-        ReleaseError: its archive is not there, or not for one of the hosts' Pythons.
+        ReleaseError: the archive for one of ``targets`` is missing.
     """
     found = _release(cluster.state_dir / "builds", release_id, targets)
     missing = [str(target) for target, archive in found.archives.items() if not archive.exists()]
     if missing:
         raise ReleaseError(
             f"there is no archive of release {release_id} for {', '.join(missing)}",
-            next_step="make cluster-releases lists releases; make cluster-release builds one from the app",
+            next_step="run make cluster-releases to list releases, or make cluster-release to build one",
         )
     return found
 
@@ -171,13 +168,13 @@ _TWIN: Final = "-twin"
 
 
 def twin(cluster: Cluster, release_id: str) -> str:
-    """Give a release that was built a second name, under which hosts take it for another; return that.
+    """Link a release under a second id, which hosts treat as a new release, and return that id.
 
     Raises:
-        ReleaseError: there is no archive of it.
+        ReleaseError: the release has no archive.
     """
     builds = cluster.state_dir / "builds"
-    # The twin's twin is the release itself: a drill that was interrupted may have left the twin.
+    # The twin of a twin is the original, because an interrupted drill may have left the twin deployed.
     name = release_id.removesuffix(_TWIN) if release_id.endswith(_TWIN) else f"{release_id}{_TWIN}"
     archives = sorted(builds.glob(f"{release_id}-cp*.tar"))
     if not archives:
@@ -194,13 +191,13 @@ def _release(builds: Path, release_id: str, targets: Collection[Target]) -> Rele
 
 
 def _contents(app: App) -> list[str]:
-    """Return what makes a release of ``app`` another than one with the same kit."""
+    """Return the app's contribution to the release id."""
     files = [path for path in (app.requirements, app.lock) if path]
     return [_wheel_digest(app.wheel), *([app.extras] if app.extras else []), *map(_file_digest, files)]
 
 
 def _check_source(source: AppSource, targets: Collection[Target]) -> None:
-    """Refuse an app that can be seen to be unusable before anything is built or fetched."""
+    """Reject an obviously unusable app source before building or downloading anything."""
     path = Path(source.location)
     if source.kind == "git":
         return
@@ -214,22 +211,22 @@ def _check_source(source: AppSource, targets: Collection[Target]) -> None:
                 f"app_source: {error}",
                 next_step="keep the name the wheel was built with: name-version-python-abi-platform.whl",
             ) from None
-        _check_fits(path, targets)
+        _check_compatible(path, targets)
     elif not plain_folder.is_package(path):
         plain_folder.requirements(path)
 
 
-def _check_fits(wheel: Path, targets: Collection[Target]) -> None:
-    """Refuse an app that is compiled, and for something else than the hosts have."""
-    unfit = [
+def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
+    """Reject a compiled wheel that does not match the hosts' Python version or architecture."""
+    incompatible = [
         f"Python {target.python} on {target.machine}" for target in sorted(targets) if not target.takes(wheel)
     ]
-    if unfit:
+    if incompatible:
         raise ReleaseError(
             f"the app's wheel {wheel.name} is not pure Python, and cannot be installed on hosts with "
-            + " or ".join(unfit),
-            next_step="build it where the hosts' Python is (python3 -m pip wheel --no-deps PROJECT) and name "
-            "that wheel as app_source; all hosts need the same Python then",
+            + " or ".join(incompatible),
+            next_step="build it with the hosts' Python (python3 -m pip wheel --no-deps PROJECT) and set "
+            "app_source to that wheel; all hosts must then have the same Python",
         )
 
 
@@ -240,7 +237,7 @@ def _fingerprint(source: AppSource) -> str:
     if source.kind == "wheel":
         return _file_digest(path)
     tree = tree_digest(path, () if plain_folder.is_package(path) else plain_folder.ignored(path))
-    lock = app_wheel.lock(path)  # in a monorepo it is above
+    lock = app_wheel.lock(path)  # in a monorepo, it is outside the app's folder
     return _digest([tree, _file_digest(lock)]) if lock else tree
 
 
@@ -253,12 +250,12 @@ def _file_digest(path: Path) -> str:
 
 
 def tree_digest(top: Path, without: Collection[Path] = ()) -> str:
-    """Return a digest of the names and contents of a project's files, but those in ``without``."""
+    """Return a digest of the names and contents of a project's files, except those in ``without``."""
     files = sorted(path for path in project.files(top, without) if path.is_file())
     return _digest(f"{path.relative_to(top)} {_file_digest(path)}" for path in files)
 
 
 def _wheel_digest(wheel: Path) -> str:
-    """Return a digest of a wheel's contents; the file itself also carries the time of its building."""
+    """Return a digest of a wheel's contents, ignoring the timestamps in the archive."""
     with zipfile.ZipFile(wheel) as archive:
         return _digest(sorted(f"{info.filename} {info.CRC:08x}" for info in archive.infolist()))

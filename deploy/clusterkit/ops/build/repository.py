@@ -1,4 +1,4 @@
-"""Fetches a project from git: ``git+https://server/project@tag#subdirectory=worker``, as pip has it."""
+"""Fetch a project from a pip-style git URL: ``git+https://server/project@tag#subdirectory=worker``."""
 
 from __future__ import annotations
 
@@ -16,47 +16,43 @@ if TYPE_CHECKING:
 class _Location(NamedTuple):
     url: str
     ref: str
-    """A branch, a tag or a commit; empty for the newest."""
+    """A branch, tag or commit. Empty for the default branch."""
     folder: str
-    """Where in the repository the project is; empty for its top."""
+    """The project's folder in the repository. Empty for the root."""
 
 
-def _location(written: str) -> _Location:
-    parts = urlsplit(written.removeprefix("git+"))
+def _parse(url: str) -> _Location:
+    parts = urlsplit(url.removeprefix("git+"))
     path, _, ref = parts.path.partition("@")
     folder = parse_qs(parts.fragment).get("subdirectory", [""])[0]
     return _Location(parts._replace(path=path, fragment="").geturl(), ref, folder)
 
 
-def commit(written: str) -> str:
-    """Return the id of the commit that a git URL names.
+def commit(url: str) -> str:
+    """Resolve a git URL to a commit id. Raise `ReleaseError` if the repository cannot be queried."""
+    location = _parse(url)
+    ref = location.ref or "HEAD"
+    listed = run(["git", "ls-remote", location.url, ref], f"querying {location.url} for {ref}").split()
+    return listed[0] if listed else ref  # ls-remote does not list commit ids
+
+
+def fetch(url: str, target: Path) -> Path:
+    """Clone a git URL into ``target`` and return the project's folder.
 
     Raises:
-        ReleaseError: git cannot ask for it.
+        ReleaseError: the repository, the commit or the folder was not found.
     """
-    where = _location(written)
-    ref = where.ref or "HEAD"
-    listed = run(["git", "ls-remote", where.url, ref], f"asking {where.url} for {ref}").split()
-    return listed[0] if listed else ref  # a commit's id is not listed: it stands for itself
-
-
-def fetch(written: str, target: Path) -> Path:
-    """Fetch what a git URL names into ``target``, and return the folder of the project in it.
-
-    Raises:
-        ReleaseError: the repository, the commit or the folder cannot be had.
-    """
-    where = _location(written)
-    # With its history but not all old files: some projects take their version from there.
+    location = _parse(url)
+    # Clone the history, without old file contents, because some projects derive their version from it.
     options = ["--quiet", "--filter=blob:none", "--recurse-submodules"]
-    run(["git", "clone", *options, where.url, str(target)], f"fetching {where.url}")
-    if where.ref:
+    run(["git", "clone", *options, location.url, str(target)], f"fetching {location.url}")
+    if location.ref:
         checkout = ["git", "-C", str(target), "checkout", "--quiet", "--recurse-submodules"]
-        run([*checkout, where.ref, "--"], f"looking for {where.ref} in {where.url}")
-    if (target / where.folder).is_dir():
-        return target / where.folder
-    there = [path.name for path in target.iterdir() if path.is_dir() and not path.name.startswith(".")]
+        run([*checkout, location.ref, "--"], f"checking out {location.ref} from {location.url}")
+    if (target / location.folder).is_dir():
+        return target / location.folder
+    folders = [path.name for path in target.iterdir() if path.is_dir() and not path.name.startswith(".")]
     raise ReleaseError(
-        f"app_source: {where.url} has no folder {where.folder}",
-        next_step=did_you_mean(where.folder, there, otherwise="Its folders"),
+        f"app_source: {location.url} has no folder {location.folder}",
+        next_step=did_you_mean(location.folder, folders, otherwise="Its folders"),
     )

@@ -1,4 +1,4 @@
-"""Provides RabbitMQ and Valkey for a private cluster, without root.
+"""Provide RabbitMQ and Valkey for a local cluster, without root.
 
 See ``docs/decisions/0072-conda-forge-servers.md``.
 """
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build import conda
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import servers as record
+from clusterkit.ops.state import servers
 from clusterkit.ops.state.servers import Servers
 
 if TYPE_CHECKING:
@@ -26,20 +26,20 @@ if TYPE_CHECKING:
 
 #: The pinned packages, relative to the checkout.
 LOCK: Final = "requirements/servers.json"
-#: Paths that RabbitMQ's start scripts can handle; the preflight asks the same of a cluster's home.
+#: Paths that RabbitMQ's start scripts can handle. The preflight check requires the same of a cluster's home.
 _PLAIN_PATH: Final = re.compile(r"[\w./+@,=~-]+")
 _RETRY: Final = f"check the network, or set {conda.MIRROR} to a mirror of conda-forge"
 
 
 @contextlib.contextmanager
 def prefetched(cluster: Cluster) -> Iterator[None]:
-    """Fill the cache with a new private cluster's servers in the background, for `provide` in the block.
+    """Download a new local cluster's servers in the background, for a call to `provide` inside the block.
 
-    A process rather than a thread, so that an error or Ctrl-C does not wait for the download. Its failures
-    are ignored: `provide` tries again and reports them.
+    This uses a process rather than a thread, so that an error or Ctrl-C does not wait for the download.
+    Failures are ignored: `provide` retries and reports them.
     """
     packages: dict[str, str] = {}
-    if cluster.service_backend == "supervisor" and not record.has_data(cluster):
+    if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
         with contextlib.suppress(conda.UnavailableError):
             packages = conda.pinned(cluster.root / LOCK)
     if not packages or conda.is_installed(conda.prefix_of(packages)):
@@ -53,8 +53,8 @@ def prefetched(cluster: Cluster) -> Iterator[None]:
             download.kill()
 
 
-def provide(cluster: Cluster, doing: Callable[[str], None]) -> tuple[str, ...]:
-    """Choose and install the servers of a private cluster; return notes for the operator.
+def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
+    """Choose and install the servers of a local cluster, and return warnings for the operator.
 
     A new cluster gets the pinned packages from conda-forge, or the machine's own if that fails. A cluster
     that has data keeps its servers. Other kinds of cluster are left alone. Call it before the playbooks'
@@ -65,79 +65,75 @@ def provide(cluster: Cluster, doing: Callable[[str], None]) -> tuple[str, ...]:
     """
     if cluster.service_backend != "supervisor":
         return ()
-    if record.has_data(cluster):
-        if not _restore(cluster, doing):
+    if servers.has_data(cluster):
+        if not _restore(cluster, report):
             _check_system("this cluster runs the machine's own servers", "")
         return ()
     try:
-        cached(conda.pinned(cluster.root / LOCK), doing).save(cluster)
+        cached(conda.pinned(cluster.root / LOCK), report).save(cluster)
     except conda.UnavailableError as error:
         reason = f"cannot get RabbitMQ and Valkey from conda-forge ({error})"
         _check_system(reason, f"{_RETRY}; or ")
-        record.forget(cluster)
+        servers.forget(cluster)
         return (f"{reason}. This cluster uses the machine's own packages until it is destroyed.",)
     return ()
 
 
 def role_variables(cluster: Cluster) -> dict[str, str]:
-    """Return the paths of a private cluster's broker as variables of the role `rabbitmq`.
+    """Return the paths of a local cluster's broker as variables for the `rabbitmq` role.
 
     Hosts, and packages that are yet to be installed, use the role's defaults.
 
     Raises:
-        PreflightError: as `_restore`.
+        PreflightError: the servers were deleted and cannot be reinstalled.
     """
-    if servers := _restore(cluster, lambda _: None):
-        return {"rabbitmq_server": str(servers.rabbitmq), "rabbitmq_erlang": str(servers.erlang)}
-    server = record.programs(cluster).get("rabbitmq-server")
-    if not server or server in record.SYSTEM_PATHS["rabbitmq-server"]:
+    if installed := _restore(cluster, lambda _: None):
+        return {"rabbitmq_server": str(installed.rabbitmq), "rabbitmq_erlang": str(installed.erlang)}
+    server = servers.programs(cluster).get("rabbitmq-server")
+    if not server or server in servers.SYSTEM_PATHS["rabbitmq-server"]:
         return {}
     epmd = shutil.which("epmd")
     return {"rabbitmq_server": server, **({"rabbitmq_erlang": str(Path(epmd).parent)} if epmd else {})}
 
 
-def _restore(cluster: Cluster, doing: Callable[[str], None]) -> Servers | None:
-    """Return the conda-forge servers of ``cluster``, if any; reinstall them if they were deleted.
-
-    Raises:
-        PreflightError: they were deleted and cannot be installed.
-    """
-    servers = Servers.load(cluster)
-    if servers and not conda.is_installed(servers.prefix):
+def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
+    """Return the cluster's conda-forge servers, if any, and reinstall them if they were deleted."""
+    installed = Servers.load(cluster)
+    if installed and not conda.is_installed(installed.prefix):
         try:
-            servers = cached(servers.packages, doing)
+            installed = cached(installed.packages, report)
         except conda.UnavailableError as error:
             raise PreflightError(
-                f"the cluster's servers are missing from {servers.prefix}, and cannot be reinstalled from"
+                f"the cluster's servers are missing from {installed.prefix}, and cannot be reinstalled from"
                 f" conda-forge ({error}); other versions may not read their data",
                 next_step=_RETRY,
             ) from error
-        servers.save(cluster)
-    return servers
+        installed.save(cluster)
+    return installed
 
 
-def cached(packages: dict[str, str], doing: Callable[[str], None]) -> Servers:
+def cached(packages: dict[str, str], report: Callable[[str], None]) -> Servers:
     """Return the servers in ``packages`` from the user's cache; install them first if they are missing.
 
     Raises:
         conda.UnavailableError: they cannot be installed, or do not run on this machine.
         PreflightError: a download has the wrong hash.
     """
-    servers = Servers(conda.prefix_of(packages), packages)
-    if not _PLAIN_PATH.fullmatch(str(servers.prefix)):
+    installed = Servers(conda.prefix_of(packages), packages)
+    if not _PLAIN_PATH.fullmatch(str(installed.prefix)):
         raise conda.UnavailableError(
-            f"RabbitMQ cannot start from {servers.prefix}: set XDG_CACHE_HOME to a path without spaces or"
+            f"RabbitMQ cannot start from {installed.prefix}: set XDG_CACHE_HOME to a path without spaces or"
             " special characters"
         )
-    conda.install(packages, servers.prefix, doing)
-    if not _succeeds(servers.valkey, "--version"):  # a file system mounted noexec, or no standard loader
-        raise conda.UnavailableError(f"{servers.valkey} does not run on this machine")
-    return servers
+    conda.install(packages, installed.prefix, report)
+    if not _succeeds(installed.valkey, "--version"):  # a file system mounted noexec, or no standard loader
+        raise conda.UnavailableError(f"{installed.valkey} does not run on this machine")
+    return installed
 
 
 def _check_system(reason: str, alternative: str) -> None:
     """Raise unless the machine has its own servers, or the role `packages` can install them."""
-    missing = " and ".join(name for name, path in record.system_programs().items() if not path)
+    missing = " and ".join(name for name, path in servers.system_programs().items() if not path)
     if missing and not (shutil.which("apt-get") and (os.geteuid() == 0 or _succeeds("sudo", "-n", "true"))):
         raise PreflightError(
             f"{reason}; this machine lacks {missing}, and installing packages needs apt-get and root",

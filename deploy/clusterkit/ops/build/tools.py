@@ -1,4 +1,4 @@
-"""Runs the tools that build and fetch packages: uv, pip and git."""
+"""Run the tools that build and download packages: uv, pip and git."""
 
 from __future__ import annotations
 
@@ -11,20 +11,18 @@ from typing import Final
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.output import end_of
 
-#: Seconds: a build or a download that takes longer hangs.
-_TIMEOUT: Final = 900
-#: Lines of a failed command's output that are shown.
-_TAIL: Final = 25
-_NOTHING_CHANGED: Final = "nothing was changed; correct it and run the command again"
+_TIMEOUT: Final = 900  # seconds
+_TAIL_LINES: Final = 25
+_NOTHING_CHANGED: Final = "nothing was changed; fix the error and run the command again"
 
 
-def run(command: list[str], doing: str, next_step: str = _NOTHING_CHANGED, folder: Path | None = None) -> str:
-    """Run a tool of the environment, in ``folder`` if that matters, and return its output.
+def run(command: list[str], action: str, folder: Path | None = None) -> str:
+    """Run ``command`` in ``folder`` and return its output.
 
     Raises:
-        ReleaseError: it failed; the message is ``doing`` and its last lines.
+        ReleaseError: the command failed. The message has ``action`` and the last lines of the output.
     """
-    # The environment's own bin comes first: uv is installed there; its cache and locks stay there too.
+    # Prefer the virtual environment's tools. uv is installed there, and keeps its cache and locks there.
     tool = Path(sys.executable).parent / command[0]
     cache = Path(sys.prefix) / "cache"
     (cache / "tmp").mkdir(parents=True, exist_ok=True)
@@ -41,13 +39,13 @@ def run(command: list[str], doing: str, next_step: str = _NOTHING_CHANGED, folde
         )
     except FileNotFoundError:
         raise ReleaseError(
-            f"{doing} failed: there is no {command[0]}", next_step=f"apt-get install {command[0]}"
+            f"{action} failed: {command[0]} is not installed", next_step=f"apt-get install {command[0]}"
         ) from None
     except subprocess.TimeoutExpired as error:
-        raise ReleaseError(f"{doing} took more than {_TIMEOUT} s", next_step="run it again") from error
+        raise ReleaseError(f"{action} timed out after {_TIMEOUT} s", next_step="try again") from error
     if done.returncode:
-        lines = end_of(done.stdout + done.stderr, _TAIL)
+        lines = end_of(done.stdout + done.stderr, _TAIL_LINES)
         raise ReleaseError(
-            f"{doing} failed:\n" + "\n".join(f"  {line}" for line in lines), next_step=next_step
+            f"{action} failed:\n" + "\n".join(f"  {line}" for line in lines), next_step=_NOTHING_CHANGED
         )
     return done.stdout

@@ -1,7 +1,7 @@
-"""Packs all that a host installs from: the app, the kit and what they need, as wheels.
+"""Resolve the app's dependencies with uv, and pack them with the app and the runtime as wheels.
 
-uv finds out which versions fit together. The kit insists on some packages, whose insides it works around. Of
-the others the app says what it allows; within that its lock file counts first, then the kit's.
+Packages whose internals clusterkit patches are pinned exactly. Other packages follow the app's requirements,
+preferring the versions in the app's lock file, then those in clusterkit's.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.build.app_wheel import App
     from clusterkit.ops.build.wheels import Target
 
-#: What the kit runs with in exactly the versions of requirements/worker.txt.
-_FIRM: Final = (
+#: Packages that must have exactly the versions in requirements/worker.txt.
+_PINNED: Final = (
     *("celery", "kombu", "amqp", "billiard", "redis", "celery-redbeat", "flower"),
     *("gevent", "eventlet", "greenlet"),
 )
@@ -45,10 +45,10 @@ _COMPILE: Final = (
     *("--emit-index-url", "--emit-find-links"),
 )
 _WHEELS: Final = ["--only-binary", ":all:"]
-#: How uv names a project on this machine: ``-e ../shared``, ``shared @ file:///home/me/shared``.
+#: uv's notation for a local project: ``-e ../shared``, ``shared @ file:///home/me/shared``.
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")
 _PIN: Final = re.compile(r"[\w.\[\],-]+==")
-#: Another file that a ``requirements.txt`` names.
+#: A reference to another file in a ``requirements.txt``.
 _INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S+)", re.MULTILINE)
 
 
@@ -56,19 +56,19 @@ _INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S
 class Resolved:
     """Where the app's dependencies came from."""
 
-    beside: frozenset[Path]
-    """Folders of other projects on this machine that the app needs, as in a monorepo."""
+    siblings: frozenset[Path]
+    """Folders of other local projects that the app depends on, as in a monorepo."""
     pinned: bool
-    """Whether all others are versions of an index. A URL or a file can change without its requirement."""
+    """Whether all other dependencies are pinned index versions, not URLs or files, which can change."""
 
 
 def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> Resolved:
-    """Make ``archive``: a tar of all wheels for hosts like ``target``, ``requirements.txt`` and ``app.txt``.
+    """Write ``archive``: a tar of all wheels for ``target``, ``requirements.txt`` and ``app.txt``.
 
-    ``runtime`` is the kit's own wheel, and ``kit`` a folder with those that the kit was tested with.
+    ``runtime`` is the runtime's wheel, and ``kit`` a folder of the wheels that it was tested with.
 
     Raises:
-        ReleaseError: something the app needs cannot be had for ``target``, or not together with the kit.
+        ReleaseError: a dependency is unavailable for ``target``, or conflicts with clusterkit's pins.
     """
     with tempfile.TemporaryDirectory(dir=archive.parent) as temporary:
         folder = Path(temporary)
@@ -80,7 +80,7 @@ def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> R
 
 
 def repack(archive: Path, app: App, earlier: Path) -> None:
-    """Make ``archive`` with the dependencies in ``earlier``, whose app had the same :func:`requirements`."""
+    """Write ``archive``, reusing the dependencies in ``earlier``, whose app had the same `requirements`."""
     with tempfile.TemporaryDirectory(dir=archive.parent) as temporary, tarfile.open(earlier) as tar:
         folder = Path(temporary)
         for member in tar:
@@ -93,7 +93,7 @@ def repack(archive: Path, app: App, earlier: Path) -> None:
 
 
 def _archive(archive: Path, folder: Path, app: App) -> None:
-    # An image runs pip out of its wheel, and has no need of it in the release.
+    # Image builds run pip directly from its wheel, so the release need not install it.
     wheels = sorted(wheel for wheel in folder.glob("*.whl") if _name(wheel) != "pip")
     _write(folder / "requirements.txt", (f"{_name(wheel)}=={_version(wheel)}" for wheel in wheels))
     # Hosts share all other wheels between releases (role release).
@@ -104,14 +104,14 @@ def _archive(archive: Path, folder: Path, app: App) -> None:
 
 
 def requirements(app: App) -> str:
-    """Return a text that changes with what ``app`` requires, but not with its code or its own version."""
+    """Return a cache key that changes with the app's requirements, but not with its code or version."""
     name = _name(app.wheel)
     with zipfile.ZipFile(app.wheel) as wheel:
         found = [one for one in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", one)]
         lines = [line for one in found for line in wheel.read(one).partition(b"\n\n")[0].splitlines()]
     parts: list[object] = [name, app.extras, [line for line in lines if line.startswith(b"Requires-")]]
     files = [path for path in (app.requirements, app.lock, app.folder and app.folder / "uv.toml") if path]
-    for path in files:  # which grows
+    for path in files:  # included files are appended during the loop
         text = path.read_text(errors="replace") if path.is_file() else ""
         if path == app.lock or path.name == "pyproject.toml":
             content = tomllib.loads(text)
@@ -127,65 +127,65 @@ def requirements(app: App) -> str:
 
 
 def _complete(folder: Path, app: App, runtime: str, target: Target) -> Resolved:
-    """Fetch what ``folder`` lacks, and drop versions that the app cannot use."""
-    there = {_name(wheel): wheel for wheel in folder.glob("*.whl")}
-    missing, beside = [], set()
-    for line in _resolve(there, app, runtime, target):
+    """Download the wheels that ``folder`` lacks, and delete versions that the app cannot use."""
+    present = {_name(wheel): wheel for wheel in folder.glob("*.whl")}
+    missing, siblings = [], set()
+    for line in _resolve(present, app, runtime, target):
         name, _, version = line.partition("==")
         match = _PROJECT.fullmatch(line)
         place = Path(app.folder or "/", unquote(match["path"])).resolve() if match else None
         if place and place.is_dir():
-            beside.add(place)
-        elif name not in there or Version(version) != _version(there[name]):
+            siblings.add(place)
+        elif name not in present or Version(version) != _version(present[name]):
             missing.append(line)
-            there.get(name, folder / "none").unlink(missing_ok=True)
-    for project in beside:
+            present.get(name, folder / "none").unlink(missing_ok=True)
+    for project in siblings:
         build(project, folder)
     packages = [line for line in missing if line and not line.startswith("--")]
     if packages:
         fetch(missing, folder, target, app.folder)
-    return Resolved(frozenset(beside), all(_PIN.match(line) for line in packages))
+    return Resolved(frozenset(siblings), all(_PIN.match(line) for line in packages))
 
 
-def _resolve(there: dict[str, Path], app: App, runtime: str, target: Target) -> list[str]:
-    """Return what the app and the kit need besides their own wheels, as lines of a ``requirements.txt``."""
-    made = {_name(app.wheel): app.extras, runtime: ""}
-    kit = {name: str(_version(wheel)) for name, wheel in there.items() if name not in made}
-    firm = [f"{name}=={kit[name]}" for name in _FIRM if name in kit]
+def _resolve(present: dict[str, Path], app: App, runtime: str, target: Target) -> list[str]:
+    """Resolve the dependencies of the app and the runtime, and return them as ``requirements.txt`` lines."""
+    built = {_name(app.wheel): app.extras, runtime: ""}
+    kit = {name: str(_version(wheel)) for name, wheel in present.items() if name not in built}
+    pins = [f"{name}=={kit[name]}" for name in _PINNED if name in kit]
     known = {**kit, **(_locked(app.lock) if app.lock else {})}
-    own = [f"{name}{extras} @ {there[name].as_uri()}" for name, extras in made.items()]
+    own = [f"{name}{extras} @ {present[name].as_uri()}" for name, extras in built.items()]
     with tempfile.TemporaryDirectory() as temporary:
         roots = [_write(Path(temporary, "roots.in"), [*own, *kit]), *filter(None, [app.requirements])]
-        constraints = _write(Path(temporary, "firm.txt"), firm)
-        # uv keeps the versions that its output has already, where that is possible.
+        constraints = _write(Path(temporary, "firm.txt"), pins)
+        # uv prefers the versions that are already in its output file.
         output = _write(Path(temporary, "resolved.txt"), (f"{name}=={known[name]}" for name in known))
         command = [*_COMPILE, "--python", sys.executable, "--python-version", target.python]
         command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
-        command += [f"--no-emit-package={name}" for name in made]
-        # The app may name the kit's runtime itself, from where its developers have it: this one counts.
+        command += [f"--no-emit-package={name}" for name in built]
+        # The app may depend on its own copy of the runtime. Override that with this one.
         command += ["--overrides", str(_write(Path(temporary, "runtime.txt"), own[-1:]))]
         command += ["--constraints", str(constraints), "--output-file", str(output), *map(str, roots)]
-        # Mostly the kit's wheels are enough, and no index need be asked. Else what has a wheel comes first.
-        offline = ["--offline", "--no-index", "--find-links", str(there[runtime].parent)]
+        # Try the cached wheels first, which usually suffice. Then prefer versions that have a wheel.
+        offline = ["--offline", "--no-index", "--find-links", str(present[runtime].parent)]
         for options in [_WHEELS] if app.lock else [offline, _WHEELS]:
             with contextlib.suppress(ReleaseError):
                 run([*command, *options], "", folder=app.folder)
                 return output.read_text().splitlines()
-        doing = f"resolving what the app needs together with the kit's packages on Python {target.python}"
+        action = f"resolving the dependencies of the app and clusterkit for Python {target.python}"
         try:
-            run(command, doing, folder=app.folder)
+            run(command, action, folder=app.folder)
         except ReleaseError as error:
-            advice = conflicts.advice(str(error), target, app, firm)
+            advice = conflicts.advice(str(error), target, app, pins)
             raise ReleaseError(str(error), next_step=advice) from None
         return output.read_text().splitlines()
 
 
 def _locked(lock: Path) -> dict[str, str]:
-    """Return the versions in a lock file, but of packages that have several, each for some platform."""
+    """Return the versions in a lock file, except for packages with several platform-specific versions."""
     packages = tomllib.loads(lock.read_text()).get("package", [])
     versions = {canonicalize_name(package["name"]): package.get("version") for package in packages}
-    times = Counter(canonicalize_name(package["name"]) for package in packages)
-    return {name: version for name, version in versions.items() if version and times[name] == 1}
+    counts = Counter(canonicalize_name(package["name"]) for package in packages)
+    return {name: version for name, version in versions.items() if version and counts[name] == 1}
 
 
 def _write(path: Path, lines: Iterable[str]) -> Path:

@@ -1,9 +1,10 @@
-"""Fetches wheels for the Python of the hosts, whichever Python runs here."""
+"""Download wheels for the hosts' Python, which may differ from the control machine's."""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import platform
 import shutil
 import ssl
 import sys
@@ -12,7 +13,6 @@ import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from platform import machine as own_machine
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 from urllib.request import urlopen
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 
     from packaging.tags import Tag
 
-#: Minor version of the glibc that every host has at least: Debian 12's is 2.36.
+#: The minimum glibc minor version on hosts. Debian 12 has 2.36.
 GLIBC = 36
 #: Minor version of the oldest glibc that wheels are tagged with (PEP 600).
 _OLDEST_GLIBC = 5
-#: Wheels that are downloaded at a time, and the seconds for which a server may be silent (pip's default).
+#: The number of parallel downloads, and the socket timeout in seconds (pip's default).
 _DOWNLOADS, _TIMEOUT = 8, 15
 
 
 @dataclass(frozen=True, order=True)
 class Target:
-    """What wheels are made for: a version of CPython (``3.13``) on Linux, and a machine (``x86_64``)."""
+    """A Linux platform to build for: a CPython version (``3.13``) and an architecture (``x86_64``)."""
 
     python: str
     machine: str
@@ -49,22 +49,22 @@ class Target:
 
     @property
     def version(self) -> tuple[int, int]:
-        """The version of Python, as numbers."""
+        """The Python version as (major, minor)."""
         major, minor = self.python.split(".")
         return int(major), int(minor)
 
     @property
     def platforms(self) -> list[str]:
-        """Tags of the platforms that run there, the newest first (PEP 600, and its older names)."""
+        """The compatible platform tags, newest first (PEP 600 and its legacy aliases)."""
         tags = [f"manylinux_2_{minor}" for minor in range(GLIBC, _OLDEST_GLIBC - 1, -1)]
         old = ["manylinux2014", "manylinux2010", "manylinux1", "linux"]
         return [f"{tag}_{self.machine}" for tag in [*tags, *old]]
 
     @property
     def markers(self) -> dict[str, str]:
-        """The environment in which requirements' markers are looked at (PEP 508).
+        """The environment for evaluating requirement markers (PEP 508).
 
-        The patch level is 0: what a requirement wants for an early one does no harm in a later one.
+        The patch level is 0, because a requirement for an early patch release is harmless on a later one.
         """
         return {
             "implementation_name": "cpython",
@@ -81,50 +81,50 @@ class Target:
         }
 
     def takes(self, wheel: Path) -> bool:
-        """Tell whether ``wheel`` can be installed there."""
+        """Return whether ``wheel`` can be installed on this target."""
         return not parse_wheel_filename(wheel.name)[3].isdisjoint(self.tags())
 
     def tags(self) -> Iterator[Tag]:
-        """Yield the tags of the wheels that can be installed there, the best first."""
+        """Yield the wheel tags that this target supports, best first."""
         yield from cpython_tags(self.version, platforms=self.platforms)
         yield from compatible_tags(self.version, f"cp{self.python.replace('.', '')}", self.platforms)
 
 
 def own_target() -> Target:
-    """Return what the Python that runs here would be as a target."""
-    return Target(f"{sys.version_info.major}.{sys.version_info.minor}", own_machine())
+    """Return the target of the running interpreter."""
+    return Target(f"{sys.version_info.major}.{sys.version_info.minor}", platform.machine())
 
 
 def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
-    """Return a folder with the wheels of the lock file, fetched once for this lock and target.
+    """Return a folder with the wheels in ``lock``, downloading them once per lock file and target.
 
     Raises:
-        ReleaseError: they cannot be had.
+        ReleaseError: the download failed.
     """
     folder = _kit_folder(lock, cache, target)
     if folder.exists():
         return folder
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache) as temporary:
-        # pip looks at markers with the Python that runs it, so it gets a file without any.
+        # pip evaluates markers for its own interpreter, so give it a file without markers.
         wanted, fetched = Path(temporary) / "requirements.txt", Path(temporary) / "wheels"
         fetched.mkdir()
         if rest := _download_in_parallel(list(_locked(lock, target)), fetched, target):
             wanted.write_text("".join(f"{line}\n" for line in rest))
-            doing = f"fetching the wheels of {lock.parent.name}/{lock.name} for Python {target.python}"
-            _download(["--require-hashes", "-r", str(wanted)], fetched, target, doing)
+            action = f"fetching the wheels of {lock.parent.name}/{lock.name} for Python {target.python}"
+            _download(["--require-hashes", "-r", str(wanted)], fetched, target, action)
         try:
             fetched.rename(folder)
         except OSError:
-            if not folder.exists():  # another cluster's command was faster
+            if not folder.exists():  # otherwise a concurrent download created it
                 raise
     return folder
 
 
 def _download_in_parallel(pins: list[str], folder: Path, target: Target) -> list[str]:
-    """Download the wheels of ``pins``, lines with hashes, from where uv finds them; return the lines left.
+    """Download wheels for ``pins`` (requirements with hashes) in parallel. Return the pins that failed.
 
-    pip downloads one wheel at a time. It gets what fails here, such as wheels of an index with a login.
+    pip, which downloads one wheel at a time, is the fallback, for example for an index that needs a login.
     """
     command = ["uv", "pip", "compile", "--quiet", "--no-deps", "--format=pylock.toml"]
     command += ["--python", sys.executable, "--python-version", target.python]
@@ -162,7 +162,7 @@ def _kit_folder(lock: Path, cache: Path, target: Target) -> Path:
 
 
 def _locked(lock: Path, target: Target) -> Iterator[str]:
-    """Yield the lines of ``lock`` that count for ``target``, with their hashes, without their markers."""
+    """Yield the requirements in ``lock`` that apply to ``target``, with hashes and without markers."""
     for line in lock.read_text().replace("\\\n", " ").splitlines():
         pin, *hashes = line.split(" --hash=")
         if not pin.strip() or pin.lstrip().startswith("#"):
@@ -174,42 +174,44 @@ def _locked(lock: Path, target: Target) -> Iterator[str]:
             )
 
 
-def _download(what: list[str], folder: Path, target: Target, doing: str, source: Path | None = None) -> None:
-    """Fetch exactly ``what`` (pins or pip's options) into ``folder``, as wheels for ``target``."""
+def _download(
+    arguments: list[str], folder: Path, target: Target, action: str, source: Path | None = None
+) -> None:
+    """Download ``arguments`` (pins or pip options) into ``folder`` for ``target``, without dependencies."""
     platforms = [option for tag in target.platforms for option in ("--platform", tag)]
     python = ["--python-version", target.python, "--implementation", "cp", *platforms]
     command = [sys.executable, "-m", "pip", "download", "--no-deps", "--only-binary=:all:", *python]
-    run([*command, "-d", str(folder), *what], doing, folder=source)
+    run([*command, "-d", str(folder), *arguments], action, folder=source)
 
 
 def fetch(wanted: list[str], folder: Path, target: Target, source: Path | None) -> None:
-    """Bring packages into ``folder`` as wheels for ``target``; those that have none are built here.
+    """Download wheels for ``target`` into ``folder``, and build those that are not published.
 
-    ``wanted`` are lines of a ``requirements.txt``; what is relative in them is so to ``source``.
+    ``wanted`` holds ``requirements.txt`` lines. Relative paths in them are relative to ``source``.
 
     Raises:
-        ReleaseError: one cannot be had.
+        ReleaseError: a package can be neither downloaded nor built.
     """
     if sys.platform == "linux" and target == own_target():
         _build(wanted, folder, source)
         return
     options = [line for line in wanted if line.startswith("--")]
     packages = [line for line in wanted if line and line not in options]
-    if _fetched(wanted, folder, target, source):
+    if _try_download(wanted, folder, target, source):
         return
-    lacking = [line for line in packages if not _get([*options, line], folder, target, source)]
+    lacking = [line for line in packages if not _download_or_build([*options, line], folder, target, source)]
     if lacking:
         raise ReleaseError(
-            f"there is no wheel for Python {target.python} on {target.machine}, nor can one be built here, of"
+            f"cannot download or build a wheel for Python {target.python} on {target.machine}:"
             f" {', '.join(lacking)}",
-            next_step="choose versions that have one,"
+            next_step="choose versions that publish a wheel,"
             f" or use a control machine with Python {target.python}, which can build them",
         )
 
 
-def _get(wanted: list[str], folder: Path, target: Target, source: Path | None) -> bool:
-    """Fetch one package, or build it and see whether that suits ``target``, as pure Python does."""
-    if _fetched(wanted, folder, target, source):
+def _download_or_build(wanted: list[str], folder: Path, target: Target, source: Path | None) -> bool:
+    """Download or build one package. Return whether that produced a wheel compatible with ``target``."""
+    if _try_download(wanted, folder, target, source):
         return True
     with tempfile.TemporaryDirectory() as temporary, contextlib.suppress(ReleaseError):
         _build(wanted, Path(temporary), source)
@@ -220,7 +222,7 @@ def _get(wanted: list[str], folder: Path, target: Target, source: Path | None) -
     return False
 
 
-def _fetched(wanted: list[str], folder: Path, target: Target, source: Path | None) -> bool:
+def _try_download(wanted: list[str], folder: Path, target: Target, source: Path | None) -> bool:
     with _file(wanted) as name, contextlib.suppress(ReleaseError):
         _download(["-r", name], folder, target, "", source)
         return True
@@ -230,12 +232,12 @@ def _fetched(wanted: list[str], folder: Path, target: Target, source: Path | Non
 def _build(wanted: list[str], folder: Path, source: Path | None) -> None:
     with _file(wanted) as name:
         command = [sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", str(folder), "-r", name]
-        run(command, "fetching and building what the app needs", folder=source)
+        run(command, "fetching and building the app's dependencies", folder=source)
 
 
 @contextlib.contextmanager
 def _file(lines: list[str]) -> Iterator[str]:
-    # Not on the command line, where everybody would see the passwords of indexes.
+    # Use a file, because other users could read index passwords on the command line.
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
         file.write("\n".join(lines))
         file.flush()

@@ -1,1 +1,1 @@
-"""The commands that change a cluster, one module each, and what they share."""
+"""Operations that change a cluster: one module per command, plus shared helpers."""

@@ -1,8 +1,7 @@
-"""Whether a cluster is still as the last ``cluster up`` left it, so that there is nothing to do.
+"""Detect that a cluster is unchanged since the last ``cluster up``, so that the deployment can be skipped.
 
-A run that ended well leaves a baseline on the control machine: a digest of all that it went by, and what it
-found on the hosts and at the broker when it was done. The next run compares. Whatever is in doubt is a
-difference, and a difference means that all is done as ever.
+A successful run saves a baseline on the control machine: a digest of its inputs, and the final state of the
+hosts and the broker. The next run compares against it. Any difference, or any doubt, causes a full run.
 """
 
 from __future__ import annotations
@@ -38,20 +37,19 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.releases import Record
 
-#: The phase in which it is looked.
-LOOK: Final = "Changes since the last run"
-#: What the broker has of the kit alone: whatever else is there was made by hand.
+_PHASE: Final = "Changes since the last run"
+#: Definition sections that clusterkit manages exclusively, so any other entry is a manual change.
 _SECTIONS: Final = ("vhosts", "users", "permissions", "topic_permissions", "policies")
-#: How many of the last commands are looked at for what they changed.
+#: The number of recent audit log entries to search for commands that changed a host.
 _COMMANDS: Final = 10_000
 
-#: Host -> lines, each with what it is about before the first `: `.
-Found = dict[str, list[str]]
+#: Host -> lines of the form `subject: state`.
+State = dict[str, list[str]]
 
 
 @dataclass(frozen=True)
 class Unchanged:
-    """A cluster on which nothing is to be done: its release, and what its worker nodes say."""
+    """The release and worker node statuses of a cluster that needs no changes."""
 
     release: str
     nodes: tuple[NodeStatus, ...]
@@ -59,30 +57,30 @@ class Unchanged:
 
 @dataclass(frozen=True)
 class Baseline:
-    """What a run went by, as a digest, what the preflight found, and what there was at its end."""
+    """The input digest (``order``), preflight facts, and final host and broker state of a successful run."""
 
     order: str
     facts: dict[str, HostFacts]
-    hosts: Found
+    hosts: State
     broker: list[str]
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
-        """Return that of the last run; None when it did not end well, or was another machine's."""
+        """Return the saved baseline, or None if the last run failed or ran on another control machine."""
         try:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
             facts = {name: HostFacts(**found) for name, found in content.pop("facts").items()}
             return cls(facts=facts, **content)
-        except (OSError, ValueError, KeyError, TypeError):  # none, or another version's
+        except (OSError, ValueError, KeyError, TypeError):  # missing, or written by another version
             return None
 
     def save(self, cluster: Cluster) -> None:
-        """Keep it for the next run."""
+        """Save the baseline in the cluster's state directory."""
         write_private(_path(cluster), json.dumps(asdict(self), indent=1).encode())
 
 
-def difference(before: Found, now: Found) -> str:
-    """Return the first thing that is another one ``now``, and where; empty when all is as it was."""
+def difference(before: State, now: State) -> str:
+    """Return the first difference as ``host: subject``, or an empty string if there is none."""
     for where in sorted({*before, *now}):
         if other := {*before.get(where, ())} ^ {*now.get(where, ())}:
             return f"{where}: {min(other).partition(': ')[0]}"
@@ -90,48 +88,48 @@ def difference(before: Found, now: Found) -> str:
 
 
 def forget(cluster: Cluster) -> None:
-    """Forget it: from now on hosts are changed, and until that has ended well nobody knows how they are."""
+    """Delete the baseline. Call this before changing hosts: their state is unknown until the run succeeds."""
     _path(cluster).unlink(missing_ok=True)
 
 
 def keep(
     cluster: Cluster,
-    went_by: str,
+    digest: str,
     hosts: dict[str, HostFacts],
     outcome: Outcome,
     nodes: Iterable[NodeStatus],
 ) -> None:
-    """Keep how a run that ended well left the cluster.
+    """Save the baseline of a successful run.
 
-    ``went_by`` is the ``order`` from before it: who edits a file or updates the kit meanwhile wants another.
+    ``digest`` must date from before the run, so that files edited during the run count as a change.
     """
-    # What a worker node leaves that was replaced is cleared away by the next run after its last task.
+    # The next run must clean up after replaced worker nodes, once their last tasks have finished.
     if any(result.get("retired") for result in outcome.all()) or any(node.retiring for node in nodes):
         return
-    # All is done: a broker that is too busy to tell costs the next run its time, and this one nothing.
+    # The run has succeeded. If the broker is too busy to respond, the next run is merely slower.
     with contextlib.suppress(ClusterUnreachableError):
         facts = {name: replace(found, running=True) for name, found in hosts.items()}
-        Baseline(went_by, facts, _on_hosts(outcome), _at_broker(cluster)).save(cluster)
+        Baseline(digest, facts, _host_state(outcome), _at_broker(cluster)).save(cluster)
 
 
 def unchanged(
     cluster: Cluster, environment: AppEnvironment, record: Record, release_id: str, progress: Progress
 ) -> Unchanged | None:
-    """Return how the cluster is if nothing is to be done; None if anything is, or may be.
+    """Return the cluster's status if it certainly needs no changes, otherwise None.
 
-    ``release_id`` is that of the release to run when it is not the one that the app's source gives.
+    ``release_id`` selects an existing release. If it is empty, the release is built from the app's source.
 
     Raises:
-        PreflightError, ReleaseError: as with a run that changes something.
+        PreflightError, ReleaseError: see `up.up`.
     """
     broker_upgrade.refuse(cluster)
     before = Baseline.load(cluster)
     if not before or not record.current or record.unfinished:
         return None
-    progress.start(LOOK)
+    progress.start(_PHASE)
     try:
         built = _release(cluster, record, release_id, before, progress)
-        found = _as_before(cluster, environment, record, built, before)
+        found = _compare(cluster, environment, record, built, before)
     except ChangedError as error:
         progress.done(str(error))
         return None
@@ -142,11 +140,11 @@ def unchanged(
 def _release(
     cluster: Cluster, record: Record, release_id: str, before: Baseline, progress: Progress
 ) -> release.Release:
-    """Return the release to run, for the Pythons that hosts had.
+    """Return the release to deploy, built for the Python versions in the baseline.
 
     Raises:
-        ChangedError: there are other hosts, or some that may have another Python now; or hooks are due.
-        ReleaseError: it cannot be had.
+        ChangedError: the hosts changed (and may have another Python), or release hooks are pending.
+        ReleaseError: the release cannot be found or built.
     """
     if before.facts.keys() != cluster.hosts.keys():
         raise ChangedError("the inventory")
@@ -154,19 +152,19 @@ def _release(
     try:
         if release_id:
             return release.kept(cluster, release_id, targets)
-        # Also of another source: it may give the same release.
+        # Build even if the source changed: it may produce the same release.
         built = release.build(cluster, targets, progress.doing)
     except ReleaseError:
-        _refuse([difference(before.hosts, _ask_hosts(cluster)[1])])
+        _raise_if_any([difference(before.hosts, _ask_hosts(cluster)[1])])
         raise
     progress.tell(*built.remarks)
-    # Who brings a drained host back deploys without them.
+    # `undrain` deploys a release without running its hooks.
     if record.needs_hooks(built.id, cluster.hooks.steps()):
-        raise ChangedError("the release has yet to go through its hooks")
+        raise ChangedError("the release's hooks have not run yet")
     return built
 
 
-def _as_before(
+def _compare(
     cluster: Cluster, environment: AppEnvironment, record: Record, built: release.Release, before: Baseline
 ) -> Unchanged:
     keys = Keys.load(cluster)
@@ -178,53 +176,51 @@ def _as_before(
 
 
 class ChangedError(Exception):
-    """Something is not as the last run left it."""
+    """The cluster differs from its baseline. The message names the difference."""
 
 
 def as_it_was(cluster: Cluster, before: Baseline) -> tuple[NodeStatus, ...]:
-    """Return what worker nodes say of themselves.
+    """Compare the cluster with the baseline ``before`` and return the worker node statuses.
 
     Raises:
-        ChangedError: a host, the broker or a worker node is not as it was, or says nothing.
+        ChangedError: a host, the broker or a worker node has changed or is not responding.
     """
     hosts, found = _ask_hosts(cluster)
-    # First, for what does not run keeps who asks it waiting.
-    _refuse(problems.of_services(cluster, hosts.services))
-    _refuse([difference(before.hosts, found)])
+    # Check services first: querying a stopped one would block until a timeout.
+    _raise_if_any(problems.of_services(cluster, hosts.services))
+    _raise_if_any([difference(before.hosts, found)])
     status = session.status_of(cluster, lambda: hosts)
-    _refuse(status.problems)
+    _raise_if_any(status.problems)
     try:
-        _refuse([difference({"broker": before.broker}, {"broker": _at_broker(cluster)})])
+        _raise_if_any([difference({"broker": before.broker}, {"broker": _at_broker(cluster)})])
     except ClusterUnreachableError as error:
         raise ChangedError(str(error)) from error
     return status.nodes
 
 
-def drift(cluster: Cluster) -> Found | None:
-    """Return what somebody changed on each host since the last run; None if that left no baseline.
-
-    Hosts that do not answer are left out.
-    """
+def drift(cluster: Cluster) -> State | None:
+    """Return the manual changes on each reachable host since the last run, or None without a baseline."""
     before = Baseline.load(cluster)
     if not before:
         return None
     since = _path(cluster).stat().st_mtime
     commands = [
-        (one, datetime.fromisoformat(one.since).timestamp()) for one in audit.entries(cluster, _COMMANDS)
+        (entry, datetime.fromisoformat(entry.since).timestamp())
+        for entry in audit.entries(cluster, _COMMANDS)
     ]
-    later = [(one, began) for one, began in commands if began >= int(since)]
+    later = [(entry, start) for entry, start in commands if start >= int(since)]
     return {
         host: footprint.by_hand(
             before.hosts[host],
             lines,
-            [(began, began + (one.seconds or 0)) for one, began in later if host in one.hosts],
+            [(start, start + (entry.seconds or 0)) for entry, start in later if host in entry.hosts],
         )
         for host, lines in _ask_hosts(cluster)[1].items()
         if host in before.hosts
     }
 
 
-def _refuse(differences: Iterable[object]) -> None:
+def _raise_if_any(differences: Iterable[object]) -> None:
     if found := next(filter(None, map(str, differences)), ""):
         raise ChangedError(found)
 
@@ -234,7 +230,7 @@ def _path(cluster: Cluster) -> Path:
 
 
 def order(cluster: Cluster, variables: dict[str, Any]) -> str:
-    """Return a digest of all that a run goes by: the playbooks, what they are handed, and the inventory."""
+    """Return a digest of a run's inputs: the playbooks, their variables and the inventory."""
     trees = [release.tree_digest(place) for place in (cluster.directory, cluster.root / "ansible")]
     return _digest([variables, *trees])
 
@@ -243,30 +239,30 @@ def _digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
 
 
-def _ask_hosts(cluster: Cluster) -> tuple[Hosts, Found]:
-    """Ask all hosts at once how their services are, and what there is of the kit."""
+def _ask_hosts(cluster: Cluster) -> tuple[Hosts, State]:
+    """Query all hosts in parallel for the state of their services and of the files that clusterkit owns."""
     command = footprint.command(cluster)
-    if cluster.service_backend == "supervisor":  # the one host is this machine
+    if cluster.service_backend == "supervisor":  # the only host is this machine
         (host,) = cluster.hosts
         done = subprocess.run(["/bin/sh", "-c", command], capture_output=True, text=True, check=False)
         return services.of_supervisor(cluster), {host: done.stdout.splitlines()}
     limits = {"status_connect_seconds": services.TIMEOUT, "status_seconds": services.TIMEOUT + 2}
     outcome = session.query(cluster, "drift", {"cluster_footprint": command, **limits})
-    return services.of_systemd(cluster, outcome), _on_hosts(outcome)
+    return services.of_systemd(cluster, outcome), _host_state(outcome)
 
 
-def _on_hosts(outcome: Outcome) -> Found:
+def _host_state(outcome: Outcome) -> State:
     return {host: result["stdout"].splitlines() for host, result in outcome.of(Task.LIST_FILES).items()}
 
 
 def _at_broker(cluster: Cluster) -> list[str]:
-    """Return version, users, rights, policies, queues; of those also who leads them, and where members are.
+    """Describe the broker's version, users, permissions, policies, nodes and queues, one line each.
 
     Raises:
-        ClusterUnreachableError: the broker does not answer.
+        ClusterUnreachableError: the broker is not responding.
     """
     with session.administrator(cluster) as broker:
-        version = broker.version()  # another one brings feature flags, which a run enables
+        version = broker.version()  # a new version has feature flags that a full run must enable
         definitions = broker.definitions()
         nodes = broker.items("nodes", "name", "being_drained")
         queues = broker.items("queues", "name", "type", "arguments", "leader", "members", "online")
@@ -276,12 +272,12 @@ def _at_broker(cluster: Cluster) -> list[str]:
     )
     return [
         f"version: {version}",
-        *(line for section in _SECTIONS for line in _described(section, definitions[section])),
-        *_described("nodes", nodes),
-        *_described("queues", (queue for queue in members if queue["name"] in wanted)),
+        *(line for section in _SECTIONS for line in _describe(section, definitions[section])),
+        *_describe("nodes", nodes),
+        *_describe("queues", (queue for queue in members if queue["name"] in wanted)),
     ]
 
 
-def _described(section: str, items: Iterable[dict[str, Any]]) -> list[str]:
-    """Return a line for each of ``items``; of what it says there is a digest, for it may be a password's."""
+def _describe(section: str, items: Iterable[dict[str, Any]]) -> list[str]:
+    """Return a ``section name: digest`` line per item. Only a digest is kept, as items contain secrets."""
     return [f"{section} {item.get('name') or item['user']}: {_digest(item)}" for item in items]

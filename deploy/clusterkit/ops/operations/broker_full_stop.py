@@ -1,8 +1,8 @@
-"""Takes all brokers at once to a RabbitMQ that cannot run beside theirs, and loses nothing.
+"""Upgrade all brokers at once, without losing messages, when RabbitMQ does not support a rolling upgrade.
 
-Clients are shut out, what the brokers hold is noted, their cluster moves from Mnesia to Khepri, all stop, get
-the other version and start. Clients are let in when everything is there. The control machine remembers how
-far it is (`clusterkit.ops.state.broker_upgrade`), so that the command goes on when it is run again.
+The upgrade blocks clients, records the brokers' contents, migrates from Mnesia to Khepri, and restarts all
+brokers on the new version. Clients are unblocked once the contents are verified. The current stage is saved
+on the control machine (`clusterkit.ops.state.broker_upgrade`), so a rerun resumes.
 """
 
 from __future__ import annotations
@@ -29,16 +29,14 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.broker_versions import Offer
 
 _CLOSE, _KHEPRI, _EXCHANGE, _OPEN = "broker_close", "broker_khepri", "broker_exchange", "broker_open"
-#: Seconds after which a backup does not count.
-_BACKUP_AGE: Final = 86_400
-#: What is missing and named; the rest is counted.
-_SHOWN: Final = 10
-_HOW: Final = "docs/howto/brokers.md#from-debian-13-to-14"
+_MAX_BACKUP_AGE: Final = 86_400  # seconds
+_MAX_LISTED: Final = 10
+_DOCS: Final = "docs/howto/brokers.md#from-debian-13-to-14"
 
 
 @dataclass(frozen=True)
 class SwitchResult:
-    """From which version to which, for how many seconds clients were shut out, and what was kept."""
+    """The result of an upgrade: versions, client downtime (``away``, seconds) and verified counts."""
 
     before: str
     after: str
@@ -47,71 +45,71 @@ class SwitchResult:
     declared: int
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return asdict(self)
 
 
 def planned(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
-    """Return the upgrade to what is offered; nothing is changed by that.
+    """Plan a full-stop upgrade to the offered version, without changing anything.
 
     Raises:
-        PreflightError: the cluster is not on hosts, or has no backup of late.
+        PreflightError: the cluster is local, or has no backup from the last 24 hours.
     """
     if not cluster.tls:
         raise PreflightError(
-            f"cluster {cluster.name!r} runs the RabbitMQ of this machine",
-            next_step=f"{cluster.make('cluster-down')}, upgrade the machine's packages, then"
+            f"cannot upgrade RabbitMQ for cluster {cluster.name!r}: it uses this machine's packages",
+            next_step=f"run {cluster.make('cluster-down')}, upgrade the machine's packages, then run"
             f" {cluster.make('cluster-up')}",
         )
-    if time.time() - (audit.last_backup(cluster) or 0) > _BACKUP_AGE:
+    if time.time() - (audit.last_backup(cluster) or 0) > _MAX_BACKUP_AGE:
         raise PreflightError(
-            "nothing was changed: all brokers stop for this upgrade, and there is no backup of the last day",
+            "nothing was changed: this upgrade stops all brokers and needs a backup from the last 24 hours",
             next_step=cluster.make("cluster-backup"),
         )
     return BrokerUpgrade(offers[0].running, offers[0].candidate, release)
 
 
-def steps(cluster: Cluster, wanted: BrokerUpgrade) -> str:
-    """Return what the upgrade will do, in lines."""
+def steps(cluster: Cluster, state: BrokerUpgrade) -> str:
+    """Describe the steps of the upgrade for the confirmation prompt."""
     return f"""\
-RabbitMQ {wanted.before} -> {wanted.after} on {", ".join(cluster.group("brokers"))}
+RabbitMQ {state.before} -> {state.after} on {", ".join(cluster.group("brokers"))}
 These versions cannot run side by side, so all brokers stop at once:
-  1. bring the packages to the hosts, and see that all brokers are well
-  2. shut clients out, for 1 to 3 minutes: they wait or try again, and tasks that run may run twice
-  3. move the brokers' cluster from Mnesia to Khepri. There is no way back to Mnesia
+  1. copy the packages to the hosts, and check that all brokers are healthy
+  2. block clients for 1 to 3 minutes: they wait or retry, and running tasks may run twice
+  3. migrate the metadata store from Mnesia to Khepri. This cannot be undone
   4. stop all brokers, copy their data, upgrade their packages, start them
-  5. see that all queues, messages, users, policies and bindings are there, and let clients in.
-     From here on there is no way back to {wanted.before}"""
+  5. verify all queues, messages, users, policies and bindings, then unblock clients.
+     After this step you cannot return to {state.before}"""
 
 
 def missing(before: Holdings, after: Holdings) -> list[str]:
-    """Return, a line each, what the brokers held before and do not after.
+    """Return a line for each item that the brokers held before the upgrade and no longer hold.
 
-    Of messages the sum counts: those with a delay go from queue to queue meanwhile.
+    Messages are compared by total, because delayed messages move between queues in the meantime.
     """
     found = []
     if after.total < before.total:
-        less = (
+        shrunk = (
             f"{queue} {count} -> {after.messages.get(queue, 0)}"
             for queue, count in before.messages.items()
             if after.messages.get(queue, 0) < count
         )
-        found.append(f"{before.total - after.total} of {before.total} messages: {', '.join(less)}")
-    there = set(after.declared)
-    gone = [name for name in before.declared if name not in there]
-    more = [f"and {len(gone) - _SHOWN} more"] if len(gone) > _SHOWN else []
-    return [*found, *gone[:_SHOWN], *more]
+        found.append(f"{before.total - after.total} of {before.total} messages: {', '.join(shrunk)}")
+    remaining = set(after.declared)
+    gone = [name for name in before.declared if name not in remaining]
+    more = [f"and {len(gone) - _MAX_LISTED} more"] if len(gone) > _MAX_LISTED else []
+    return [*found, *gone[:_MAX_LISTED], *more]
 
 
 def switch(
-    cluster: Cluster, wanted: BrokerUpgrade, console: Console, *, gate_timeout: int, force: bool = False
+    cluster: Cluster, state: BrokerUpgrade, console: Console, *, gate_timeout: int, force: bool = False
 ) -> SwitchResult:
-    """Do what of the upgrade is left; ``force`` gives up what the last run named as missing, and no more.
+    """Run the remaining stages of the upgrade. ``force`` accepts only the losses that the last run reported.
 
     Raises:
-        DeployError, InterruptedByUserError: clients are let in again if no broker was stopped; else they stay
-            shut out until this has been run again.
-        ClusterUnhealthyError: something is missing afterwards; clients stay shut out.
+        DeployError, InterruptedByUserError: if a broker was already stopped, clients stay blocked until a
+            rerun succeeds. Otherwise they are unblocked.
+        ClusterUnhealthyError: data is missing after the upgrade; clients stay blocked.
     """
     cluster = addresses.resolved(cluster)
     names = [name for one in (_CLOSE, _KHEPRI, _EXCHANGE, _OPEN) for name in playbook.phases(cluster, one)]
@@ -120,71 +118,69 @@ def switch(
         cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: upgrade all brokers", phases, console) as progress,
     ):
-        run = _Run(cluster, wanted, progress, gate_timeout)
-        if wanted.stage == "close":
+        run = _Run(cluster, state, progress, gate_timeout)
+        if state.stage == "close":
             run.close()
         try:
-            if run.wanted.stage == "exchange":
+            if run.state.stage == "exchange":
                 run.exchange(force=force)
             run.open()
         except InterruptedByUserError as error:
             raise InterruptedByUserError(
                 str(error),
-                next_step=f"clients are shut out until {cluster.make('broker-upgrade')} has gone on with it",
+                next_step=f"clients are blocked until you finish with {cluster.make('broker-upgrade')}",
             ) from error
-        held = run.wanted.held
-        away = round(time.time() - run.wanted.since, 1)
-        return SwitchResult(wanted.before, wanted.after, away, held.total, len(held.declared))
+        held = run.state.held
+        away = round(time.time() - run.state.since, 1)
+        return SwitchResult(state.before, state.after, away, held.total, len(held.declared))
 
 
 class _Run:
-    """The stages of an upgrade; each remembers the next one."""
+    """The stages of a full-stop upgrade. Each stage saves the name of the next one."""
 
-    def __init__(
-        self, cluster: Cluster, wanted: BrokerUpgrade, progress: Progress, gate_timeout: int
-    ) -> None:
-        self.wanted = wanted
+    def __init__(self, cluster: Cluster, state: BrokerUpgrade, progress: Progress, gate_timeout: int) -> None:
+        self.state = state
         self._cluster = cluster
         self._progress = progress
         self._variables = {
             **for_brokers(cluster),
-            "broker_version": wanted.after,
-            "broker_release": wanted.release,
+            "broker_version": state.after,
+            "broker_release": state.release,
             "broker_gate_timeout": gate_timeout,
             "broker_upgraded": True,
         }
 
     def close(self) -> None:
-        """Shut clients out, note what there is, and move to Khepri; if that fails, let clients in again."""
-        self.wanted = self.wanted.at(self._cluster, "close")
+        """Block clients, record the brokers' contents and migrate to Khepri. Unblock clients on failure."""
+        self.state = self.state.at(self._cluster, "close")
         try:
             held = self._holdings(self._play(_CLOSE))
             self._play(_KHEPRI)
         except BaseException:
-            # No broker was stopped: clients need not wait for somebody to look into it.
+            # No broker was stopped, so clients need not wait for an operator.
             self._play(_OPEN, partial=True, broker_upgraded=False)
             broker_upgrade.forget(self._cluster)
             raise
-        self.wanted = self.wanted.at(self._cluster, "exchange", held)
+        self.state = self.state.at(self._cluster, "exchange", held)
 
     def exchange(self, *, force: bool) -> None:
-        """Stop all brokers, replace their packages, start them, and compare."""
-        outcome = self._play(_EXCHANGE, broker_messages=self.wanted.held.total)
+        """Stop all brokers, upgrade their packages, start them and verify their contents."""
+        outcome = self._play(_EXCHANGE, broker_messages=self.state.held.total)
         held = self._holdings(outcome)
-        lost = missing(self.wanted.held, held)
-        if force and self.wanted.left and not missing(self.wanted.left, held):
-            self._progress.tell(*(f"given up: {line}" for line in lost))
+        lost = missing(self.state.held, held)
+        if force and self.state.left and not missing(self.state.left, held):
+            self._progress.tell(*(f"accepted as lost: {line}" for line in lost))
         elif lost:
-            replace(self.wanted, left=held).at(self._cluster, "exchange")
+            replace(self.state, left=held).at(self._cluster, "exchange")
             raise ClusterUnhealthyError(
-                f"clients are still shut out: the brokers run {self.wanted.after}, and lack what they had. It"
-                f" is in the copy of their data that each host has:\n  " + "\n  ".join(lost),
-                next_step=f"{_HOW} says how to bring it back, or to go on without it",
+                f"data is missing after the upgrade to RabbitMQ {self.state.after}, so clients are still"
+                " blocked. Each host has a copy of the old data. Missing:\n  " + "\n  ".join(lost),
+                next_step=f"see {_DOCS} to recover the data or continue without it",
             )
-        self.wanted = self.wanted.at(self._cluster, "open", held if lost else self.wanted.held)
+        self.state = self.state.at(self._cluster, "open", held if lost else self.state.held)
 
     def open(self) -> None:
-        """Let clients in."""
+        """Unblock clients."""
         self._play(_OPEN)
         broker_upgrade.forget(self._cluster)
 
@@ -192,7 +188,7 @@ class _Run:
         return playbook.run(self._cluster, name, {**self._variables, **more}, self._progress, partial=partial)
 
     def _holdings(self, outcome: playbook.Outcome) -> Holdings:
-        """Return what the brokers hold, with the messages that a playbook counted."""
+        """Return the brokers' definitions and the message counts that a playbook collected."""
         (counted,) = outcome.of(playbook.Task.COUNT_MESSAGES).values()
         messages: dict[str, int] = {}
         for line in counted["stdout"].splitlines():
@@ -203,12 +199,12 @@ class _Run:
             return Holdings(definitions.titles(broker.definitions()), messages)
 
 
-def show(cluster: Cluster, done: SwitchResult, console: Console) -> None:
-    """Print what the upgrade came to."""
+def show(cluster: Cluster, result: SwitchResult, console: Console) -> None:
+    """Print the result of the upgrade."""
     console.print(
-        f"[green]done[/]      {len(cluster.group('brokers'))} brokers, RabbitMQ {done.before} ->"
-        f" {done.after}, without clients for {done.away:.0f} s. All {done.messages} messages are there, and"
-        f" all {done.declared} queues, exchanges, bindings, policies, users and rights",
+        f"[green]done[/]      {len(cluster.group('brokers'))} brokers, RabbitMQ {result.before} ->"
+        f" {result.after}, clients blocked for {result.away:.0f} s. Verified {result.messages} messages and"
+        f" {result.declared} queues, exchanges, bindings, policies, users and permissions",
         highlight=False,
         soft_wrap=True,
     )

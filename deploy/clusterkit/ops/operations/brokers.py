@@ -1,7 +1,7 @@
-"""Restarts and upgrades the brokers one after the other, so that clients always have the others.
+"""Restart, upgrade and remove brokers one at a time, so that clients can always reach the others.
 
-The gate before each, and the wait after it, are role rabbitmq's (tasks/restart.yml); `cluster restart` and
-`cluster up` take the same way.
+The safety checks before and after each restart are in the rabbitmq role (tasks/restart.yml), which
+`cluster restart` and `cluster up` use too.
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.build import broker_packages
-from clusterkit.ops.build import bundle as bundles
+from clusterkit.ops.build import broker_packages, bundle
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
@@ -32,14 +31,14 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
 
-#: Seconds to wait, before each node, until the cluster can do without it.
+#: Seconds to wait, for each node, until it is safe to stop it.
 GATE_TIMEOUT: Final = 120
 _RESTART, _VERSIONS = "broker_restart", "broker_versions"
 
 
 @dataclass(frozen=True)
 class BrokerRestart:
-    """What happened to one broker; ``before`` and ``after`` are versions, ``seconds`` it took no clients."""
+    """One broker's restart: its version before and after, and the seconds for which it was unavailable."""
 
     host: str
     before: str
@@ -49,35 +48,35 @@ class BrokerRestart:
 
 @dataclass(frozen=True)
 class RestartResult:
-    """The brokers in the order of their turns, what was mended of flags and queues, and seconds in all."""
+    """The restarts in order (``turns``), repairs to feature flags and queues (``mended``), and total time."""
 
     turns: tuple[BrokerRestart, ...]
-    mended: tuple[str, ...]
+    repairs: tuple[str, ...]
     seconds: float
     kept: dict[str, str] = field(default_factory=dict)
-    """Brokers that had the version already, with it."""
+    """Host -> version, for brokers that were already up to date."""
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return asdict(self)
 
 
 def restart(
     cluster: Cluster, host: str, console: Console, *, gate_timeout: int = GATE_TIMEOUT
 ) -> RestartResult:
-    """Restart the broker on ``host``, or with "" all of them one after the other.
+    """Restart the broker on ``host``, or all brokers one at a time if ``host`` is empty.
 
     Raises:
-        BadInputError: the host has no broker.
-        DeployError: the cluster cannot do without a node, or one did not come back; those after it are left.
+        BadInputError: the host is not a broker.
+        DeployError: a node cannot be stopped safely or did not start; the remaining nodes are not restarted.
     """
     cluster = addresses.resolved(cluster)
-    hosts = _chosen(cluster, host)
+    hosts = _select_hosts(cluster, host)
     broker_upgrade.refuse(cluster)
     with cluster_lock(cluster), _progress(cluster, "restart brokers", [_RESTART], console) as progress:
-        _warn_of_one(cluster, "restarted", console)
+        _warn_if_only_broker(cluster, "restarted", console)
         outcome = _run(cluster, _variables(cluster, hosts, gate_timeout), progress)
-        return _done(hosts, outcome, progress.seconds)
+        return _result(hosts, outcome, progress.seconds)
 
 
 def restart_locked(cluster: Cluster, host: str) -> None:
@@ -87,136 +86,132 @@ def restart_locked(cluster: Cluster, host: str) -> None:
 
 def upgrade(
     cluster: Cluster,
-    bundle: Path | None,
+    bundle_path: Path | None,
     console: Console,
     *,
     release: str = "",
     gate_timeout: int = GATE_TIMEOUT,
 ) -> RestartResult | BrokerUpgrade:
-    """Bring the RabbitMQ of the package sources, of ``bundle`` or of a Debian ``release`` to the brokers.
+    """Upgrade the brokers one at a time, from their package sources, a bundle or a Debian ``release``.
 
-    One after the other. When all have to stop for it, nothing is changed, and the upgrade is returned that
-    `brokerswitch.switch` can do.
+    If all brokers must stop at once, change nothing and return the plan for `broker_full_stop.upgrade`.
 
     Raises:
-        PreflightError: that version may not follow the one that runs; nothing was changed.
-        DeployError: the cluster cannot do without a node, or one did not come back; those after it are left.
+        PreflightError: the upgrade path is not supported; nothing was changed.
+        DeployError: a node cannot be stopped safely or did not start; the remaining nodes are not upgraded.
     """
     if Servers.load(cluster):
         raise PreflightError(
-            f"cluster {cluster.name!r} runs RabbitMQ from conda-forge, and keeps its first version",
+            f"cluster {cluster.name!r} runs RabbitMQ from conda-forge, which cannot be upgraded in place",
             next_step=f"to get the pinned version, save what you need ({cluster.make('queue-dump')}),"
             f" then {cluster.make('cluster-destroy')} and {cluster.make('cluster-up')}",
         )
-    if bundle:
-        bundles.read(bundle)
+    if bundle_path:
+        bundle.read(bundle_path)
     cluster = addresses.resolved(cluster)
     with (
         cluster_lock(cluster),
         _progress(cluster, "upgrade brokers", [_VERSIONS, _RESTART], console) as progress,
     ):
         variables = _variables(cluster, (), gate_timeout)
-        variables["broker_bundle"] = str(bundle.resolve()) if bundle else broker_packages.pack(cluster)
+        variables["broker_bundle"] = (
+            str(bundle_path.resolve()) if bundle_path else broker_packages.pack(cluster)
+        )
         variables["broker_release"] = release
-        offers, at_once = _look(cluster, variables, progress)
-        if at_once:
-            return at_once
+        offers, full_stop = _check_versions(cluster, variables, progress)
+        if full_stop:
+            return full_stop
         waiting = {offer.host: offer for offer in offers if offer.due}
         kept = {offer.host: offer.installed for offer in offers if not offer.due}
         if not waiting:
             return RestartResult((), (), progress.seconds, kept)
-        _warn_of_one(cluster, "upgraded", console)
+        _warn_if_only_broker(cluster, "upgraded", console)
         variables["broker_hosts"] = list(waiting)
         variables["broker_version"] = next(iter(waiting.values())).candidate
-        done = _done(tuple(waiting), _run(cluster, variables, progress), progress.seconds)
+        done = _result(tuple(waiting), _run(cluster, variables, progress), progress.seconds)
         packages = tuple(
-            BrokerRestart(turn.host, _before(waiting[turn.host]), waiting[turn.host].candidate, turn.seconds)
-            for turn in done.turns
+            BrokerRestart(
+                broker.host,
+                _old_version(waiting[broker.host]),
+                waiting[broker.host].candidate,
+                broker.seconds,
+            )
+            for broker in done.turns
         )
         return RestartResult(packages, done.mended, progress.seconds, kept)
 
 
 def at_once(cluster: Cluster, release: str, progress: Progress) -> BrokerUpgrade | None:
-    """Return the upgrade to a Debian ``release`` for which all brokers stop, if it takes one.
-
-    Nothing is changed.
+    """Plan a full-stop upgrade to the RabbitMQ of Debian ``release``. Return None if none is needed.
 
     Raises:
-        PreflightError: that version may not follow the one that runs.
+        PreflightError: the upgrade path is not supported.
     """
     variables = _variables(cluster, (), GATE_TIMEOUT)
     variables |= {"broker_bundle": broker_packages.pack(cluster), "broker_release": release}
-    return _look(cluster, variables, progress)[1]
+    return _check_versions(cluster, variables, progress)[1]
 
 
-def _look(
+def _check_versions(
     cluster: Cluster, variables: dict[str, Any], progress: Progress
 ) -> tuple[list[Offer], BrokerUpgrade | None]:
-    """Return what there is for each broker, and the upgrade for it when all have to stop at once."""
+    """Return each broker's offer, and a full-stop upgrade plan if a rolling upgrade is impossible."""
     offers = _offers(playbook.run(cluster, _VERSIONS, variables, progress))
     progress.tell(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))
     if not broker_versions.at_once(offers):
         return offers, None
     if variables["broker_bundle"]:
         raise PreflightError(
-            "nothing was changed: all brokers have to stop for this version, which then cannot come"
-            " from BUNDLE= or `rabbitmq_packages`",
+            "nothing was changed: this upgrade stops all brokers and does not support BUNDLE= or"
+            " `rabbitmq_packages`",
             next_step=cluster.make("broker-upgrade", TO="forky"),
         )
     return offers, broker_full_stop.planned(cluster, offers, variables["broker_release"])
 
 
 def remove(cluster: Cluster, host: str, console: Console) -> None:
-    """Take ``host`` out of the brokers' cluster: its queues' members, its membership, its data.
+    """Remove ``host`` from the RabbitMQ cluster, along with its queue replicas and data.
 
-    The host may be dead, and may have left the inventory already. To replace it under its own name,
-    ``up`` has it join again without data.
+    The host may be down or no longer in the inventory. If it is still there, ``up`` rejoins it as a new node.
 
     Raises:
-        BadInputError: there is no such host, or it is the only broker.
-        DeployError: the others would lose a queue's quorum; nothing was changed.
+        BadInputError: the host is the only broker.
+        DeployError: a queue would lose its quorum; nothing was changed.
     """
     cluster = addresses.resolved(cluster)
     others = [name for name in cluster.group("brokers") if name != host]
     if not others:
         raise BadInputError(
-            f"{host!r} is the only broker of cluster {cluster.name!r}",
-            next_step=cluster.make("cluster-destroy"),
+            f"cannot remove {host!r}: it is the only broker of cluster {cluster.name!r}",
+            next_step=f"to remove the whole cluster, run {cluster.make('cluster-destroy')}",
         )
     broker_upgrade.refuse(cluster)
-    with (
-        cluster_lock(cluster),
-        Progress(
-            f"cluster {cluster.name}: remove broker {host}",
-            playbook.phases(cluster, "broker_remove"),
-            console,
-        ) as progress,
-    ):
+    with cluster_lock(cluster), _progress(cluster, f"remove broker {host}", ["broker_remove"], console) as progress:
         variables = {**for_brokers(cluster), "broker_host": host}
         playbook.run(cluster, "broker_remove", variables, progress)
 
 
-def _chosen(cluster: Cluster, host: str) -> tuple[str, ...]:
+def _select_hosts(cluster: Cluster, host: str) -> tuple[str, ...]:
     hosts = cluster.group("brokers")
     if not host:
         return hosts
     if host not in hosts:
         raise BadInputError(
-            f"{host!r} has no broker of cluster {cluster.name!r}; these have: {', '.join(hosts)}"
+            f"{host!r} is not a broker of cluster {cluster.name!r}; its brokers are: {', '.join(hosts)}"
         )
     return (host,)
 
 
-def _progress(cluster: Cluster, what: str, playbooks: list[str], console: Console) -> Progress:
+def _progress(cluster: Cluster, action: str, playbooks: list[str], console: Console) -> Progress:
     phases = [phase for name in playbooks for phase in playbook.phases(cluster, name)]
-    return Progress(f"cluster {cluster.name}: {what}", phases, console)
+    return Progress(f"cluster {cluster.name}: {action}", phases, console)
 
 
-def _warn_of_one(cluster: Cluster, what: str, console: Console) -> None:
+def _warn_if_only_broker(cluster: Cluster, action: str, console: Console) -> None:
     if len(cluster.group("brokers")) == 1:
         console.print(
-            f"[yellow]the only broker of cluster {cluster.name} is {what}: clients and workers wait"
-            " meanwhile[/]",
+            f"[yellow]the only broker of cluster {cluster.name} is being {action}: clients and workers wait"
+            " until it is back[/]",
             highlight=False,
             soft_wrap=True,
         )
@@ -239,8 +234,8 @@ def _run(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> pla
     except InterruptedByUserError as error:
         raise InterruptedByUserError(
             str(error),
-            next_step=f"{cluster.make('cluster-up')} has a node serve again that was drained or"
-            " stopped just then; after that run it again, for the nodes that are left",
+            next_step=f"run {cluster.make('cluster-up')} to bring back any node that was left drained or"
+            " stopped, then repeat this command for the remaining nodes",
         ) from error
 
 
@@ -251,12 +246,12 @@ def _offers(outcome: playbook.Outcome) -> list[Offer]:
     ]
 
 
-def _before(offer: Offer) -> str:
-    """Return the package's version, or what runs when the package was there without a restart."""
+def _old_version(offer: Offer) -> str:
+    """Return the version being replaced: the running one if the package was upgraded without a restart."""
     return offer.installed if offer.order == "newer" else offer.running
 
 
-def _done(hosts: tuple[str, ...], outcome: playbook.Outcome, seconds: float) -> RestartResult:
+def _result(hosts: tuple[str, ...], outcome: playbook.Outcome, seconds: float) -> RestartResult:
     kept = outcome.of(playbook.Task.RECORD_RESTART)
     facts = {host: result["ansible_facts"]["rabbitmq_restarted"] for host, result in kept.items()}
     turns = tuple(
@@ -265,26 +260,20 @@ def _done(hosts: tuple[str, ...], outcome: playbook.Outcome, seconds: float) -> 
         if (fact := facts.get(host))
     )
     settled = outcome.of(playbook.Task.SETTLE_QUEUES)
-    mended = tuple(change for result in settled.values() for change in result.get("changes", ()))
-    return RestartResult(turns, mended, seconds)
+    repairs = tuple(change for result in settled.values() for change in result.get("changes", ()))
+    return RestartResult(turns, repairs, seconds)
 
 
 def show(cluster: Cluster, done: RestartResult, console: Console) -> None:
-    """Print each broker's turn, and what was mended."""
+    """Print a table of the restarted brokers, and any repairs."""
     if done.turns:
-        table = new_table(
-            f"Brokers of cluster {cluster.name}",
-            "host",
-            "before",
-            "after",
-            "took no clients for",
-            right=("took no clients for",),
-        )
-        for turn in done.turns:
-            table.add_row(turn.host, turn.before, turn.after, f"{turn.seconds:.0f} s")
+        title = f"Brokers of cluster {cluster.name}"
+        table = new_table(title, "host", "before", "after", "downtime", right=("downtime",))
+        for broker in done.turns:
+            table.add_row(broker.host, broker.before, broker.after, f"{broker.seconds:.0f} s")
         console.print(table)
     for line in done.mended:
-        console.print(f"[bold]mended[/]    {line}", highlight=False, soft_wrap=True)
+        console.print(f"[bold]repaired[/]  {line}", highlight=False, soft_wrap=True)
     if done.turns:
         console.print(
             f"[green]done[/]      {len(done.turns)} of {len(cluster.group('brokers'))} brokers,"
@@ -295,5 +284,5 @@ def show(cluster: Cluster, done: RestartResult, console: Console) -> None:
     else:
         versions = ", ".join(sorted(set(done.kept.values())))
         console.print(
-            f"[green]nothing to do[/] every broker has {versions} already", highlight=False, soft_wrap=True
+            f"[green]nothing to do[/] all brokers already run {versions}", highlight=False, soft_wrap=True
         )

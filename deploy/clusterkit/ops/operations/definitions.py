@@ -1,4 +1,4 @@
-"""What a broker holds beyond the kit's own: what of it can be given back to a new one, and what cannot."""
+"""Find the RabbitMQ definitions that users added to a broker, and which of them a restore can declare."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 
 Definitions = dict[str, list[dict[str, Any]]]
 
-#: What identifies an object in each section of a definitions document.
+#: The fields that identify an object in each section of a definitions document.
 _KEYS: Final[dict[str, tuple[str, ...]]] = {
     "vhosts": ("name",),
     "exchanges": ("vhost", "name"),
@@ -20,43 +20,43 @@ _KEYS: Final[dict[str, tuple[str, ...]]] = {
     "policies": ("vhost", "name"),
     "parameters": ("vhost", "component", "name"),
 }
-#: Sections that `up` leaves alone, so what was added there stays. Users, rights and other policies that the
-#: inventory does not have it removes; parameters are those of plugins that the kit does not enable.
-_STAY: Final = ("vhosts", "exchanges", "queues", "bindings")
-#: What RabbitMQ and Celery's workers make themselves.
-_THEIR_OWN: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
+#: Sections in which `up` keeps additions. It removes users, permissions and policies that are not in the
+#: inventory. Parameters belong to plugins that clusterkit does not enable.
+_RESTORABLE: Final = ("vhosts", "exchanges", "queues", "bindings")
+#: Names of objects that RabbitMQ and Celery workers create automatically.
+_AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
 
 
 def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[str]]:
-    """Return, of what was ``found`` on a broker and is not the kit's ``own``, what to declare again.
-
-    Besides, the names of what is not: a line each.
-    """
-    again: Definitions = {}
-    not_again = []
+    """Return the definitions in ``found`` but not in ``own``, as (restorable definitions, other titles)."""
+    restorable: Definitions = {}
+    skipped = []
     for section, keys in _KEYS.items():
-        mine = {_identity(item, keys) for item in own.get(section, [])}
-        # A queue that left the inventory has its policy still (module rabbitmq_definitions).
-        queues = {queue["name"] for queue in again.get("queues", [])}
+        managed = {_identity(item, keys) for item in own.get(section, [])}
+        # A queue that was removed from the inventory keeps its policy (see module rabbitmq_definitions).
+        queues = {queue["name"] for queue in restorable.get("queues", [])}
         for item in found.get(section, []):
-            if _identity(item, keys) in mine or _is_theirs(item):
+            if _identity(item, keys) in managed or _is_automatic(item):
                 continue
-            if section in _STAY or (section == "policies" and item["name"] in queues):
-                again.setdefault(section, []).append(item)
+            if section in _RESTORABLE or (section == "policies" and item["name"] in queues):
+                restorable.setdefault(section, []).append(item)
             else:
-                not_again.append(title(section, item))
-    return again, not_again
+                skipped.append(title(section, item))
+    return restorable, skipped
 
 
 def titles(found: Definitions) -> tuple[str, ...]:
-    """Return how all is called that was ``found`` on a broker, but what clients make and leave behind."""
+    """Return the title of each object in ``found``, except auto-delete and automatically created ones."""
     return tuple(
-        title(section, item) for section in _KEYS for item in found.get(section, []) if not _is_theirs(item)
+        title(section, item)
+        for section in _KEYS
+        for item in found.get(section, [])
+        if not _is_automatic(item)
     )
 
 
 def title(section: str, item: dict[str, Any]) -> str:
-    """Return how an object is called in messages."""
+    """Return an object's name for use in messages, such as ``queue reports``."""
     kind = "policy" if section == "policies" else section[:-1].replace("_", " ")
     if section == "bindings":
         return f"{kind} {item['source']} -> {item['destination']} with key {item['routing_key']!r}"
@@ -69,8 +69,8 @@ def _identity(item: dict[str, Any], keys: tuple[str, ...]) -> str:
     return json.dumps([item.get(key) for key in keys], sort_keys=True)
 
 
-def _is_theirs(item: dict[str, Any]) -> bool:
+def _is_automatic(item: dict[str, Any]) -> bool:
     names = [item[key] for key in ("source", "destination") if key in item] or [item.get("name")]
     return bool(item.get("auto_delete")) or any(
-        name is not None and _THEIR_OWN.fullmatch(name) for name in names
+        name is not None and _AUTOMATIC.fullmatch(name) for name in names
     )

@@ -1,4 +1,4 @@
-"""Stops a cluster, or takes it away with all that was made for it."""
+"""Stop or destroy a cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def down(cluster: Cluster, console: Console) -> None:
-    """Stop every service; what they have on disk stays."""
+    """Stop all services and keep their data."""
     with (
         cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: down", playbook.phases(cluster, "down"), console) as progress,
@@ -25,7 +25,7 @@ def down(cluster: Cluster, console: Console) -> None:
 
 
 def destroy(cluster: Cluster, console: Console) -> None:
-    """Stop every service and remove all that was made for the cluster, its messages and secrets too."""
+    """Stop all services and delete the cluster's files, including its messages and secrets."""
     if cluster.state_dir.exists() or cluster.home.exists():
         with (
             cluster_lock(cluster),
@@ -34,6 +34,6 @@ def destroy(cluster: Cluster, console: Console) -> None:
             ) as progress,
         ):
             playbook.run(cluster, "destroy", session.base_variables(cluster), progress)
-    if not cluster.tls:  # on hosts the playbook has removed it; here it is also where Ansible worked
+    if not cluster.tls:  # the playbook removes the home on hosts, but here Ansible was working in it
         shutil.rmtree(cluster.home, ignore_errors=True)
     shutil.rmtree(cluster.state_dir, ignore_errors=True)

@@ -1,7 +1,7 @@
-"""Takes a host out of work without losing, killing or repeating a task, and gives it back.
+"""Drain a host without losing, killing or repeating a task, and return it to service.
 
-The worker nodes stop consuming, what they have prefetched goes back to its queue, what runs ends, and only
-then are they stopped. Celery's control commands do all but the last.
+Celery control commands cancel the consumers and requeue prefetched messages. The worker nodes are stopped
+only after their running tasks have finished.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.drain_marks import DrainMark
 
 _CONSUMING, _RUNNING = "Stop consuming", "Running tasks"
-#: Seconds the worker nodes have to answer a control command; the first time, when it is seen who there is.
-_ANSWER, _LOOK = 2.0, 10.0
-#: Seconds between two looks at what still runs, and between two lines about it.
-_POLL, _REPORT = 0.5, 10.0
-#: Seconds that worker nodes without a task get to end, whatever running tasks get.
-_ENDING: Final = 30.0
+#: Seconds for worker nodes to reply to a control command, and to the first broadcast that discovers them.
+_REPLY_TIMEOUT, _DISCOVERY_TIMEOUT = 2.0, 10.0
+#: Seconds between polls for running tasks, and between progress lines.
+_POLL_INTERVAL, _REPORT_INTERVAL = 0.5, 10.0
+#: Minimum seconds for idle worker nodes to exit, even if the timeout for tasks is shorter.
+_EXIT_TIMEOUT: Final = 30.0
 _WORKER: Final = "worker-"
 
 
 @dataclass(frozen=True)
 class DrainOptions:
-    """How a host is to be drained."""
+    """Options for `drain`."""
 
     reason: str = ""
-    """Why; it is remembered."""
+    """Saved with the host's drain mark."""
     timeout: float | None = None
-    """Seconds that running tasks get; None: as long as they take."""
+    """Seconds to wait for running tasks, or None for no limit."""
     force: bool = False
-    """Also when a queue is left without a consumer."""
+    """Drain even if a queue is left without a consumer."""
 
 
 @dataclass(frozen=True)
-class Running:
-    """A task that runs: ``seconds`` says for how long it has."""
+class RunningTask:
+    """A running task and the seconds since it started."""
 
     node: str
     task: str
@@ -67,105 +67,104 @@ class Running:
 
 @dataclass(frozen=True)
 class Drained:
-    """A drained host: its mark, the nodes that were stopped, and what of the cluster is still there."""
+    """The result of a drain. ``nodes`` are the worker nodes that were stopped."""
 
     mark: DrainMark
     nodes: tuple[str, ...]
     given_back: int
-    """Messages that were prefetched and went back to their queues."""
+    """The number of prefetched messages that were requeued."""
     stays: tuple[str, ...]
-    """Services that run on there."""
+    """Services that keep running on the host."""
     broker: bool
-    """Whether it is one of several brokers."""
+    """Whether the host is one of several brokers."""
     seconds: float
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return asdict(self)
 
 
 class _Nodes:
-    """The worker nodes of the host that is drained, and which queues those of the others leave to them."""
+    """The worker nodes on the host being drained."""
 
     def __init__(self, app: Celery, cluster: Cluster, host: str) -> None:
         self._control = app.control
-        self.given_back = 0
-        # Waiting ends when all have answered; those of a host whose drain is not over do, too.
-        whole = loader.load(cluster.directory, cluster.root)
-        inspect = self._control.inspect(timeout=_LOOK, limit=len(whole.expected_nodes()))
+        self.requeued = 0
+        # Expect replies from the full inventory: nodes on partly drained hosts reply too.
+        inventory = loader.load(cluster.directory, cluster.root)
+        inspect = self._control.inspect(timeout=_DISCOVERY_TIMEOUT, limit=len(inventory.expected_nodes()))
         consumed = {
             node: {queue["name"] for queue in queues or ()}
             for node, queues in (inspect.active_queues() or {}).items()
         }
-        self.here = tuple(node for node in consumed if node.partition("@")[2] == host)
-        others = [queues for node, queues in consumed.items() if node not in self.here]
-        of_inventory = {queue for node in cluster.nodes_on(host) for queue in node.queues}
-        #: Queues that nobody else consumes.
-        self.left_alone = sorted(
-            of_inventory.union(*(consumed[node] for node in self.here)).difference(*others)
+        self.names = tuple(node for node in consumed if node.partition("@")[2] == host)
+        others = [queues for node, queues in consumed.items() if node not in self.names]
+        configured = {queue for node in cluster.nodes_on(host) for queue in node.queues}
+        #: Queues that no other host consumes.
+        self.orphaned_queues = sorted(
+            configured.union(*(consumed[node] for node in self.names)).difference(*others)
         )
 
     def include(self, services: list[ServiceStatus]) -> None:
-        """Take in the nodes that run on the host and did not answer yet."""
+        """Take the node names from the host's running services, to include nodes that have not replied."""
         names = {
-            f"{one.name.removeprefix(_WORKER)}@{one.host}"
-            for one in services
-            if one.name.startswith(_WORKER) and one.state == "running"
+            f"{service.name.removeprefix(_WORKER)}@{service.host}"
+            for service in services
+            if service.name.startswith(_WORKER) and service.state == "running"
         }
-        self.here = tuple(sorted(names))
+        self.names = tuple(sorted(names))
 
     def stop_consuming(self) -> None:
-        """Have no node consume any more, and give back what was prefetched.
+        """Cancel all consumers and requeue prefetched messages.
 
-        Called again and again: a node that crashed meanwhile came back and consumes.
+        Call this repeatedly: a node that crashes is restarted and consumes again.
         """
-        if not self.here:
-            return  # no destination would mean all of them
-        for node, queues in self._ask("active_queues").items():
+        if not self.names:
+            return  # an empty destination would address all nodes
+        for node, queues in self._inspect("active_queues").items():
             for queue in queues or ():
                 self._control.cancel_consumer(
-                    queue["name"], destination=[node], reply=True, timeout=_ANSWER, limit=1
+                    queue["name"], destination=[node], reply=True, timeout=_REPLY_TIMEOUT, limit=1
                 )
-        # What was on its way from the broker came before the broker's answer to the cancel: all is there.
-        replies = self._control.broadcast("give_back", reply=True, **self._to_them())
-        self.given_back += sum(answer.get("ok", 0) for reply in replies or () for answer in reply.values())
+        # The broker sends pending deliveries before it confirms a cancel, so none is still in flight.
+        replies = self._control.broadcast("give_back", reply=True, **self._options())
+        self.requeued += sum(answer.get("ok", 0) for reply in replies or () for answer in reply.values())
 
-    def running(self) -> tuple[list[Running], list[str]]:
-        """Return what runs or waits for a slot on the host, the longest first, and who did not answer."""
-        answers = [self._ask("active"), self._ask("reserved")]
-        silent = [node for node in self.here if not all(node in answer for answer in answers)]
+    def running(self) -> tuple[list[RunningTask], list[str]]:
+        """Return the host's active and reserved tasks, longest-running first, and its unresponsive nodes."""
+        answers = [self._inspect("active"), self._inspect("reserved")]
+        unresponsive = [node for node in self.names if not all(node in answer for answer in answers)]
         now = time.time()
         found = [
-            Running(node, task["name"], task["id"], max(now - (task.get("time_start") or now), 0))
+            RunningTask(node, task["name"], task["id"], max(now - (task.get("time_start") or now), 0))
             for answer in answers
             for node, tasks in answer.items()
             for task in tasks
         ]
-        return sorted(found, key=lambda one: -one.seconds), silent
+        return sorted(found, key=lambda one: -one.seconds), unresponsive
 
-    def _ask(self, what: str) -> dict[str, Any]:
-        return getattr(self._control.inspect(**self._to_them()), what)() or {} if self.here else {}
+    def _inspect(self, what: str) -> dict[str, Any]:
+        return getattr(self._control.inspect(**self._options()), what)() or {} if self.names else {}
 
-    def _to_them(self) -> dict[str, Any]:
-        return {"destination": list(self.here), "timeout": _ANSWER, "limit": len(self.here)}
+    def _options(self) -> dict[str, Any]:
+        return {"destination": list(self.names), "timeout": _REPLY_TIMEOUT, "limit": len(self.names)}
 
 
 def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) -> Drained:
-    """Have ``host`` run no task any more, and stop its worker nodes; what runs there ends first.
+    """Drain ``host``: stop taking tasks, wait for running tasks, then stop its worker nodes.
 
-    It is remembered, so that nothing starts them again before ``undrain``.
+    The host is marked as drained, so that its nodes stay stopped until `undrain`.
 
     Raises:
-        BadInputError: the host runs no worker nodes.
+        BadInputError: the host has no worker nodes.
         PreflightError: a queue would have no consumer; nothing was changed.
-        WaitTimeoutError: tasks still run; the host takes no new ones.
-        InterruptedByUserError: Ctrl-C; the host takes no new tasks.
+        WaitTimeoutError, InterruptedByUserError: tasks may still be running; the host takes no new ones.
     """
     if host not in cluster.group("workers"):
         raise BadInputError(
-            f"{host!r} runs no worker nodes of cluster {cluster.name!r};"
-            f" these do: {', '.join(cluster.group('workers'))}",
-            next_step=_broker_word(cluster, host),
+            f"{host!r} is not a worker host of cluster {cluster.name!r};"
+            f" its worker hosts are: {', '.join(cluster.group('workers'))}",
+            next_step=_broker_advice(cluster, host),
         )
     phases = [_CONSUMING, _RUNNING, *playbook.phases(cluster, "drain")]
     with (
@@ -175,146 +174,146 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
         progress.start(_CONSUMING)
         app = session.operator_app(cluster)
         nodes = _Nodes(app, cluster, host)
-        mark = _begin(cluster, host, nodes, options)
+        mark = _mark_drained(cluster, host, nodes, options)
         metrics.expect(drain_marks.without(cluster), app.backend.client)
         try:
-            # Before the host is asked for its services, which takes a while on a busy one.
+            # Do this first: listing the services is slow on a busy host.
             nodes.stop_consuming()
             services = _services(cluster, host)
             nodes.include(services)
-            _wait(cluster, host, nodes, progress, options.timeout)
+            _wait_for_tasks(cluster, host, nodes, progress, options.timeout)
             variables = {**session.base_variables(cluster), "drained_host": host}
             playbook.run(cluster, "drain", variables, progress)
-            _await_end(cluster, host, progress, options.timeout)
+            _wait_for_exit(cluster, host, progress, options.timeout)
         except KeyboardInterrupt:
             raise InterruptedByUserError(
-                f"interrupted; {host} takes no new tasks, and those that run go on",
-                next_step=_again(cluster, host),
+                f"interrupted; {host} takes no new tasks, and its running tasks continue",
+                next_step=_resume_advice(cluster, host),
             ) from None
-        stays = tuple(one.name for one in services if not one.name.startswith(_WORKER))
+        stays = tuple(service.name for service in services if not service.name.startswith(_WORKER))
         broker = host in cluster.group("brokers") and len(cluster.group("brokers")) > 1
-        return Drained(mark, nodes.here, nodes.given_back, stays, broker, progress.seconds)
+        return Drained(mark, nodes.names, nodes.requeued, stays, broker, progress.seconds)
 
 
 def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
-    """Have ``host`` work again: bring the cluster up with it, and then forget that it is drained.
+    """Return ``host`` to service: deploy to it, then clear its drain mark.
 
-    Not merely started: a release or a setting may have changed meanwhile. The release is the one that the
-    other hosts have, whatever the app's source holds by now: that takes a canary first.
+    A full deployment is needed because the release or the settings may have changed. It deploys the release
+    that the other hosts run, even if the app's source is newer, because a new release needs a canary.
 
     Raises:
         BadInputError: the host is not drained.
-        ClusterkitError: as of ``up.up``; the host counts as drained still.
+        ClusterkitError: see `up.up`; the host stays marked as drained.
     """
     if host not in {mark.host for mark in drain_marks.marks(cluster)}:
         raise BadInputError(
-            f"{host!r} of cluster {cluster.name!r} is not drained",
-            next_step=f"{cluster.make('cluster-up')} starts what does not run",
+            f"host {host!r} of cluster {cluster.name!r} is not drained",
+            next_step=f"run {cluster.make('cluster-up')} to start any stopped services",
         )
     with cluster_lock(cluster):
-        whole = loader.load(str(cluster.directory), cluster.root)
-        done = up.up(drain_marks.without(whole, but=host), console, keep_release=True)
+        inventory = loader.load(str(cluster.directory), cluster.root)
+        result = up.up(drain_marks.without(inventory, but=host), console, keep_release=True)
         drain_marks.unmark(cluster, host)
-        scaled_hosts.finish(cluster, [host])  # it may have been on its way out
-        return done
+        scaled_hosts.finish(cluster, [host])  # the autoscaler may have been removing it
+        return result
 
 
 def _services(cluster: Cluster, host: str) -> list[ServiceStatus]:
-    services = [one for one in session.services(cluster) if one.host == host]
-    if any(one.state in NO_ANSWER for one in services):
+    services = [service for service in session.services(cluster) if service.host == host]
+    if any(service.state in NO_ANSWER for service in services):
         raise PreflightError(
-            f"{host} takes no new tasks, but it cannot be reached to see what still runs and to stop it",
-            next_step=f"{_again(cluster, host)}; when it is gone for good, take it out of hosts.yml",
+            f"{host} takes no new tasks, but it is unreachable, so its worker nodes cannot be stopped",
+            next_step=f"{_resume_advice(cluster, host)}; if it is gone for good, remove it from hosts.yml",
         )
     return services
 
 
-def _begin(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOptions) -> DrainMark:
-    if nodes.left_alone and not options.force:
+def _mark_drained(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOptions) -> DrainMark:
+    if nodes.orphaned_queues and not options.force:
         raise PreflightError(
-            f"without {host} nobody would consume: {', '.join(nodes.left_alone)}; nothing was changed",
-            next_step="bring another host to them first, or --force (FORCE=1): their messages then wait",
+            f"draining {host} would leave no consumer for queues: {', '.join(nodes.orphaned_queues)};"
+            " nothing was changed",
+            next_step="serve them from another host first, or pass --force (FORCE=1) to let messages wait",
         )
     add_to_audit(hosts=[host])
     return drain_marks.mark(cluster, host, options.reason)
 
 
-def _wait(cluster: Cluster, host: str, nodes: _Nodes, progress: Progress, timeout: float | None) -> None:
-    """Wait until nothing runs on the host any more."""
-    began, said = time.monotonic(), 0.0
+def _wait_for_tasks(
+    cluster: Cluster, host: str, nodes: _Nodes, progress: Progress, timeout: float | None
+) -> None:
+    """Wait until the host has no running tasks."""
+    start, reported_at = time.monotonic(), 0.0
     while True:
         nodes.stop_consuming()
-        running, silent = nodes.running()
-        if not silent and not running:
+        running, unresponsive = nodes.running()
+        if not unresponsive and not running:
             break
         progress.start(_RUNNING)
-        what = _still(silent, running)
+        what = _describe_pending(unresponsive, running)
         progress.doing(what)
         now = time.monotonic()
-        if now - said >= _REPORT:
+        if now - reported_at >= _REPORT_INTERVAL:
             progress.done(what)
-            said = now
-        if timeout is not None and now - began >= timeout:
-            lines = [*map(str, running), *(f"{node} does not answer" for node in silent)]
+            reported_at = now
+        if timeout is not None and now - start >= timeout:
+            lines = [*map(str, running), *(f"{node} is not responding" for node in unresponsive)]
             raise WaitTimeoutError(
-                f"{host} takes no new tasks, but after {timeout:.0f} s there still are:\n  "
+                f"{host} takes no new tasks, but is not drained after {timeout:.0f} s. Still waiting for:\n  "
                 + "\n  ".join(lines),
-                next_step=_again(cluster, host),
+                next_step=_resume_advice(cluster, host),
             )
-        time.sleep(_POLL)
+        time.sleep(_POLL_INTERVAL)
     progress.start(_RUNNING)
-    progress.done(f"no task runs on {host}; {nodes.given_back} prefetched ones went back to their queues")
+    progress.done(f"no tasks are running on {host}; requeued {nodes.requeued} prefetched messages")
 
 
-def _await_end(cluster: Cluster, host: str, progress: Progress, timeout: float | None) -> None:
-    """Wait for the worker nodes' processes; one that a release retired may have a task still."""
-    began = time.monotonic()
+def _wait_for_exit(cluster: Cluster, host: str, progress: Progress, timeout: float | None) -> None:
+    """Wait for the worker processes to exit. A node retired by a release may still be running a task."""
+    start = time.monotonic()
     while True:
-        left = [one.name for one in _services(cluster, host) if one.name.startswith(_WORKER)]
+        left = [service.name for service in _services(cluster, host) if service.name.startswith(_WORKER)]
         if not left:
             return
-        progress.doing(f"{', '.join(left)} on its way out")
-        if timeout is not None and time.monotonic() - began >= max(timeout, _ENDING):
+        progress.doing(f"waiting for {', '.join(left)} to exit")
+        if timeout is not None and time.monotonic() - start >= max(timeout, _EXIT_TIMEOUT):
             raise WaitTimeoutError(
-                f"{host} takes no new tasks; {', '.join(left)} was asked to end and still runs",
-                next_step=_again(cluster, host),
+                f"{host} takes no new tasks, but {', '.join(left)} did not exit after the stop signal",
+                next_step=_resume_advice(cluster, host),
             )
-        time.sleep(_POLL)
+        time.sleep(_POLL_INTERVAL)
 
 
-def _still(silent: list[str], running: list[Running]) -> str:
+def _describe_pending(unresponsive: list[str], running: list[RunningTask]) -> str:
     parts = []
     if running:
         each = ", ".join(
             f"{number} {name}" for name, number in Counter(one.task for one in running).most_common(3)
         )
-        parts.append(f"{len(running)} tasks left ({each}); the longest runs for {running[0].seconds:.0f} s")
-    if silent:
-        parts.append(f"no answer from {', '.join(silent)}")
+        parts.append(f"{len(running)} tasks left ({each}); the oldest has run for {running[0].seconds:.0f} s")
+    if unresponsive:
+        parts.append(f"no reply from {', '.join(unresponsive)}")
     return "; ".join(parts)
 
 
-def _again(cluster: Cluster, host: str) -> str:
+def _resume_advice(cluster: Cluster, host: str) -> str:
     again, work = cluster.make("cluster-drain", HOST=host), cluster.make("cluster-undrain", HOST=host)
-    return f"{again} waits again; {work} has it work again"
+    return f"run {again} to keep waiting, or {work} to cancel the drain"
 
 
-def _broker_word(cluster: Cluster, host: str) -> str:
+def _broker_advice(cluster: Cluster, host: str) -> str:
     if host not in cluster.group("brokers"):
         return ""
-    return f"it is a broker: {cluster.make('broker-remove', HOST=host)} takes it out of those"
+    return f"to remove the broker on this host, run {cluster.make('broker-remove', HOST=host)}"
 
 
-def show(cluster: Cluster, done: Drained, console: Console) -> None:
-    """Print what was stopped, what stays, and what to do next."""
-
-    def say(line: str) -> None:
-        console.print(line, highlight=False, soft_wrap=True)
-
-    stopped = ", ".join(done.nodes) or "none ran"
-    say(f"[green]drained[/]   {done.mark.host} in {done.seconds:.0f} s; stopped: {stopped}")
-    if done.stays:
-        say(f"stays     {', '.join(done.stays)}")
-    if done.broker:
-        say(f"broker    {_broker_word(cluster, done.mark.host)}")
-    say(f"next      {cluster.make('cluster-undrain', HOST=done.mark.host)} has it work again")
+def show(cluster: Cluster, result: Drained, console: Console) -> None:
+    """Print the stopped nodes, the services that keep running, and the next step."""
+    stopped = ", ".join(result.nodes) or "none were running"
+    lines = [f"[green]drained[/]   {result.mark.host} in {result.seconds:.0f} s; stopped: {stopped}"]
+    if result.stays:
+        lines.append(f"running   {', '.join(result.stays)}")
+    if result.broker:
+        lines.append(f"broker    {_broker_advice(cluster, result.mark.host)}")
+    lines.append(f"next      {cluster.make('cluster-undrain', HOST=result.mark.host)} returns it to service")
+    console.print(*lines, sep="\n", highlight=False, soft_wrap=True)

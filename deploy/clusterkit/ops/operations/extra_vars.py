@@ -1,4 +1,4 @@
-"""The extra variables of the playbooks: what they need to know beside the inventory."""
+"""Build the extra variables that playbooks need in addition to the inventory."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 #: The inventory groups whose hosts get the release.
 APP_GROUPS: Final = ("workers", "schedulers", "monitors")
-#: The app's variables that count for its logs, too.
+#: The app's environment variables that the log shipper needs too.
 _FOR_LOGS: Final = ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_CERTIFICATE")
 
 
 def targets(cluster: Cluster, hosts: dict[str, HostFacts]) -> dict[str, release.Target]:
-    """Return host -> its Python and architecture, for those of ``hosts`` that get the release."""
+    """Return the Python version and architecture of each host in ``hosts`` that runs the app."""
     app_hosts = {host for group in APP_GROUPS for host in cluster.group(group)}
     return {
         name: release.Target(facts.python, facts.machine)
@@ -50,7 +50,7 @@ def for_release(
     built: release.Release,
     hosts: dict[str, HostFacts],
 ) -> dict[str, Any]:
-    """Return what the playbooks need that bring a release to hosts; ``hosts`` is what the preflight found."""
+    """Return the variables for playbooks that deploy a release. ``hosts`` holds the preflight facts."""
     files = {
         role: cluster_files.to_json(cluster_files.cluster_file(cluster, keys.secrets, role))
         for role in cluster_files.ROLES_ON_HOSTS
@@ -63,7 +63,9 @@ def for_release(
         "cluster_prometheus": monitoring.to_ansible(cluster, keys.secrets, environment.alerts),
         "cluster_release": {
             "id": built.id,
-            "archives": {name: str(built.archives[one]) for name, one in targets(cluster, hosts).items()},
+            "archives": {
+                name: str(built.archives[target]) for name, target in targets(cluster, hosts).items()
+            },
         },
         "cluster_footprint": footprint.command(cluster),
         "cluster_handover": [
@@ -76,30 +78,30 @@ def for_release(
 
 
 def _for_logs(environment: AppEnvironment) -> str:
-    """Return what sends logs is given, as JSON in base64: Ansible would fill in what is between braces."""
+    """Return the log shipper's environment as base64-encoded JSON, so that Ansible does not template it."""
     given = environment.services[COMMON]
     found = {name: given[name] for name in _FOR_LOGS if name in given}
     return base64.b64encode(json.dumps(found).encode()).decode()
 
 
 def for_brokers(cluster: Cluster) -> dict[str, Any]:
-    """Return what playbooks on brokers that run already need; the addresses are resolved."""
+    """Return the variables for playbooks that act on running brokers. Addresses must be resolved."""
     return for_servers(cluster, Keys.load(cluster), {})
 
 
 def for_servers(cluster: Cluster, keys: Keys, hosts: dict[str, HostFacts]) -> dict[str, Any]:
-    """Return what the playbooks need that set servers up: brokers, result stores, Flower, the network."""
+    """Return the variables for playbooks that configure brokers, result stores, Flower and the network."""
     return {
         **session.base_variables(cluster),
         **servers.role_variables(cluster),
         "cluster_secrets": keys.secrets.to_ansible(),
         "cluster_pki": keys.pki.to_ansible() if keys.pki else {"ca": "", "hosts": {}},
-        # As a text: Ansible copies all variables for each template, and a structure part by part.
+        # Passed as a string: Ansible copies all variables for each template, and deep-copies structures.
         "cluster_definitions": json.dumps(topology.definitions(cluster, keys.secrets)),
         "cluster_consumer_timeout": topology.consumer_timeout_ms(cluster),
         "cluster_broker_members": topology.members(cluster),
         "cluster_broker_remedies": _broker_remedies(cluster),
-        "cluster_result_users": [rights.to_ansible() for rights in result_acl.matrix(cluster)],
+        "cluster_result_users": [acl.to_ansible() for acl in result_acl.matrix(cluster)],
         "cluster_flower": flower.to_ansible(cluster, keys.secrets),
         "cluster_control_addresses": {name: facts.control_address for name, facts in hosts.items()},
         "cluster_names": network.names(cluster),
@@ -111,7 +113,7 @@ def for_servers(cluster: Cluster, keys: Keys, hosts: dict[str, HostFacts]) -> di
 
 
 def _broker_remedies(cluster: Cluster) -> dict[str, str]:
-    """Return what an operator types against a problem of a broker's node; the role fills in the host."""
+    """Return the commands that broker error messages suggest. The role fills in the host."""
     return {
         "start": cluster.make("cluster-up"),
         "restart": f"{cluster.make('broker-restart')} HOST={{host}}",

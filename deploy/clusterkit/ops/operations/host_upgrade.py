@@ -1,10 +1,8 @@
-"""Brings the hosts of a cluster to the next release of Debian, one after the other, while the others work.
+"""Upgrade a cluster's hosts to the next Debian release, one at a time, while the others keep working.
 
-First the brokers get that release's RabbitMQ, all at once where they have to (module `brokerswitch`). Then
-each host is drained, stopped, upgraded and brought up again, with the release of the app that all have.
-
-How far it is, the hosts say, and their marks: one that is in the middle of it is drained, for that reason. So
-the command goes on when it is run again.
+The brokers get that release's RabbitMQ first, with a full stop if required (see `broker_full_stop`). Each
+host is then drained, stopped, upgraded and redeployed with the current app release. A rerun resumes: it reads
+the progress from the hosts' Debian versions and from the reasons in their drain marks.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.build import release as releases
+from clusterkit.ops.build.wheels import Target
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses
@@ -39,7 +37,7 @@ _NEXT: Final = {"bookworm": "trixie", "trixie": "forky"}
 
 @dataclass(frozen=True)
 class Turn:
-    """One host, and what apt says of its upgrade; ``packages`` are how many, ``removed`` which ones go."""
+    """One host's upgrade according to apt: the number of packages, download size and packages to remove."""
 
     host: str
     before: str
@@ -50,7 +48,7 @@ class Turn:
 
 @dataclass(frozen=True)
 class Plan:
-    """What is left to do: hosts in the order of their turns, before them all brokers at once if they must."""
+    """The remaining work: the hosts in upgrade order, preceded by a full-stop broker upgrade if needed."""
 
     release: str
     turns: tuple[Turn, ...]
@@ -65,58 +63,63 @@ class Upgraded:
     hosts: tuple[str, ...]
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return asdict(self)
 
 
 def plan(cluster: Cluster, release: str, console: Console, *, force: bool = False) -> Plan:
-    """Return what it takes to bring all hosts to Debian ``release``. Nothing is changed.
+    """Plan the upgrade of all hosts to Debian ``release``, without changing anything.
 
-    With ``force`` also when a queue is left without a consumer.
+    ``force`` allows a queue to be without a consumer while its only host is upgraded.
 
     Raises:
-        PreflightError: it cannot be done; has every reason.
-        ReleaseError: the app cannot be had for that release's Python.
+        PreflightError: the upgrade is not possible; lists all reasons.
+        ReleaseError: the app cannot be built for the Python version of ``release``.
     """
     if not cluster.tls:
         raise PreflightError(
-            f"cluster {cluster.name!r} runs on this machine, which the kit does not upgrade",
-            next_step=f"{cluster.make('cluster-down')}, upgrade that, then {cluster.make('cluster-up')}",
+            f"cluster {cluster.name!r} runs on this machine, which clusterkit does not upgrade",
+            next_step=f"run {cluster.make('cluster-down')}, upgrade the machine, then run"
+            f" {cluster.make('cluster-up')}",
         )
     broker_upgrade.refuse(cluster)
-    begun = _begun(cluster, release)
-    # With the worker nodes of one that is drained for this: it works again before the next one's turn.
+    in_progress = _in_progress(cluster, release)
+    # Include the nodes of a host that this upgrade drained: it is back before the next host is drained.
     cluster = addresses.resolved(loader.load(str(cluster.directory), cluster.root))
-    phases = [*(playbook.phases(cluster, _AWAIT) if begun else ()), prepare.PREFLIGHT]
+    phases = [*(playbook.phases(cluster, _AWAIT) if in_progress else ()), prepare.PREFLIGHT]
     phases += [*playbook.phases(cluster, _OFFERS), prepare.BUILD]
     with (
         cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: look at its hosts", phases, console) as progress,
+        Progress(f"cluster {cluster.name}: check hosts", phases, console) as progress,
     ):
-        if begun:
-            playbook.run(cluster, _AWAIT, {**session.base_variables(cluster), "hosts_begun": begun}, progress)
+        if in_progress:
+            playbook.run(
+                cluster, _AWAIT, {**session.base_variables(cluster), "hosts_begun": in_progress}, progress
+            )
         else:
             _check_health(cluster)
         facts = prepare.look(cluster, progress)
-        stay = left_out(cluster, release)
-        asked = [host for host in cluster.hosts if host not in stay]
-        variables = {**session.base_variables(cluster), "hosts_asked": asked, "host_release": release}
+        skipped = left_out(cluster, release)
+        candidates = [host for host in cluster.hosts if host not in skipped]
+        variables = {**session.base_variables(cluster), "hosts_asked": candidates, "host_release": release}
         found = playbook.run(cluster, _OFFERS, variables, progress).of(playbook.Task.QUERY_PACKAGE)
-        due = [host for host in asked if found[host]["order"] != "same" or host in begun]
-        wrong = refusals(cluster, release, {host: found[host]["version"] for host in due}, facts, force=force)
-        if wrong:
+        due = [host for host in candidates if found[host]["order"] != "same" or host in in_progress]
+        reasons = refusals(
+            cluster, release, {host: found[host]["version"] for host in due}, facts, force=force
+        )
+        if reasons:
             raise PreflightError(
-                f"nothing was changed; these hosts cannot get Debian {release}:",
-                wrong,
-                next_step="docs/howto/upgrade.md#debian-14-on-the-hosts",
+                f"nothing was changed; these hosts cannot be upgraded to Debian {release}:",
+                reasons,
+                next_step="see docs/howto/upgrade.md#debian-14-on-the-hosts",
             )
         if not due:
             return Plan(release, (), None)
         progress.start(prepare.BUILD)
-        targets = {releases.Target(found[host]["python"], facts[host].machine) for host in due}
+        targets = {Target(found[host]["python"], facts[host].machine) for host in due}
         prepare.running_release(cluster, targets, progress)
         at_once = None
-        if not begun and {*cluster.group("brokers")} & {*due}:
+        if not in_progress and {*cluster.group("brokers")} & {*due}:
             at_once = brokers.at_once(cluster, release, progress)
         turns = tuple(
             Turn(
@@ -126,7 +129,7 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
                 found[host]["megabytes"],
                 tuple(found[host]["removed"]),
             )
-            for host in ordered(cluster, due, session.store_master(cluster), begun)
+            for host in ordered(cluster, due, session.store_master(cluster), in_progress)
         )
         return Plan(release, turns, at_once)
 
@@ -134,98 +137,95 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
 def refusals(
     cluster: Cluster, release: str, before: dict[str, str], facts: dict[str, HostFacts], *, force: bool
 ) -> list[str]:
-    """Return, a line each, why hosts may not get Debian ``release``; ``before`` has what each runs."""
+    """Return the reasons why hosts cannot be upgraded. ``before`` maps each host to its Debian release."""
     found = []
-    for host, now in before.items():
+    for host, current in before.items():
         if not facts[host].control_address:
-            found.append(f"{host}: this command runs on it. Run it from another machine")
-        if release not in {now, _NEXT.get(now)}:
+            found.append(f"{host}: this command is running on that host. Run it from another machine")
+        if release not in {current, _NEXT.get(current)}:
+            supported = _NEXT.get(current, "none")
+            found.append(f"{host}: cannot upgrade Debian {current} to {release}; next release: {supported}")
+        if not force and (queues := orphaned_queues(cluster, host)):
             found.append(
-                f"{host}: Debian {release} may not follow {now}; next to it is {_NEXT.get(now, 'none')}"
-            )
-        if not force and (queues := left_alone(cluster, host)):
-            found.append(
-                f"{host}: nobody takes tasks from {', '.join(queues)} meanwhile. FORCE=yes lets them wait"
+                f"{host}: these queues would have no consumer: {', '.join(queues)}. FORCE=yes lets tasks wait"
             )
     return found
 
 
 def left_out(cluster: Cluster, release: str) -> list[str]:
-    """Return the hosts that stay as they are.
+    """Return the hosts that cannot be upgraded in place because they run the only broker or result store.
 
-    They have the only broker or result store; or any, on the way to Debian 13, since no RabbitMQ of it may
-    follow Debian 12's.
+    For Debian 13 that is every broker and result store host: there is no RabbitMQ upgrade path from 12.
     """
     servers = (cluster.group("brokers"), cluster.group("results"))
     return sorted({host for hosts in servers for host in hosts if len(hosts) == 1 or release == "trixie"})
 
 
-def left_alone(cluster: Cluster, host: str) -> list[str]:
-    """Return the queues that nobody consumes while ``host`` is away."""
+def orphaned_queues(cluster: Cluster, host: str) -> list[str]:
+    """Return the queues that only ``host`` consumes."""
     others = {queue for node in cluster.worker_nodes if {*node.hosts} - {host} for queue in node.queues}
     return sorted({queue for node in cluster.nodes_on(host) for queue in node.queues} - others)
 
 
-def ordered(cluster: Cluster, hosts: Collection[str], master: str, begun: Collection[str]) -> list[str]:
-    """Return the hosts in the order of their turns.
+def ordered(cluster: Cluster, hosts: Collection[str], master: str, in_progress: Collection[str]) -> list[str]:
+    """Sort hosts into upgrade order: partly upgraded hosts, hosts without data, then servers.
 
-    First those that are in the middle of it. Then those without data; a result store's ``master`` comes last,
-    for a replica can read what an older master sends, and not the other way round.
+    The result store's ``master`` is last: a replica can follow an older master, but not a newer one.
     """
     servers = {*cluster.group("brokers"), *cluster.group("results")}
-    return sorted(hosts, key=lambda host: (host not in begun, host == master, host in servers))
+    return sorted(hosts, key=lambda host: (host not in in_progress, host == master, host in servers))
 
 
-def steps(cluster: Cluster, wanted: Plan) -> str:
-    """Return what the upgrade will do, in lines."""
-    lines = [broker_full_stop.steps(cluster, wanted.at_once), "", "After that:"] if wanted.at_once else []
-    lines.append(
-        f"Debian {wanted.release} on {len(wanted.turns)} hosts of {cluster.name}, one after the other:"
-    )
-    for turn in wanted.turns:
+def steps(cluster: Cluster, planned: Plan) -> str:
+    """Describe the steps of the upgrade for the confirmation prompt."""
+    lines = [broker_full_stop.steps(cluster, planned.at_once), "", "After that:"] if planned.at_once else []
+    lines.append(f"Debian {planned.release} on {len(planned.turns)} hosts of {cluster.name}, one at a time:")
+    for turn in planned.turns:
         removed = f"; removes {', '.join(turn.removed)}" if turn.removed else ""
         groups = ", ".join(cluster.hosts[turn.host].groups)
         lines.append(
-            f"  {turn.host} ({groups}): {turn.packages} packages, {turn.megabytes} MB to fetch{removed}"
+            f"  {turn.host} ({groups}): {turn.packages} packages, {turn.megabytes} MB to download{removed}"
         )
     lines += [
-        "Of each host the running tasks end first, however long they take. Then all its services stop, its",
-        "packages are replaced, which takes minutes, and it works again before the next one's turn.",
-        "There is no way back for a host, nor for the result store after the first one.",
+        "Each host finishes its running tasks, with no time limit. Then its services stop, its packages",
+        "are upgraded, which takes minutes, and it returns to service before the next host starts.",
+        "A host cannot be downgraded, nor can the result store once its first host is upgraded.",
     ]
-    if stay := left_out(cluster, wanted.release):
-        lines.append(f"These stay as they are, for their brokers or result stores: {', '.join(stay)}")
+    if skipped := left_out(cluster, planned.release):
+        lines.append(f"Skipped because of their brokers or result stores: {', '.join(skipped)}")
     return "\n".join(lines)
 
 
-def upgrade(cluster: Cluster, wanted: Plan, console: Console, *, force: bool = False) -> Upgraded:
-    """Do what is planned.
+def upgrade(cluster: Cluster, planned: Plan, console: Console, *, force: bool = False) -> Upgraded:
+    """Carry out an upgrade plan.
 
     Raises:
-        InterruptedByUserError: Ctrl-C; run again, it goes on.
-        ClusterkitError: a step failed. That host is drained, and those after it are as they were.
+        InterruptedByUserError: Ctrl-C was pressed; a rerun resumes.
+        ClusterkitError: a step failed. That host stays drained, and later hosts are unchanged.
     """
-    again = cluster.make("cluster-upgrade", TO=wanted.release)
+    command = cluster.make("cluster-upgrade", TO=planned.release)
     with cluster_lock(cluster):
-        if wanted.at_once:
-            broker_full_stop.switch(cluster, wanted.at_once, console, gate_timeout=brokers.GATE_TIMEOUT)
-            up.up(cluster, console, keep_release=True)  # which sees that the worker nodes are back
-        for turn in wanted.turns:
+        if planned.at_once:
+            broker_full_stop.switch(cluster, planned.at_once, console, gate_timeout=brokers.GATE_TIMEOUT)
+            up.up(cluster, console, keep_release=True)  # verifies that the worker nodes have reconnected
+        for turn in planned.turns:
             try:
-                _upgrade_host(cluster, turn.host, wanted.release, console, force=force)
+                _upgrade_host(cluster, turn.host, planned.release, console, force=force)
             except InterruptedByUserError as error:
                 raise InterruptedByUserError(
-                    str(error), next_step=f"{again} goes on with {turn.host}"
+                    str(error), next_step=f"run {command} to resume with {turn.host}"
                 ) from error
-        return Upgraded(wanted.release, tuple(turn.host for turn in wanted.turns))
+        return Upgraded(planned.release, tuple(turn.host for turn in planned.turns))
 
 
 def _upgrade_host(cluster: Cluster, host: str, release: str, console: Console, *, force: bool) -> None:
-    # As it is now: the host before this one was drained, and is not any more.
+    # Reload: the previous host is no longer drained.
     cluster = addresses.resolved(drain_marks.without(loader.load(str(cluster.directory), cluster.root)))
     reason = _reason(release)
     # An interrupted run may have drained it.
-    if any(one.host == host and one.name.startswith("worker-") for one in session.services(cluster)):
+    if any(
+        service.host == host and service.name.startswith("worker-") for service in session.services(cluster)
+    ):
         drain.drain(cluster, host, drain.DrainOptions(reason, force=force), console)
     drain_marks.mark(cluster, host, reason)
     variables = {
@@ -241,43 +241,44 @@ def _upgrade_host(cluster: Cluster, host: str, release: str, console: Console, *
 
 
 def _reason(release: str) -> str:
-    """Return why a host is drained; the same wherever and however the command is typed."""
+    """Return the drain reason that marks a partly upgraded host. It is stored: do not reword it."""
     return f"it gets Debian {release}, and cluster-upgrade goes on with it"
 
 
-def _begun(cluster: Cluster, release: str) -> tuple[str, ...]:
-    """Return the hosts in the middle of this upgrade.
+def _in_progress(cluster: Cluster, release: str) -> tuple[str, ...]:
+    """Return the partly upgraded hosts.
 
     Raises:
-        PreflightError: others are drained, and would work again after it.
+        PreflightError: a host is drained for another reason, and the upgrade would undrain it.
     """
     marks = drain_marks.marks(cluster)
-    begun = tuple(mark.host for mark in marks if mark.reason == _reason(release))
-    if others := [mark for mark in marks if mark.host not in begun]:
+    in_progress = tuple(mark.host for mark in marks if mark.reason == _reason(release))
+    if others := [mark for mark in marks if mark.host not in in_progress]:
         raise PreflightError(
-            "nothing was changed; hosts are drained:",
+            "nothing was changed; cannot upgrade while these hosts are drained:",
             others,
-            next_step=f"{cluster.make('cluster-undrain', HOST=others[0].host)}, or take it out of hosts.yml",
+            next_step=f"run {cluster.make('cluster-undrain', HOST=others[0].host)}, or remove the host from"
+            " hosts.yml",
         )
-    return begun
+    return in_progress
 
 
 def _check_health(cluster: Cluster) -> None:
     status = session.status_of(cluster)
     if status.problems:
         raise PreflightError(
-            "nothing was changed; the cluster is not well:", status.problems, next_step=status.next_step
+            "nothing was changed; the cluster is unhealthy:", status.problems, next_step=status.next_step
         )
 
 
-def show(cluster: Cluster, done: Upgraded, console: Console) -> None:
+def show(cluster: Cluster, result: Upgraded, console: Console) -> None:
     """Print which hosts were upgraded."""
-    if done.hosts:
-        hosts = ", ".join(done.hosts)
-        text = f"[green]done[/]      Debian {done.release} on {hosts}; a new kernel runs after a restart"
+    if result.hosts:
+        hosts = ", ".join(result.hosts)
+        text = f"[green]done[/]      Debian {result.release} on {hosts}; reboot to use the new kernel"
     else:
-        text = f"[green]nothing to do[/] every host of cluster {cluster.name} runs Debian {done.release}"
-        if stay := left_out(cluster, done.release):
-            text += f", or stays as it is for its broker or result store: {', '.join(stay)}"
-            text += "\nnext      a second cluster can take over from those: docs/howto/move.md"
+        text = f"[green]nothing to do[/] every host of cluster {cluster.name} runs Debian {result.release}"
+        if skipped := left_out(cluster, result.release):
+            text += f", except these broker or result store hosts: {', '.join(skipped)}"
+            text += "\nnext      to replace them, move to a second cluster: docs/howto/move.md"
     console.print(text, highlight=False, soft_wrap=True)

@@ -1,7 +1,7 @@
-"""Hands all work of a cluster over to another one (blue/green), where no upgrade in place is possible.
+"""Move all work from one cluster to another (blue/green), for when an in-place upgrade is impossible.
 
-The order is what loses nothing: first the old cluster comes to rest, then the new one learns what is known of
-tasks, and only then it gets their messages. Every step may be repeated, so no record is kept of them.
+The order prevents loss: stop work on the old cluster, move results and revokes, and only then move messages.
+Every step is idempotent, so no progress is recorded.
 """
 
 from __future__ import annotations
@@ -41,59 +41,60 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.management import Broker
 
 _SCHEDULE, _PRODUCERS, _RESULTS, _MESSAGES = "Schedule", "Producers", "Results", "Messages"
-#: Seconds for the worker nodes of the new cluster to answer.
-_ANSWER: Final = 60.0
-#: Share of its memory that the new result store may have in use afterwards: its own tasks go on meanwhile.
-_FULL: Final = 0.9
+_PING_TIMEOUT: Final = 60.0  # seconds
+#: The share of the new result store's memory that may be in use after the move. Its own tasks need the rest.
+_MAX_MEMORY_SHARE: Final = 0.9
 
 
 @dataclass(frozen=True)
 class Moved:
-    """What one run of a move has brought to the new cluster."""
+    """The data that one run moved to the new cluster."""
 
     schedule: tuple[str, ...]
-    """The entries that programs had added to it."""
+    """Names of the schedule entries that had been added at run time."""
     waiting: dict[str, int] = field(default_factory=dict)
-    """Tasks, by queue."""
+    """The number of tasks per queue."""
     delayed: dict[str, int] = field(default_factory=dict)
     dead_letters: int = 0
     results: int = 0
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return asdict(self)
 
 
 def check(old: Cluster, new: Cluster, *, schedule_only: bool = False, force: bool = False) -> None:
-    """Make sure that ``new`` can take over from ``old``. Nothing is changed.
+    """Check that ``new`` can take over from ``old``, without changing anything.
 
-    With ``force`` producers may be connected to ``old``, and the app of ``new`` may lack tasks.
+    ``force`` allows producers that are still connected to ``old``, and tasks that ``new`` does not have.
 
     Raises:
-        BadInputError: the two are one cluster.
-        PreflightError: it cannot; has every reason.
-        ClusterUnreachableError: the broker or the result store of either does not answer.
+        BadInputError: both clusters use the same result store.
+        PreflightError: the move is not possible; lists all reasons.
+        ClusterUnreachableError: a broker or result store is not responding.
     """
     if _stores(old) & _stores(new):
         raise BadInputError(
             f"clusters {old.name!r} and {new.name!r} have the same result store",
-            next_step="TO= names another cluster, which is up beside this one: docs/howto/move.md",
+            next_step="set TO= to a separate, running cluster; see docs/howto/move.md",
         )
-    wrong = [f"{node} does not answer: {new.make('cluster-status')}" for node in _silent_nodes(new)]
+    reasons = [
+        f"{node} is not responding; run {new.make('cluster-status')}" for node in _unresponsive_nodes(new)
+    ]
     with session.administrator(old) as broker:
-        wrong += _missing_queues(old, new, broker)
+        reasons += _missing_queues(old, new, broker)
         if not force:
-            wrong += _missing_tasks(old, new)
+            reasons += _missing_tasks(old, new)
         if not (force or schedule_only):
-            wrong += _connected_producers(old, new, broker)
-    wrong += _of_the_store(old, new)
+            reasons += _connected_producers(old, new, broker)
+    reasons += _store_problems(old, new)
     if old.outbox and new.outbox:
-        wrong.append(f"both send from an outbox: leave `outbox` out of {new.name} until the move is over")
-    if wrong:
+        reasons.append(f"both clusters relay an outbox; remove `outbox` from {new.name} until after the move")
+    if reasons:
         raise PreflightError(
             f"nothing was changed; cluster {new.name!r} cannot take over from {old.name!r} yet:",
-            wrong,
-            next_step="mend that, then the same command again (docs/howto/move.md)",
+            reasons,
+            next_step="fix these problems and run the command again; see docs/howto/move.md",
         )
 
 
@@ -105,32 +106,32 @@ def _file(cluster: Cluster) -> ClusterFile:
     return ClusterFile.load(cluster.state_dir / "operator.json")
 
 
-def _silent_nodes(cluster: Cluster) -> list[str]:
-    """Return the worker nodes that do not answer; a probe task would wait behind what was moved before.
+def _unresponsive_nodes(cluster: Cluster) -> list[str]:
+    """Return the worker nodes that do not reply to a ping, except solo nodes, which reply only when idle.
 
-    Not those of the pool solo, which answer only between tasks.
+    A probe task would not work here: it would wait behind the messages that were already moved.
     """
     nodes = cluster.expected_nodes()
-    answers = session.operator_app(cluster).control.ping(timeout=_ANSWER, limit=len(nodes))
-    heard = {logical(name) for answer in answers for name in answer}
-    return [name for name, node in nodes if name not in heard and node.pool != "solo"]
+    answers = session.operator_app(cluster).control.ping(timeout=_PING_TIMEOUT, limit=len(nodes))
+    replied = {logical(name) for answer in answers for name in answer}
+    return [name for name, node in nodes if name not in replied and node.pool != "solo"]
 
 
 def _missing_queues(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]:
-    filled = {
+    non_empty = {
         name
         for name, queue in broker.queues().items()
         if (queue.messages or not queue.counted) and not queue_problems.INTERNAL_QUEUES.match(name)
     }
-    if missing := sorted({*old.queues, *filled} - {*new.queues, DEAD_LETTERS}):
-        yield f"it lacks queues: {', '.join(missing)}; add them there, then {new.make('cluster-up')}"
+    if missing := sorted({*old.queues, *non_empty} - {*new.queues, DEAD_LETTERS}):
+        yield f"it lacks queues: {', '.join(missing)}; add them there and run {new.make('cluster-up')}"
 
 
 def _missing_tasks(old: Cluster, new: Cluster) -> Iterator[str]:
     offered = releases.tasks_of_clients(new)
     required = rollout.required_tasks(releases.tasks_of_clients(old))
     if missing := [name for name in required if name not in offered]:
-        yield f"its app lacks tasks: {', '.join(missing)}; with FORCE=yes those that wait become dead letters"
+        yield f"its app lacks tasks: {', '.join(missing)}; with FORCE=yes, their messages are dead-lettered"
 
 
 def _connected_producers(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]:
@@ -140,20 +141,20 @@ def _connected_producers(old: Cluster, new: Cluster, broker: Broker) -> Iterator
         {(one["user"], one["peer_host"]) for one in connections if one.get("user") in names}
     ):
         yield (
-            f"producer {names[user]} on {host} is still connected to {old.name}: restart it with a file of"
-            f" {new.name}; FORCE=yes shuts it out"
+            f"producer {names[user]} on {host} is still connected to {old.name}: restart it with the cluster"
+            f" file of {new.name}, or pass FORCE=yes to disconnect it"
         )
 
 
-def _of_the_store(old: Cluster, new: Cluster) -> Iterator[str]:
+def _store_problems(old: Cluster, new: Cluster) -> Iterator[str]:
     with _both_stores(old, new) as (source, target):
-        here, there, has_scheduler = source.info("memory"), target.info("memory"), target.exists(LOCK)
+        old_info, new_info, has_scheduler = source.info("memory"), target.info("memory"), target.exists(LOCK)
     if not has_scheduler:
-        yield f"none of its schedulers is at work: {new.make('cluster-status')}"
-    needed = (here["used_memory"] - here["used_memory_startup"]) / 1e6
-    free = max(_FULL * there["maxmemory"] - there["used_memory"], 0) / 1e6
-    if there["maxmemory"] and needed > free:
-        yield f"its result store has room for {free:,.0f} MB, and the results take {needed:,.0f} MB"
+        yield f"it has no active scheduler; run {new.make('cluster-status')}"
+    needed = (old_info["used_memory"] - old_info["used_memory_startup"]) / 1e6
+    free = max(_MAX_MEMORY_SHARE * new_info["maxmemory"] - new_info["used_memory"], 0) / 1e6
+    if new_info["maxmemory"] and needed > free:
+        yield f"its result store has {free:,.0f} MB free, but the results need {needed:,.0f} MB"
 
 
 @contextlib.contextmanager
@@ -165,30 +166,32 @@ def _both_stores(old: Cluster, new: Cluster, *, decode: bool = False) -> Iterato
         with source, target:
             yield source, target
     except redis.exceptions.RedisError as error:
-        raise ClusterUnreachableError(f"a result store fails: {error}", next_step=_look(old, new)) from error
+        raise ClusterUnreachableError(
+            f"a result store request failed: {error}", next_step=_status_advice(old, new)
+        ) from error
 
 
-def _look(old: Cluster, new: Cluster) -> str:
-    return f"{old.make('cluster-status')} and {new.make('cluster-status')} say how the two are"
+def _status_advice(old: Cluster, new: Cluster) -> str:
+    return f"check both clusters with {old.make('cluster-status')} and {new.make('cluster-status')}"
 
 
 def steps(old: Cluster, new: Cluster, *, schedule_only: bool = False) -> str:
-    """Return what a move does, for whoever is asked to allow it."""
+    """Describe the steps of the move for the confirmation prompt."""
     planned = [
-        f"the schedulers of {old.name} stop, and those of {new.name} go on with their schedule",
-        f"producers are shut out of {old.name}: one that still sends tasks there gets an error",
-        f"the worker nodes of {old.name} finish their running tasks, and stop",
+        f"the schedulers of {old.name} stop, and those of {new.name} take over the schedule",
+        f"producers are disconnected from {old.name}; publishing there fails from then on",
+        f"the worker nodes of {old.name} finish their running tasks and stop",
         f"results, revokes, waiting and delayed tasks and dead letters move to {new.name}",
-        f"all of {old.name} stops",
+        f"all services of {old.name} stop",
     ]
     return planned[0] if schedule_only else "\n".join(f"{n}. {step}" for n, step in enumerate(planned, 1))
 
 
 def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = False) -> Moved:
-    """Do the ``steps`` but the last, which is ``stop``; ``check`` comes first.
+    """Move the schedule, results and messages to ``new``. Call `check` before and `stop` afterwards.
 
     Raises:
-        ClusterkitError: a step failed, or was interrupted; nothing is lost, and the same call goes on.
+        ClusterkitError: a step failed or was interrupted. Nothing is lost, and a rerun resumes.
     """
     phases = [*playbook.phases(old, "stop_schedulers"), _SCHEDULE]
     if not schedule_only:
@@ -204,39 +207,39 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
         entries = _move_schedule(old, new, progress)
         if schedule_only:
             return Moved(entries)
-        _shut_out_producers(old, progress)
+        _disconnect_producers(old, progress)
         playbook.run(old, "stop_workers", variables, progress)
         stored = _move_results(old, new, progress)
         progress.start(_MESSAGES)
         shovel = Shovel(old, new, progress.doing)
-        progress.begin(old.name, "Move its messages")  # a log tells from time to time that it goes on
+        progress.begin(old.name, "Move messages")  # enables periodic progress lines in a log
         shovel.run()
         progress.idle()
-        progress.done(f"{old.name} has none left", changed=bool(shovel.waiting or shovel.delayed))
+        progress.done(f"no messages left on {old.name}", changed=bool(shovel.waiting or shovel.delayed))
     tasks = {queue: count for queue, count in shovel.waiting.items() if queue not in {DEAD_LETTERS, NOTICES}}
     return Moved(entries, tasks, dict(shovel.delayed), shovel.waiting[DEAD_LETTERS], stored)
 
 
 def stop(old: Cluster, console: Console) -> None:
-    """Stop a cluster that has moved, so that nobody goes on waiting there for a result."""
+    """Stop the old cluster after a move, so that no caller keeps waiting there for a result."""
     try:
         down.down(old, console)
     except ClusterkitError as error:
-        error.next_step = f"all has moved; only {old.make('cluster-down')} is left to do"
+        error.next_step = f"the move is complete; run {old.make('cluster-down')} to stop the old cluster"
         raise
 
 
 @contextlib.contextmanager
 def _resumable(old: Cluster, new: Cluster) -> Iterator[None]:
-    """Have each error advise to go on: the old worker nodes must not run again with half of the results."""
-    advice = "nothing is lost, and the same command goes on"
+    """Advise resuming after any error: the old workers must not restart with only part of the results."""
+    advice = "nothing is lost; run the same command to resume"
     try:
         yield
     except KeyboardInterrupt:
         raise InterruptedByUserError("interrupted", next_step=advice) from None
     except ClusterkitError as error:
         error.next_step = (
-            advice if isinstance(error, InterruptedByUserError) else f"{advice}; {_look(old, new)}"
+            advice if isinstance(error, InterruptedByUserError) else f"{advice}; {_status_advice(old, new)}"
         )
         raise
 
@@ -246,20 +249,20 @@ def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> tuple[str,
     with _both_stores(old, new, decode=True) as (source, target):
         entries, kept = schedule.hand_over(source, target, replicated=new.sentinel)
     if kept:
-        progress.tell(f"both schedules had {', '.join(kept)}; what {new.name} has of them stays")
-    progress.done(f"{new.name} has it", changed=True)
+        progress.tell(f"both schedules contain {', '.join(kept)}; keeping the entries of {new.name}")
+    progress.done(f"moved to {new.name}", changed=True)
     return tuple(entries)
 
 
-def _shut_out_producers(cluster: Cluster, progress: Progress) -> None:
-    """Have no task confirmed that nobody would run; the next ``up`` makes the users again."""
+def _disconnect_producers(cluster: Cluster, progress: Progress) -> None:
+    """Delete the producers' broker users, so that no more tasks are accepted. `up` recreates the users."""
     progress.start(_PRODUCERS)
     with session.administrator(cluster) as broker:
         users = {user["name"] for user in broker.items("users", "name")}
         for producer in cluster.all_producers:
             if producer.user in users:
                 broker.remove_user(producer.user)
-                progress.done(f"{producer.name} is shut out", changed=True)
+                progress.done(f"disconnected {producer.name}", changed=True)
 
 
 def _move_results(old: Cluster, new: Cluster, progress: Progress) -> int:
@@ -267,22 +270,24 @@ def _move_results(old: Cluster, new: Cluster, progress: Progress) -> int:
     with _both_stores(old, new) as (source, target):
         moved = store_migration.move(source, target, progress.doing, replicated=new.sentinel)
         if target.exists(revokes.KEY):
-            _tell_revoked(new, target)
+            _broadcast_revokes(new, target)
     progress.done(f"{moved} moved", changed=bool(moved))
     return moved
 
 
-def _tell_revoked(cluster: Cluster, store: redis.Redis) -> None:
-    """Tell worker nodes what their store says is revoked: they read that only when they connect."""
+def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
+    """Broadcast the revoked task ids, because worker nodes read them from the store only on connecting."""
     control = session.operator_app(cluster).control
     cursor = None
     while cursor != 0:
-        cursor, notes = revokes.names(store, cursor or 0)
+        cursor, entries = revokes.names(store, cursor or 0)
         names = [
-            name for name in map(bytes.decode, notes) if not name.startswith((revokes.RUNS, revokes.ABORT))
+            name for name in map(bytes.decode, entries) if not name.startswith((revokes.RUNS, revokes.ABORT))
         ]
         control.broadcast("revoke", {"task_id": names, "noted": True})
-    if silent := _silent_nodes(cluster):  # they take commands in order
+    if unresponsive := _unresponsive_nodes(
+        cluster
+    ):  # nodes handle commands in order, so a reply confirms the revokes
         raise ClusterUnhealthyError(
-            f"no answer from {', '.join(silent)} of cluster {cluster.name!r}, which could run revoked tasks"
+            f"revoked tasks could run on cluster {cluster.name!r}: no reply from {', '.join(unresponsive)}"
         )

@@ -1,4 +1,4 @@
-"""What comes before any change: a look at every host, and the release of the app."""
+"""The steps before any deployment: run preflight checks on the hosts and build the app's release."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ BUILD = "App release"
 
 @dataclass(frozen=True)
 class Prepared:
-    """What a deployment goes by: the control machine's secrets, the release, and the playbooks' variables."""
+    """The inputs of a deployment: host facts, credentials, the release and the playbook variables."""
 
     hosts: dict[str, HostFacts]
     keys: Keys
@@ -44,7 +44,7 @@ class Prepared:
     variables: dict[str, Any]
     environment: AppEnvironment
     app_variables: VariableChanges
-    """To be kept when all services have them."""
+    """Changes to the app's environment variables, to be saved once all services have them."""
 
 
 def prepare(
@@ -55,16 +55,16 @@ def prepare(
     *,
     app_only: bool = False,
 ) -> Prepared:
-    """Look at the hosts and build the release of ``cluster``'s app, or find the one called ``release_id``.
+    """Check the hosts and build the app's release, or find the existing release ``release_id``.
 
-    ``environment`` was read before there is progress to see: a command that prints a secret may ask back.
-    With ``app_only``, hosts that run only a broker or a result store are left out.
+    Load ``environment`` before showing ``progress``, because a command that prints a secret may prompt.
+    ``app_only`` skips hosts that run only a broker or a result store.
 
     Raises:
         PreflightError, ReleaseError: nothing was changed.
     """
     with servers.prefetched(cluster):
-        hosts, built = _look_and_build(cluster, progress, release_id, app_only=app_only)
+        hosts, built = _check_and_build(cluster, progress, release_id, app_only=app_only)
         progress.tell(*servers.provide(cluster, progress.doing))
     keys = Keys.load(cluster)
     keys.write_operator_file(cluster)
@@ -74,13 +74,13 @@ def prepare(
     return Prepared(hosts, keys, built, variables, environment, changes)
 
 
-def _look_and_build(
+def _check_and_build(
     cluster: Cluster, progress: Progress, release_id: str, *, app_only: bool
 ) -> tuple[dict[str, HostFacts], release.Release]:
     current = Record.load(cluster).current
     expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
     with ThreadPoolExecutor(1) as pool:
-        # Several may include the Python of before a host upgrade, which every later release would inherit.
+        # Several targets may include a Python from before a host upgrade, which later releases would inherit.
         early = pool.submit(release.build, cluster, expected) if len(expected) == 1 else None
         hosts = look(cluster, progress, app_only=app_only)
         progress.start(BUILD)
@@ -97,43 +97,45 @@ def _look_and_build(
 
 
 def _expected_targets(cluster: Cluster, current: str) -> set[release.Target]:
-    """Guess the hosts' Pythons, so that the release can be built while the preflight finds them out."""
+    """Guess the hosts' Python versions, so that the build can run in parallel with the preflight checks."""
     if cluster.service_backend == "supervisor":
         return {release.own_target()}
     return release.targets_of(cluster, current) if current else set()
 
 
 def running_release(cluster: Cluster, targets: set[release.Target], progress: Progress) -> release.Release:
-    """Return the release that all hosts got last; it is built for a Python that is new among them.
+    """Return the release that all hosts run, rebuilding it if ``targets`` includes a new Python version.
 
     Raises:
-        ReleaseError: it cannot be built for that, or what it was built from has changed since.
+        ReleaseError: there is no such release, the build failed, or the release's source has changed.
     """
     current = Record.load(cluster).current
     if current is None:
-        raise ReleaseError("no release of the app runs on all hosts", next_step=cluster.make("cluster-up"))
+        raise ReleaseError(
+            "no release has been deployed to all hosts yet", next_step=cluster.make("cluster-up")
+        )
     with contextlib.suppress(ReleaseError):
         return release.kept(cluster, current.id, targets)
     built = release.build(cluster.model_copy(update={"app_source": current.source}), targets, progress.doing)
     if built.id != current.id:
         pythons = ", ".join(sorted({target.python for target in targets}))
         raise ReleaseError(
-            f"release {current.id} runs, and cannot be built for Python {pythons}:"
+            f"cannot rebuild the running release {current.id} for Python {pythons}:"
             f" {current.source} has changed",
-            next_step=f"{cluster.make('cluster-release')}, then this again",
+            next_step=f"run {cluster.make('cluster-release')}, then repeat this command",
         )
     return built
 
 
 def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress: Progress) -> ReleaseHooks:
-    """Return the hooks of the release, which run on the first host that has worker nodes."""
+    """Return the release's hooks, set up to run on the first host that has worker nodes."""
     workers = cluster.group("workers")
     host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
 
-    def run(order: str) -> str:
-        variables = {**ready.variables, "cluster_hook": order, "cluster_hook_host": host}
-        printed: str = playbook.run(cluster, "hook", variables).of(playbook.Task.RUN_HOOK)[host]["stdout"]
-        return printed
+    def run(request: str) -> str:
+        variables = {**ready.variables, "cluster_hook": request, "cluster_hook_host": host}
+        output: str = playbook.run(cluster, "hook", variables).of(playbook.Task.RUN_HOOK)[host]["stdout"]
+        return output
 
     return ReleaseHooks(
         cluster,
@@ -148,10 +150,10 @@ def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress:
 
 
 def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
-    """Look for everything that would keep the cluster from coming up; change nothing.
+    """Check the hosts for anything that would prevent a deployment, without changing them.
 
     Raises:
-        PreflightError: has every problem of every host, each with the way out.
+        PreflightError: lists every problem on every host, each with its fix.
     """
     app_environment.load(cluster)
     cluster = addresses.resolved(cluster)
@@ -160,7 +162,7 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
 
 
 def look(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dict[str, HostFacts]:
-    """Do what ``preflight`` does, as a phase of ``progress``; with ``app_only``, on the app's hosts only."""
+    """Run the `preflight` checks as a phase of ``progress``. ``app_only`` limits them to the app's hosts."""
     broker_upgrade.refuse(cluster)
     variables = {
         **session.base_variables(cluster),
@@ -173,7 +175,7 @@ def look(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dic
     }
     outcome = playbook.run(cluster, "preflight", variables, progress)
     found = outcome.of(playbook.Task.FIND_PROBLEMS)
-    # Without that file the cluster was not brought up from here, and its broker does not know us.
+    # Without this file, the cluster was deployed from another machine and we cannot log in to its broker.
     if any(result["running"] for result in found.values()) and (cluster.state_dir / "operator.json").exists():
         _refuse_alarms(cluster)
     hosts = {name: HostFacts.of(result) for name, result in found.items()}
@@ -183,7 +185,7 @@ def look(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dic
 
 
 def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progress) -> None:
-    """Raise when a broker that has no RabbitMQ yet would get one that does not suit it, or the kit."""
+    """Validate the RabbitMQ version that would be installed on brokers that do not have one yet."""
     checked = [name for name in cluster.group("brokers") if name in hosts]
     new = [name for name in checked if not hosts[name].programs["rabbitmq-server"]]
     if not new:
@@ -210,27 +212,27 @@ def _running_version(cluster: Cluster) -> str:
 
 
 def _refuse_alarms(cluster: Cluster) -> None:
-    """Raise while the broker holds publishers back: new worker nodes could not show that they work."""
+    """Raise if a broker alarm blocks publishers, because new worker nodes could not be health-checked."""
     try:
         with session.monitor(cluster) as broker:
             alarms = broker.alarms()
-    except ClusterUnreachableError:  # what is down has no alarm, and is to be started
+    except ClusterUnreachableError:  # a stopped broker has no alarms, and the deployment will start it
         return
     if alarms:
         raise PreflightError(
-            "nothing was changed; the broker holds publishers back:",
+            "nothing was changed; a broker alarm is blocking publishers:",
             alarms,
-            next_step="run the command again when it is over; until then"
-            f" {cluster.make('cluster-restart', SERVICE='worker-NAME')} starts a worker node that is down",
+            next_step="run the command again when the alarm clears. To start a stopped worker node now, run"
+            f" {cluster.make('cluster-restart', SERVICE='worker-NAME')}",
         )
 
 
 def task_names(
     cluster: Cluster, outcome: playbook.Outcome, progress: Progress, *, new: bool
 ) -> dict[str, str | None]:
-    """Return the release's task names, name -> queue, from a run that installed it or found it installed.
+    """Return task name -> queue from the release manifest in ``outcome``.
 
-    Of a ``new`` release, what of its app does not count is told.
+    For a ``new`` release, also report the parts of the app's configuration that have no effect.
     """
     manifest = outcome.manifest()
     if new:

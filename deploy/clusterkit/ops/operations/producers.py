@@ -1,4 +1,4 @@
-"""Writes what a producer needs on another machine, and gives it new passwords."""
+"""Export a producer's connection files for use on another machine, and rotate its passwords."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ if TYPE_CHECKING:
 
 
 def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
-    """Write the files of the producer ``name`` into ``folder``, which is made; return their paths.
+    """Write the files that producer ``name`` needs to ``folder`` and return their paths.
 
-    They are its cluster file, the certificate authority, the kit's library as a wheel, the environment
-    variable that it needs, and a README. Files of an earlier export are replaced.
+    The files are the cluster file, the CA certificate, the runtime wheel, an environment file and a README.
+    The folder is created if necessary, and an earlier export in it is replaced.
 
     Raises:
-        BadInputError: there is no such producer, or ``folder`` is there with something else in it.
-        ClusterUnreachableError: the cluster does not know it yet, or does not answer.
+        BadInputError: the producer does not exist, or ``folder`` contains unrelated files.
+        ClusterUnreachableError: the producer has not been deployed yet, or the cluster is not responding.
         ReleaseError: the wheel could not be built.
     """
     producer = find(cluster, name)
     if folder.exists() and any(folder.iterdir()) and not (folder / producer_guide.CLUSTER_FILE).exists():
         raise BadInputError(
-            f"{folder} has other files, which might be replaced",
-            next_step="name a new folder, such as /tmp/web",
+            f"{folder} contains other files that the export could overwrite",
+            next_step="choose a new folder, such as /tmp/web",
         )
     path = cluster_files.path_of(cluster, name)
     try:
         client.connect(path=path)
     except ClusterkitError as error:
         raise ClusterUnreachableError(
-            f"cluster {cluster.name!r} does not let the producer {name!r} in yet: {error}",
+            f"producer {name!r} cannot connect to cluster {cluster.name!r} yet: {error}",
             next_step=cluster.make("cluster-up"),
         ) from error
     file = ClusterFile.load(path)
@@ -61,20 +61,18 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     cluster_files.write(replace(file, ca_file=cluster_files.CA_FILE if file.ca_file else ""), written[0])
     if file.ca_file:
         written.append(Path(shutil.copy(file.ca_file, folder / cluster_files.CA_FILE)))
-    for title, text in producer_guide.texts(producer, file, wheel.name).items():
-        (folder / title).write_text(text, encoding="utf-8")
-        written.append(folder / title)
+    for filename, text in producer_guide.texts(producer, file, wheel.name).items():
+        (folder / filename).write_text(text, encoding="utf-8")
+        written.append(folder / filename)
     return written
 
 
 def rotate(cluster: Cluster, name: str, console: Console) -> None:
-    """Give the producer ``name`` new passwords; nothing is restarted, and no other user is touched.
-
-    Connections that it has stay; new ones need the new passwords.
+    """Replace the passwords of producer ``name``. Open connections stay, and nothing is restarted.
 
     Raises:
-        BadInputError: there is no such producer.
-        PreflightError, DeployError: a host is not fit, or a step failed; the next `cluster-up` goes on.
+        BadInputError: the producer does not exist.
+        PreflightError, DeployError: a check or a step failed; the next `cluster-up` completes the rotation.
     """
     producer = find(cluster, name)
     tasks = ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks
@@ -92,15 +90,11 @@ def rotate(cluster: Cluster, name: str, console: Console) -> None:
 
 
 def find(cluster: Cluster, name: str) -> Producer:
-    """Return the producer ``name``.
-
-    Raises:
-        BadInputError: there is none; says which was probably meant.
-    """
+    """Return the producer ``name``, or raise `BadInputError` with the closest match."""
     found = {one.name: one for one in cluster.all_producers}
     if name in found:
         return found[name]
     raise BadInputError(
         f"cluster {cluster.name!r} has no producer {name!r}. {did_you_mean(name, found, otherwise='It has')}",
-        next_step="a new one is added to `producers` in the inventory (docs/howto/producers.md)",
+        next_step="to add it, edit `producers` in the inventory; see docs/howto/producers.md",
     )

@@ -1,4 +1,4 @@
-"""Restarts services, one after the other."""
+"""Restart services one at a time."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 def restart(
     cluster: Cluster, services: list[str], console: Console, gate_timeout: int | None = None
 ) -> list[str]:
-    """Restart ``services`` (all, when the list is empty) one after the other; return their names.
+    """Restart ``services`` (all if empty) one at a time and return their names.
 
-    A broker goes through the gate of ``clusterkit.ops.operations.brokers``, for which ``gate_timeout`` is.
+    ``gate_timeout`` is the number of seconds to wait until it is safe to stop a broker.
     """
     broker_upgrade.refuse(cluster)
     cluster = addresses.resolved(cluster)
@@ -40,6 +40,6 @@ def restart(
 
 
 def restart_services(cluster: Cluster, services: list[str]) -> None:
-    """Restart ``services`` one after the other, for a command that has the cluster for itself already."""
+    """Restart ``services`` one at a time. The caller must hold the cluster lock."""
     variables = extra_vars.for_brokers(addresses.resolved(cluster))
     playbook.run(cluster, "restart", {**variables, "cluster_services": services})

@@ -1,8 +1,8 @@
-"""Rolls a release out over the worker hosts, and back, without a gap: a canary first, then a share at a time.
+"""Roll a release out to the worker hosts, or back, without downtime: a canary first, then in batches.
 
-A release is sent to every host and imported there before anything is switched. On each host the new worker
-nodes run beside the old ones until they serve (role `worker`), so that capacity never falls. New task names
-reach the workers before the clients: these are told at the end. Of names that go away they are told first.
+Every host installs and imports the release before any host switches. New worker nodes run next to the old
+ones until they are ready (role `worker`), so capacity never drops. Clients learn of new task names after all
+workers have them, and of removed task names before the first worker loses them.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, topology
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.operations import prepare
-from clusterkit.ops.remote import metrics, playbook, session, status
-from clusterkit.ops.remote import probes as probing
+from clusterkit.ops.remote import metrics, playbook, probes, session, status
 from clusterkit.ops.state import app_environment, releases
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -33,20 +32,18 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.models import NodeStatus
     from clusterkit.ops.state.releases import ReleaseEntry
 
-#: By default a third of the worker hosts change at a time, and at least two. That costs no capacity: on each
-#: host the old nodes run until the new ones serve.
-_SHARE, _MIN_BATCH = 3, 2
+#: The default batch is a third of the worker hosts, and at least two.
+_BATCH_DIVISOR, _MIN_BATCH = 3, 2
 _GATE: Final = "Gate"
 _SEND, _ROLLOUT, _SWITCH = "send", "rollout", "switch"
 
 
 @dataclass(frozen=True)
 class RolloutOptions:
-    """How a release goes over the hosts.
+    """Options for a release or rollback.
 
-    ``canary`` is the host that gets it first (default: the first with worker nodes), ``serial`` how many get
-    it at a time afterwards (default: a third of them, at least two). With ``allow_missing`` task names may go
-    away.
+    ``canary`` is the first host to switch (default: the first with worker nodes). ``serial`` is the batch
+    size after that (default: a third of the hosts, at least two). ``allow_missing`` permits removing tasks.
     """
 
     canary: str = ""
@@ -59,7 +56,7 @@ DEFAULT_OPTIONS: Final = RolloutOptions()
 
 @dataclass(frozen=True)
 class RolloutResult:
-    """What a roll-out did: the release, the one before it, the hosts in their order, seconds taken."""
+    """The result of a rollout: the new and previous release ids, the batches of hosts and the duration."""
 
     release: str
     before: str
@@ -70,7 +67,7 @@ class RolloutResult:
 
 @dataclass(frozen=True)
 class KnownRelease:
-    """A release that a host has or that the record knows; ``hosts`` run it, ``installed`` could."""
+    """A recorded release, with the hosts that run it (``hosts``) and that have it ``installed``."""
 
     entry: ReleaseEntry
     hosts: tuple[str, ...]
@@ -81,13 +78,13 @@ class KnownRelease:
 def release(
     cluster: Cluster, console: Console, *, source: str = "", options: RolloutOptions = DEFAULT_OPTIONS
 ) -> RolloutResult:
-    """Build the app, from ``source`` instead of the inventory's app_source if given, and roll it out.
+    """Build the app and roll it out. ``source`` overrides the inventory's app_source.
 
     Raises:
-        ReleaseError: it cannot be built or imported, lacks task names, or its workers do not serve. On every
-            host that has not been through, the old release goes on. Or a hook failed.
-        ClusterUnhealthyError: all hosts have it, and a worker node does not answer its probes.
-        PreflightError, DeployError, BadInputError: as for ``up.up``.
+        ReleaseError: the release cannot be built or imported, lacks tasks, or its workers or a hook failed.
+            Hosts that have not switched keep running the old release.
+        ClusterUnhealthyError: all hosts switched, but a worker node failed the health check.
+        PreflightError, DeployError, BadInputError: see `up.up`.
     """
     built_from = cluster.model_copy(update={"app_source": source}) if source else cluster
     return _roll(built_from, console, options, _Action("release", pinned=bool(source)))
@@ -96,20 +93,19 @@ def release(
 def rollback(
     cluster: Cluster, console: Console, *, release_id: str = "", options: RolloutOptions = DEFAULT_OPTIONS
 ) -> RolloutResult:
-    """Go back to ``release_id``, or to the release before the newest, in the same way and without building.
+    """Roll back to ``release_id`` (default: the previous release) without building it again.
 
     Raises:
-        BadInputError: there is no such release.
-        ReleaseError: as for ``release``; a task name may go away here unless messages wait in its queue.
-        ClusterUnhealthyError: as for ``release``.
+        BadInputError: the release is unknown.
+        ReleaseError, ClusterUnhealthyError: see `release`. Tasks with empty queues may be removed.
     """
     record = releases.Record.load(cluster)
     entry = record.find(release_id) if release_id else record.previous()
     if entry is None:
         known = ", ".join(dict.fromkeys(one.id for one in record.entries)) or "none"
-        what = f"no release {release_id!r} was rolled out" if release_id else "no release was before this one"
+        what = f"release {release_id!r} was never deployed" if release_id else "there is no previous release"
         raise BadInputError(
-            f"{what} on cluster {cluster.name!r}; known: {known}",
+            f"{what} on cluster {cluster.name!r}; known releases: {known}",
             next_step=cluster.make("cluster-releases"),
         )
     built_from = cluster.model_copy(update={"app_source": entry.source})
@@ -117,11 +113,7 @@ def rollback(
 
 
 def roll(cluster: Cluster, console: Console, release_id: str) -> RolloutResult:
-    """Roll out the release ``release_id``, which was built before, for a drill: without hooks.
-
-    Raises:
-        ReleaseError, ClusterUnhealthyError: as for ``release``.
-    """
+    """Roll out the existing release ``release_id`` without hooks, for a drill. See `release` for errors."""
     without = cluster.model_copy(update={"hooks": Hooks()})
     return _roll(without, console, DEFAULT_OPTIONS, _Action("release", release_id))
 
@@ -129,20 +121,20 @@ def roll(cluster: Cluster, console: Console, release_id: str) -> RolloutResult:
 def batches(
     workers: Sequence[str], idle: Collection[str], canary: str, serial: int
 ) -> tuple[tuple[str, ...], ...]:
-    """Return the worker hosts in the order in which they change: the canary, then ``serial`` at a time.
+    """Split the worker hosts into batches: the canary, then ``serial`` hosts at a time.
 
-    Those that run no worker node, ``idle``, come last: they would prove nothing.
+    ``idle`` hosts have no worker nodes and cannot validate a release, so they come last.
 
     Raises:
-        BadInputError: the canary is no worker, or runs no worker node.
+        BadInputError: the canary is not a worker host, or has no worker nodes.
     """
     working = [host for host in workers if host not in idle]
     if canary and canary not in working:
-        what = "runs no worker node now" if canary in workers else "is no worker of this cluster"
-        raise BadInputError(f"CANARY={canary} {what}", next_step=f"those that do: {', '.join(working)}")
+        what = "has no active worker nodes" if canary in workers else "is not a worker host of this cluster"
+        raise BadInputError(f"CANARY={canary} {what}", next_step=f"choose one of: {', '.join(working)}")
     first = canary or next(iter(working), "")
     rest = [host for host in working if host != first]
-    size = serial or max(len(working) // _SHARE, _MIN_BATCH)
+    size = serial or max(len(working) // _BATCH_DIVISOR, _MIN_BATCH)
     shares = [tuple(rest[at : at + size]) for at in range(0, len(rest), size)]
     last = tuple(host for host in workers if host in idle)
     return tuple(hosts for hosts in ((first,) if first else (), *shares, last) if hosts)
@@ -150,7 +142,7 @@ def batches(
 
 @dataclass(frozen=True)
 class _Action:
-    """What is rolled out: by which command, a release that is there already, and whether it is to stay."""
+    """The command, the existing release to deploy (if any), and whether `up` must keep that release."""
 
     how: releases.How
     release_id: str = ""
@@ -209,7 +201,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
 
 @dataclass(frozen=True)
 class _Names:
-    """Task names with their queues: those that clients know, those workers had so far, those of a release."""
+    """Task name -> queue, as ``known`` to clients, in the ``old`` release and in the ``new`` release."""
 
     known: dict[str, str | None]
     old: dict[str, str | None]
@@ -217,21 +209,21 @@ class _Names:
 
     @property
     def gone(self) -> bool:
-        """Whether names go away: nobody may send them any more before the first host lacks them."""
+        """Whether the release removes tasks. Clients must stop sending those before any host switches."""
         return bool(self.old.keys() - self.new.keys())
 
     @property
     def only_gone(self) -> bool:
-        """Whether names go away and none is new, which schedulers may send only when all hosts have it."""
+        """Whether the release removes tasks and adds none, so that schedulers can switch before workers."""
         return self.gone and self.new.keys() <= self.old.keys()
 
     def staying(self) -> dict[str, str | None]:
-        """Return the names that clients know and may go on sending."""
+        """Return the tasks that clients know and that the new release still has."""
         return {name: queue for name, queue in self.known.items() if name in self.new}
 
 
 def _tell_first(cluster: Cluster, ready: Prepared, names: _Names, progress: Progress) -> None:
-    """Have clients, and where it can be schedulers, send no task that the release lacks."""
+    """Stop clients, and schedulers where possible, from sending tasks that the release removes."""
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.staying())
     if names.only_gone:
@@ -241,7 +233,7 @@ def _tell_first(cluster: Cluster, ready: Prepared, names: _Names, progress: Prog
 def _take_back(
     cluster: Cluster, ready: Prepared, names: _Names, before: ReleaseEntry | None, progress: Progress
 ) -> None:
-    """Undo ``_tell_first`` after a canary that failed."""
+    """Undo `_withdraw_tasks` after the canary failed."""
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.known)
     if names.only_gone and before:
@@ -250,13 +242,12 @@ def _take_back(
 
 
 def _for_sending(ready: Prepared) -> dict[str, Any]:
-    """Return the variables of send.yml. It installs packages only where the preflight missed some."""
+    """Return the variables for send.yml, which installs packages only on hosts that lack a program."""
     lacking = [name for name, facts in ready.hosts.items() if not all(facts.programs.values())]
     return {**ready.variables, "cluster_release_sent": True, "cluster_package_hosts": lacking or "!all"}
 
 
 def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[str, Any]:
-    """Return the variables of rollout.yml."""
     return {
         **ready.variables,
         "cluster_rollout_hosts": [host for batch in order for host in batch],
@@ -265,38 +256,37 @@ def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[st
 
 
 def _prove(cluster: Cluster, progress: Progress) -> None:
-    """Probe every queue of every worker node, but those with messages.
+    """Send a probe task to each worker node through each of its empty queues.
 
-    There a probe may take hours, and the hand-over has seen each new node begin one of them.
+    Behind a backlog a probe could take hours, and the handover already saw each new node start a task.
 
     Raises:
-        ClusterUnhealthyError: a worker node did not answer.
+        ClusterUnhealthyError: a worker node did not respond.
     """
     progress.start(session.PROBE)
     with session.monitor(cluster) as broker:
         busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
     app = session.operator_app(cluster)
     metrics.expect(cluster, app.backend.client)
-    probes = probing.probe(app, cluster, deadline=session.PROBE_DEADLINE, report=progress.doing, but=busy)
-    if not probes.complete:
+    result = probes.probe(app, cluster, deadline=session.PROBE_DEADLINE, report=progress.doing, but=busy)
+    if not result.complete:
+        summary = "all hosts run the new release, but some worker nodes did not respond:"
         raise ClusterUnhealthyError(
-            "\n  ".join(
-                ["every host has the release, but not every node answered:", *probes.describe_missing()]
-            ),
-            next_step=f"{cluster.make('cluster-status')}; cluster-logs says why;"
-            f" {cluster.make('cluster-rollback')} goes back",
+            "\n  ".join([summary, *result.describe_missing()]),
+            next_step=f"check {cluster.make('cluster-status')} and {cluster.make('cluster-logs')}, or run"
+            f" {cluster.make('cluster-rollback')}",
         )
 
 
 def _canary_failed(
     release_id: str, hosts: tuple[str, ...], unfinished: ReleaseEntry | None, error: DeployError
 ) -> ReleaseError:
-    next_step = "mend the app and run make cluster-release again"
+    next_step = "fix the app and run make cluster-release again"
     if unfinished:
-        next_step += f"; make cluster-rollback takes back the hosts that run {unfinished.id}"
+        next_step += f"; run make cluster-rollback to roll back the hosts that run {unfinished.id}"
     return ReleaseError(
-        f"release {release_id} does not serve on the canary {hosts[0]}, where the release before goes on;"
-        f" no other host was touched:\n{error}",
+        f"release {release_id} failed on the canary {hosts[0]}, which still runs the previous release;"
+        f" no other host was changed:\n{error}",
         next_step=next_step,
     )
 
@@ -311,33 +301,29 @@ def _failed(
         return error
     hosts = order[batch]
     return ReleaseError(
-        f"release {release_id} does not serve on {', '.join(hosts)}, where the release before goes on;"
-        f" {', '.join(done)} run the new one:\n{error}",
-        next_step=f"{cluster.make('cluster-rollback')} takes {', '.join(done)} back;"
-        f" {cluster.make('cluster-release')} goes on with the others",
+        f"release {release_id} failed on {', '.join(hosts)}, where the previous release is still running;"
+        f" the new release runs on {', '.join(done)}:\n{error}",
+        next_step=f"run {cluster.make('cluster-rollback')} to roll back {', '.join(done)},"
+        f" or {cluster.make('cluster-release')} to retry the other hosts",
     )
 
 
 def _check_queues(cluster: Cluster) -> None:
-    """Refuse a release to queues that are in the inventory alone: a release declares none.
-
-    Raises:
-        ReleaseError: has their names.
-    """
+    """Raise `ReleaseError` if the broker lacks a queue of the inventory: a release declares no queues."""
     with session.administrator(cluster) as broker:
         bindings = broker.definitions()["bindings"]
-    reached = {binding["destination"] for binding in bindings if binding["source"] == topology.EXCHANGE}
-    if missing := sorted(cluster.queues.keys() - reached):
+    bound = {binding["destination"] for binding in bindings if binding["source"] == topology.EXCHANGE}
+    if missing := sorted(cluster.queues.keys() - bound):
         raise ReleaseError(
-            f"the inventory has queues that the broker has not: {', '.join(missing)}",
-            next_step=f"{cluster.make('cluster-up')} declares them",
+            f"these queues are in the inventory but not on the broker: {', '.join(missing)}",
+            next_step=f"run {cluster.make('cluster-up')} to declare them",
         )
 
 
 def required_tasks(old: dict[str, str | None]) -> list[str]:
     """Return the names in ``old`` that the next release must have.
 
-    The kit's own tasks are exempt: the inventory and the kit's version decide which of them exist.
+    Built-in tasks are exempt: the inventory and the clusterkit version determine which of them exist.
     """
     return sorted(name for name in old if not name.startswith("clusterkit."))
 
@@ -345,12 +331,12 @@ def required_tasks(old: dict[str, str | None]) -> list[str]:
 def check_tasks(
     cluster: Cluster, old: dict[str, str | None], new: dict[str, str | None], *, strict: bool = True
 ) -> None:
-    """Refuse a release that lacks task names; unless ``strict`` only where messages may wait for them.
+    """Check that a release keeps all task names. ``old`` and ``new`` map task names to queues.
 
-    ``old`` and ``new`` map task names to queues.
+    Unless ``strict``, a task may be removed if no messages can be waiting for it.
 
     Raises:
-        ReleaseError: has each name with its queue, and how many messages are in there.
+        ReleaseError: lists each missing task with its queue and the queue's message count.
     """
     missing = {name: old[name] or cluster.default_queue for name in required_tasks(old) if name not in new}
     if not missing:
@@ -370,13 +356,13 @@ def check_tasks(
     ]
     raise ReleaseError(
         "\n  ".join([f"the release lacks {len(missing)} task names that clients may have sent:", *lines]),
-        next_step="keep a task until nobody sends it and its queue is empty; ALLOW_MISSING=1 goes on, and"
-        " messages for the missing go to the dead letters",
+        next_step="keep each task until no client sends it and its queue is empty, or pass ALLOW_MISSING=1"
+        " to deploy anyway and dead-letter its messages",
     )
 
 
 def waiting(queues: dict[str, Queue], name: str) -> int:
-    """Return how many messages may be for a task of queue ``name``: those in it, and all delayed ones."""
+    """Return the number of messages in queue ``name`` plus all delayed ones, which may be bound for it."""
     counted = [
         queue for queue in queues.values() if queue.name == name or queue.name.startswith("celery_delayed_")
     ]
@@ -384,34 +370,34 @@ def waiting(queues: dict[str, Queue], name: str) -> int:
 
 
 def known(cluster: Cluster) -> tuple[KnownRelease, ...]:
-    """Return the releases of ``cluster``, the newest first, and where each is; hosts are asked."""
+    """Return the recorded releases, newest first, querying the hosts for where each one is installed."""
     record = releases.Record.load(cluster)
-    here = _on_hosts(session.query(cluster, "releases", {}).of(playbook.Task.LIST_RELEASES))
+    installed = _processes(session.query(cluster, "releases", {}).of(playbook.Task.LIST_RELEASES))
     current = record.current.id if record.current else ""
     newest = {entry.id: entry for entry in record.entries}
     return tuple(
         KnownRelease(
             entry,
-            tuple(host for host, (_, processes) in here.get(entry.id, {}).items() if processes),
-            tuple(here.get(entry.id, {})),
+            tuple(host for host, processes in installed.get(entry.id, {}).items() if processes),
+            tuple(installed.get(entry.id, {})),
             entry.id == current,
         )
         for entry in sorted(newest.values(), key=lambda entry: entry.when, reverse=True)
     )
 
 
-def _on_hosts(results: dict[str, dict[str, Any]]) -> dict[str, dict[str, tuple[bool, int]]]:
-    """Return release -> host -> whether `current` points at it there, and the processes that run it."""
-    found: dict[str, dict[str, tuple[bool, int]]] = {}
+def _processes(results: dict[str, dict[str, Any]]) -> dict[str, dict[str, int]]:
+    """Return release -> host -> number of processes that run the release."""
+    found: dict[str, dict[str, int]] = {}
     for host, result in sorted(results.items()):
         for line in result.get("stdout_lines", ()):
-            name, current, processes = line.split()
-            found.setdefault(name, {})[host] = (current == "yes", int(processes))
+            name, _, processes = line.split()
+            found.setdefault(name, {})[host] = int(processes)
     return found
 
 
 def show(rolled: RolloutResult, console: Console) -> None:
-    """Print what runs now."""
+    """Print the result of a rollout, and the old worker nodes that are still finishing tasks."""
     order = ", then ".join(" and ".join(hosts) for hosts in rolled.batches)
     console.print(
         f"[green]released[/]  {rolled.release} in {rolled.seconds:.0f} s: {order}"
@@ -422,6 +408,6 @@ def show(rolled: RolloutResult, console: Console) -> None:
     for node in rolled.nodes:
         if node.retiring:
             console.print(
-                f"          {node.celery_name} finishes {node.running} tasks of the release before",
+                f"          {node.celery_name} is finishing {node.running} tasks on the previous release",
                 highlight=False,
             )

@@ -1,4 +1,4 @@
-"""Replaces the certificates of a cluster while it runs."""
+"""Rotate the TLS certificates of a running cluster."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from clusterkit.ops.operations import extra_vars, prepare
 from clusterkit.ops.operations.credentials import Keys
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import certificates, playbook, session
-from clusterkit.ops.state import pki
-from clusterkit.ops.state import secrets as secret_store
+from clusterkit.ops.state import pki, secrets
 from clusterkit.ops.state.lock import cluster_lock
 
 if TYPE_CHECKING:
@@ -28,42 +27,42 @@ _ALERTMANAGER: Final = "alertmanager"
 def rotate(
     cluster: Cluster, console: Console, *, authority: bool = False, only: Collection[str] = ()
 ) -> dict[str, datetime]:
-    """Replace every host's certificate, or with ``authority`` the authority too; return when they end.
+    """Replace the host certificates without dropping connections, and return their expiry dates.
 
-    ``only`` names hosts whose certificates alone are replaced; with ``authority`` all are.
-
-    Servers take new certificates while they run, so no connection is cut. Another authority is trusted by
-    every host before the first certificate of it is shown; interrupted, a rerun goes on with its steps.
+    ``only`` limits the rotation to these hosts. ``ca`` replaces the CA and all certificates; every host
+    trusts the new CA before any server presents a certificate from it. A rerun resumes after an interruption.
 
     Raises:
-        PreflightError: the cluster is private to this machine and has no certificates.
+        PreflightError: the cluster is local and has no certificates.
         DeployError: a step failed.
     """
     certificates.require(cluster)
     cluster = addresses.resolved(cluster)
-    directory, wanted = cluster.state_dir / "pki", addresses.identities(cluster)
+    directory, identities = cluster.state_dir / "pki", addresses.identities(cluster)
     names = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
     with cluster_lock(cluster), Progress(f"cluster {cluster.name}: rotate", names, console) as progress:
         hosts = prepare.look(cluster, progress)
-        secrets = secret_store.of(cluster)
+        passwords = secrets.of(cluster)
         if only and not authority:
-            kept = pki.renew(directory, wanted, only)
+            certs = pki.renew(directory, identities, only)
         else:
-            kept = pki.rotate(directory, wanted, ca=authority)
+            certs = pki.rotate(directory, identities, ca=authority)
         while True:
-            keys = Keys(secrets, kept)
+            keys = Keys(passwords, certs)
             variables = extra_vars.for_servers(cluster, keys, hosts)
             playbook.run(cluster, "rotate", variables, progress)
             keys.write_authority(cluster)
-            kept = pki.advance(directory, wanted, kept)
-            if kept.step == "settled":  # what that has, every host has by now
+            certs = pki.advance(directory, identities, certs)
+            if certs.step == "settled":  # every host already has the final certificates
                 break
         if authority:
-            # They read whom to trust when they start; nothing waits for them.
+            # These services read the CA only at start-up, and nothing depends on them.
             services = flower.services(cluster)
-            # Where `prometheus: true` is new in the inventory, the next `up` brings it.
-            if cluster.prometheus and any(one.name == _ALERTMANAGER for one in session.services(cluster)):
+            # If `prometheus: true` was just added, Alertmanager does not exist until the next `up`.
+            if cluster.prometheus and any(
+                service.name == _ALERTMANAGER for service in session.services(cluster)
+            ):
                 services = [*services, _ALERTMANAGER]
             variables = {**extra_vars.for_brokers(cluster), "cluster_services": services}
             playbook.run(cluster, "restart", variables, progress)
-    return kept.expires()
+    return certs.expires()

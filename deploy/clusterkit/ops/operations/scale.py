@@ -1,4 +1,4 @@
-"""Changes how many tasks a worker node runs at once, in the inventory and on its hosts, while it runs."""
+"""Change the concurrency of a running worker node, in the inventory and on its hosts."""
 
 from __future__ import annotations
 
@@ -23,16 +23,15 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Pool, WorkerNode
     from clusterkit.ops.remote.models import NodeStatus
 
-#: Pools that take another size while they run (role `worker` has the same list).
+#: Pools that can be resized while running. The `worker` role has the same list.
 RESIZED_POOLS: Final[frozenset[Pool]] = frozenset({"prefork", "gevent", "eventlet"})
 _WAIT: Final = "Worker nodes"
-#: Seconds between two looks at the nodes.
-_PAUSE: Final = 1.0
+_POLL_INTERVAL: Final = 1.0  # seconds
 
 
 @dataclass(frozen=True)
 class Sized:
-    """A worker node's tasks at once before and after, and what it has and runs now."""
+    """A worker node's concurrency before and after scaling, and its current process and task counts."""
 
     node: str
     before: int
@@ -40,12 +39,12 @@ class Sized:
     processes: int
     running: int
     done: bool
-    """Whether it has the size that was asked for."""
+    """Whether the node has reached the requested concurrency."""
 
 
 @dataclass(frozen=True)
 class Scaled:
-    """What a scaling did."""
+    """The result of `scale`. ``wanted`` is the requested concurrency."""
 
     wanted: int
     nodes: tuple[Sized, ...]
@@ -53,24 +52,24 @@ class Scaled:
 
     @property
     def complete(self) -> bool:
-        """Whether every node has its new size."""
+        """Whether every node has reached the requested concurrency."""
         return all(node.done for node in self.nodes)
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return {**asdict(self), "complete": self.complete}
 
 
 def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: int) -> Scaled:
-    """Let the worker node ``node`` run ``size`` tasks at once on each of its hosts; nothing is restarted.
+    """Set the concurrency of worker node ``node`` to ``size`` on each of its hosts, without a restart.
 
-    Waits up to ``timeout`` seconds until the nodes say so: a process that is at work goes after its task.
+    Wait up to ``timeout`` seconds for the change, because a busy process exits only after its task.
 
     Raises:
-        BadInputError: there is no such node, or its pool cannot; nothing was changed.
+        BadInputError: the node does not exist or cannot be resized; nothing was changed.
         InventoryError: the inventory could not be edited; nothing was changed.
     """
-    _check(cluster, node)
+    _check_resizable(cluster, node)
     phases = [*playbook.phases(cluster, "scale"), _WAIT]
     with (
         cluster_lock(cluster),
@@ -84,29 +83,29 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
 def resize(
     cluster: Cluster, node: str, size: int, *, timeout: int, progress: Progress | None = None
 ) -> tuple[Sized, ...]:
-    """Make the worker node ``node`` the size that ``cluster`` says, and wait until it is ``size``."""
-    before = {one.name: one.concurrency for one in _look(cluster, node)}
+    """Apply the node's concurrency from ``cluster``, and wait up to ``timeout`` seconds for ``size``."""
+    before = {one.name: one.concurrency for one in _statuses(cluster, node)}
     write_sizes(cluster, node, progress)
     if progress:
         progress.start(_WAIT)
-    give_up_at = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while True:
-        found = tuple(_sized(one, before, size) for one in _look(cluster, node))
+        found = tuple(_sized(one, before, size) for one in _statuses(cluster, node))
         waiting = [one for one in found if not one.done]
-        if not waiting or time.monotonic() >= give_up_at:
+        if not waiting or time.monotonic() >= deadline:
             return found
         if progress:
             progress.doing("; ".join(map(_describe, waiting)))
-        time.sleep(_PAUSE)
+        time.sleep(_POLL_INTERVAL)
 
 
 def write_sizes(cluster: Cluster, node: str, progress: Progress | None = None) -> None:
-    """Tell the hosts of ``node`` what size ``cluster`` says it has."""
+    """Write the concurrency that ``cluster`` specifies for ``node`` to the node's hosts."""
     cluster = addresses.resolved(cluster)
     playbook.run(cluster, "scale", {**base_variables(cluster), "cluster_node": node}, progress)
 
 
-def _check(cluster: Cluster, name: str) -> None:
+def _check_resizable(cluster: Cluster, name: str) -> None:
     nodes: dict[str, WorkerNode] = {node.name: node for node in cluster.worker_nodes}
     if name not in nodes:
         hint = did_you_mean(name, nodes, otherwise="Worker nodes")
@@ -114,20 +113,20 @@ def _check(cluster: Cluster, name: str) -> None:
     pool, size = nodes[name].pool, nodes[name].concurrency
     if isinstance(size, Sizes):
         raise BadInputError(
-            f"worker node {name!r} sizes itself, between {size.min} and {size.max}",
-            next_step="change min and max of its concurrency in the inventory, or write a number there;"
-            f" {cluster.make('cluster-up')} then gives it to the node, which goes on",
+            f"worker node {name!r} sets its own concurrency, between {size.min} and {size.max}",
+            next_step="change min and max in the inventory, or set a fixed number, then run"
+            f" {cluster.make('cluster-up')} to apply it without a restart",
         )
     if pool not in RESIZED_POOLS:
         raise BadInputError(
-            f"worker node {name!r} has the pool {pool}, whose size is fixed while it runs",
-            next_step="a solo node runs one task: add hosts or nodes"
+            f"worker node {name!r} uses the {pool} pool, which cannot be resized while running",
+            next_step="a solo node runs one task at a time: add hosts or nodes instead"
             if pool == "solo"
-            else f"change its concurrency in the inventory; {cluster.make('cluster-up')} then replaces it",
+            else f"change its concurrency in the inventory, then run {cluster.make('cluster-up')}",
         )
 
 
-def _look(cluster: Cluster, node: str) -> list[NodeStatus]:
+def _statuses(cluster: Cluster, node: str) -> list[NodeStatus]:
     found = status.nodes(cluster, operator_app(cluster))
     return [one for one in found if one.name.partition("@")[0] == node and not one.retiring]
 
@@ -142,8 +141,8 @@ def _sized(found: NodeStatus, before: dict[str, int], size: int) -> Sized:
 
 def _describe(node: Sized) -> str:
     if not node.after:
-        return f"{node.node} does not answer"
-    return f"{node.node}: {node.processes} processes, {node.running} tasks run"
+        return f"{node.node} is not responding"
+    return f"{node.node}: {node.processes} processes, {node.running} running tasks"
 
 
 def show(cluster: Cluster, scaled: Scaled, console: Console) -> None:
@@ -151,9 +150,9 @@ def show(cluster: Cluster, scaled: Scaled, console: Console) -> None:
     numbers = ("before", "after", "processes", "running")
     table = new_table(f"Cluster {cluster.name}", "node", *numbers, "state", right=numbers)
     for node in scaled.nodes:
-        state = "[green]ok[/]" if node.done else "[yellow]waits for its tasks[/]"
+        state = "[green]ok[/]" if node.done else "[yellow]finishing tasks[/]"
         if not node.after:
-            state = "[red]does not answer[/]"
+            state = "[red]not responding[/]"
         table.add_row(
             node.node, str(node.before), str(node.after), str(node.processes), str(node.running), state
         )

@@ -1,4 +1,4 @@
-"""The schedule as redbeat keeps it in the result store: out of it, and back into it."""
+"""Read and write RedBeat's schedule in the result store."""
 
 from __future__ import annotations
 
@@ -21,17 +21,13 @@ class ScheduleEntry:
 
     name: str
     fields: dict[str, str]
-    """What redbeat keeps of it: `definition`, and `meta` with when it last ran; both JSON."""
+    """RedBeat's hash fields as JSON: `definition`, and `meta` with the time of the last run."""
     due: float | None
-    """When it is next due, in seconds since 1970."""
+    """The next due time, as a Unix timestamp."""
 
 
 def read(store: redis.Redis) -> list[ScheduleEntry]:
-    """Return every entry; ``store`` decodes its answers.
-
-    Raises:
-        redis.exceptions.RedisError: the store does not answer.
-    """
+    """Return all schedule entries. ``store`` must have ``decode_responses=True``. Redis errors propagate."""
     due: dict[str, float] = dict(store.zrange(DUE, 0, -1, withscores=True))  # type: ignore[arg-type]
     keys = sorted(key for key in store.scan_iter(f"{PREFIX}*") if not key.startswith(f"{PREFIX}:"))
     entries = []
@@ -42,12 +38,9 @@ def read(store: redis.Redis) -> list[ScheduleEntry]:
 
 
 def write(store: redis.Redis, entries: list[ScheduleEntry], *, replace: bool = False) -> list[str]:
-    """Put entries into the schedule; return the names of those that are there already and stay as they are.
+    """Add ``entries`` to the schedule and return the names that were skipped because they exist.
 
-    With ``replace`` they do not. An entry that has become due meanwhile runs at once.
-
-    Raises:
-        redis.exceptions.RedisError: the store does not answer.
+    ``replace`` overwrites existing entries. An overdue entry runs immediately. Redis errors propagate.
     """
     kept = []
     for entry in entries:
@@ -55,56 +48,53 @@ def write(store: redis.Redis, entries: list[ScheduleEntry], *, replace: bool = F
         if not replace and store.exists(key):
             kept.append(entry.name)
             continue
-        with store.pipeline() as commands:
-            commands.hset(key, mapping=dict(entry.fields.items()))
+        with store.pipeline() as pipeline:
+            pipeline.hset(key, mapping=dict(entry.fields.items()))
             if entry.due is not None:
-                commands.zadd(DUE, {key: entry.due})
-            commands.execute()
+                pipeline.zadd(DUE, {key: entry.due})
+            pipeline.execute()
     return kept
 
 
 def hand_over(old: redis.Redis, new: redis.Redis, *, replicated: bool) -> tuple[list[str], list[str]]:
-    """Have the schedule of ``new`` go on where that of ``old`` stopped; both decode their answers.
+    """Move the schedule from ``old`` to ``new``. Both clients must have ``decode_responses=True``.
 
-    Entries of the app are as the new app has them, and learn when they last ran: a weekly one would begin its
-    week anew. Those that programs added move. Returns their names: of those that moved, and of those that
-    ``new`` had already and keeps. ``replicated``: it has replicas, one of which is waited for.
-
-    Raises:
-        redis.exceptions.RedisError: a store does not answer.
+    Entries defined by the app keep their new definition and get their last run time, so that their interval
+    does not restart. Entries added at run time are moved. If ``replicated``, wait for a replica of ``new``.
+    Return the names of the moved entries, and of those that ``new`` already had. Redis errors propagate.
     """
-    of_the_app: Any = old.smembers(STATICS)
+    static: Any = old.smembers(STATICS)
     entries = read(old)
     for entry in entries:
-        if entry.name in of_the_app:
-            _take_last_run(new, entry)
-    added = [entry for entry in entries if entry.name not in of_the_app]
+        if entry.name in static:
+            _copy_last_run(new, entry)
+    added = [entry for entry in entries if entry.name not in static]
     kept = write(new, added)
     if replicated:
         wait_for_replica(new)
-    for entry in entries:  # or a scheduler that starts there again would make up for all runs since
-        with old.pipeline() as commands:
-            commands.delete(PREFIX + entry.name)
-            commands.zrem(DUE, PREFIX + entry.name)
-            commands.execute()
+    for entry in entries:  # otherwise a restarted old scheduler would catch up on the missed runs
+        with old.pipeline() as pipeline:
+            pipeline.delete(PREFIX + entry.name)
+            pipeline.zrem(DUE, PREFIX + entry.name)
+            pipeline.execute()
     return [entry.name for entry in added if entry.name not in kept], kept
 
 
-def _take_last_run(store: redis.Redis, entry: ScheduleEntry) -> None:
-    """Note when ``entry`` last ran elsewhere, unless ``store`` lacks it or has run it since."""
-    key, elsewhere = PREFIX + entry.name, entry.fields.get("meta")
+def _copy_last_run(store: redis.Redis, entry: ScheduleEntry) -> None:
+    """Copy the last run time of ``entry`` to ``store``, unless the entry is missing or has run since."""
+    key, old_meta = PREFIX + entry.name, entry.fields.get("meta")
 
-    def take(commands: Any) -> None:
-        here = commands.hget(key, "meta")
-        if here and elsewhere and entry.due is not None and _last_run(here) <= _last_run(elsewhere):
-            commands.multi()
-            commands.hset(key, "meta", elsewhere)
-            commands.zadd(DUE, {key: entry.due}, lt=True)  # when the scheduler looks; the entry decides
+    def update(pipeline: Any) -> None:
+        new_meta = pipeline.hget(key, "meta")
+        if new_meta and old_meta and entry.due is not None and _last_run(new_meta) <= _last_run(old_meta):
+            pipeline.multi()
+            pipeline.hset(key, "meta", old_meta)
+            pipeline.zadd(DUE, {key: entry.due}, lt=True)  # only triggers a check of the entry's schedule
 
-    store.transaction(take, key)
+    store.transaction(update, key)
 
 
 def _last_run(meta: str) -> float:
-    """Return seconds since 1970; 0 if it never ran, where redbeat has the time at which it was made."""
+    """Return the last run as a Unix timestamp, or 0 if it never ran (RedBeat stores its creation time)."""
     found = json.loads(meta, cls=RedBeatJSONDecoder)
     return float(found["last_run_at"].timestamp()) if found.get("total_run_count") else 0.0

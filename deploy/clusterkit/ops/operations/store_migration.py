@@ -1,7 +1,7 @@
-"""Moves what a result store knows of tasks to another one: results, counts of chords, revokes.
+"""Move task results, chord counters and revokes from one result store to another.
 
-Values are read and written by their types. DUMP and MIGRATE would be shorter, but a server refuses what a
-newer one dumped, and the two need not reach each other.
+Values are copied by type. DUMP and MIGRATE are unsuitable: a server rejects dumps from a newer version, and
+the two servers may be unable to reach each other.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import redis
 
 _RESULT: Final = KeyValueStoreBackend.task_keyprefix
-#: How the keys begin that are about tasks. Others are about the cluster itself: metrics, locks, rates.
+#: Prefixes of the keys about tasks. Other keys (metrics, locks, rate limits) belong to the cluster.
 _PREFIXES: Final = (
     _RESULT,
     KeyValueStoreBackend.group_keyprefix,
@@ -28,29 +28,28 @@ _PREFIXES: Final = (
     rejections.PREFIX,
     settled.PREFIX,
 )
-#: Keys that are moved in one go.
-_PART: Final = 200
-#: Milliseconds for a replica to get them; less than a client waits for an answer.
+_BATCH_SIZE: Final = 200
+#: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
 _REPLICATED: Final = 4_000
-#: What PTTL says of a key that is gone, and of one that never expires.
-_GONE, _FOR_EVER = -2, -1
+#: PTTL replies for a missing key and for a key without expiry.
+_MISSING, _NO_EXPIRY = -2, -1
 
 
 def move(old: redis.Redis, new: redis.Redis, report: Callable[[str], None], *, replicated: bool) -> int:
-    """Move the keys, each with what is left of its time; return how many results of tasks were among them.
+    """Move the task keys with their remaining TTLs, and return the number of task results among them.
 
-    A key is deleted when ``new`` has it, and a replica of that if it is ``replicated``: a stale count of a
-    chord would be taken for the right one on the way back. A result that ``new`` has already stays.
+    A key is deleted from ``old`` once ``new`` has it (and a replica, if ``replicated``), because a stale
+    chord counter would corrupt a move back. Existing results in ``new`` are kept.
 
     Raises:
-        redis.exceptions.RedisError: a store does not answer, or is full.
+        redis.exceptions.RedisError: a store is unreachable or full.
     """
     results = 0
     for prefix in _PREFIXES:
-        keys = old.scan_iter(f"{prefix}*", count=_PART)
-        while part := list(itertools.islice(keys, _PART)):
-            _copy(old, new, part, replicated=replicated)
-            deleted: Any = old.delete(*part)
+        keys = old.scan_iter(f"{prefix}*", count=_BATCH_SIZE)
+        while batch := list(itertools.islice(keys, _BATCH_SIZE)):
+            _copy(old, new, batch, replicated=replicated)
+            deleted: Any = old.delete(*batch)
             results += deleted if prefix == _RESULT else 0
             report(f"{results} results moved")
     return results
@@ -66,49 +65,51 @@ def _copy(old: redis.Redis, new: redis.Redis, keys: list[bytes], *, replicated: 
             reading.pttl(key)
         found = reading.execute()
         for key, kind, value, milliseconds in zip(keys, kinds, found[::2], found[1::2], strict=True):
-            if milliseconds != _GONE:
-                _write(writing, key, kind, value, None if milliseconds == _FOR_EVER else max(milliseconds, 1))
+            if milliseconds != _MISSING:
+                _write(
+                    writing, key, kind, value, None if milliseconds == _NO_EXPIRY else max(milliseconds, 1)
+                )
         writing.execute()
     if replicated:
         wait_for_replica(new)
 
 
 def wait_for_replica(store: redis.Redis) -> None:
-    """Return when a replica has all that was written to ``store`` so far.
+    """Wait until a replica has all writes made to ``store`` so far.
 
     Raises:
-        NotConfirmedError: none has within seconds.
+        NotConfirmedError: no replica confirmed them within 4 seconds.
     """
-    with store.pipeline(transaction=False) as commands:
-        # WAIT is about the last write on its own connection; a second try may have had nothing to write.
-        commands.set("clusterkit:moved", "", ex=60)
-        commands.wait(1, _REPLICATED)
-        if not commands.execute()[-1]:
+    with store.pipeline(transaction=False) as pipeline:
+        # WAIT covers only writes on its own connection, and a retry may have had nothing to write.
+        pipeline.set("clusterkit:moved", "", ex=60)
+        pipeline.wait(1, _REPLICATED)
+        if not pipeline.execute()[-1]:
             raise NotConfirmedError("no replica of the result store has confirmed a write")
 
 
-def _read(commands: Any, key: bytes, kind: bytes) -> None:
+def _read(pipeline: Any, key: bytes, kind: bytes) -> None:
     if kind == b"zset":
-        commands.zrange(key, 0, -1, withscores=True)
+        pipeline.zrange(key, 0, -1, withscores=True)
     elif kind == b"set":
-        commands.smembers(key)
+        pipeline.smembers(key)
     elif kind == b"list":
-        commands.lrange(key, 0, -1)
+        pipeline.lrange(key, 0, -1)
     else:
-        commands.get(key)
+        pipeline.get(key)
 
 
-def _write(commands: Any, key: bytes, kind: bytes, value: Any, milliseconds: int | None) -> None:
-    """Write a value so that doing it twice is the same as once."""
+def _write(pipeline: Any, key: bytes, kind: bytes, value: Any, milliseconds: int | None) -> None:
+    """Write a value idempotently."""
     if kind == b"zset":
-        commands.zadd(key, dict(value), gt=True)
+        pipeline.zadd(key, dict(value), gt=True)
     elif kind == b"set":
-        commands.sadd(key, *value)
+        pipeline.sadd(key, *value)
     elif kind == b"list":
-        commands.delete(key)
-        commands.rpush(key, *value)
+        pipeline.delete(key)
+        pipeline.rpush(key, *value)
     else:
-        commands.set(key, value, nx=True, px=milliseconds)
+        pipeline.set(key, value, nx=True, px=milliseconds)
         return
     if milliseconds:
-        commands.pexpire(key, milliseconds)
+        pipeline.pexpire(key, milliseconds)

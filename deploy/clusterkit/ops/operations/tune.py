@@ -1,8 +1,7 @@
-"""Finds how many tasks a worker node should run at once and take in advance, from what its tasks really do.
+"""Recommend a concurrency and a prefetch multiplier for each worker node, from measurements of its tasks.
 
-Each host is looked at for a while: what the worker nodes' processes use of the processors and the memory, and
-how long the tasks ran that ended meanwhile, by their events. What comes of it is arithmetic, and printed with
-its figures.
+The inputs are the CPU and memory usage of the worker processes on each host, and the task run times in the
+task-succeeded events of the same period.
 """
 
 from __future__ import annotations
@@ -38,31 +37,29 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.discover import HostResources, NodeUse
     from clusterkit.runtime._config.profiles import Profile
 
-#: Fewer tasks than this say little about a worker node.
+#: The number of tasks that a worker node must finish to get a recommendation.
 ENOUGH: Final = 20
-#: Seconds of work that each slot should have in advance, so that it need not wait for the broker: a few dozen
-#: round trips.
-AHEAD: Final = 0.1
-#: Messages in advance at most: the profile `throughput`, for tasks of milliseconds, takes about as many.
-MOST_AHEAD: Final = 64
-#: Share of a core that a task uses while it runs, below which processes are not what it needs.
-WAITS: Final = 0.2
-#: Seconds between two looks at how many of a sample are under way.
-_PAUSE: Final = 0.05
-#: Processes per core at most, for tasks that wait.
+#: Seconds of work to prefetch per slot so that it never waits for the broker: a few dozen round trips.
+_PREFETCH_SECONDS: Final = 0.1
+#: About the prefetch multiplier of the `throughput` profile, which is meant for millisecond tasks.
+_MAX_PREFETCH: Final = 64
+#: A task that uses less than this share of a core is I/O-bound, and does not need a process of its own.
+_IO_BOUND_SHARE: Final = 0.2
+_POLL_INTERVAL: Final = 0.05  # seconds
+#: The maximum number of processes per core, for I/O-bound tasks.
 MOST_PER_CORE: Final = 8
 
 
 @dataclass
 class Durations:
-    """What the tasks of one worker node on one host took, in seconds."""
+    """Run time statistics, in seconds, for the tasks of one worker node on one host."""
 
     count: int = 0
     total: float = 0.0
     longest: float = 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one task."""
+        """Record one task's run time."""
         self.count += 1
         self.total += seconds
         self.longest = max(self.longest, seconds)
@@ -70,7 +67,7 @@ class Durations:
 
 @dataclass(frozen=True)
 class Proposal:
-    """What a worker node has and should have; times in seconds, ``share`` of a core while a task runs."""
+    """A worker node's current and recommended settings. Times are seconds; ``share`` is cores per task."""
 
     node: str
     pool: str
@@ -86,15 +83,15 @@ class Proposal:
 
     @property
     def better(self) -> bool:
-        """Whether there is anything to change."""
+        """Whether the recommended settings differ from the current ones."""
         return (self.concurrency, self.prefetch) != (self.better_concurrency, self.better_prefetch)
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """The proposals, the worker nodes that ran too few tasks to say anything, and how long it looked.
+    """The recommendations from a measurement of ``seconds``, and the side ``effects`` of applying them.
 
-    ``effects`` are what bringing the proposals to the cluster does to it, besides.
+    ``unknown`` maps each worker node that ran too few tasks to its task count.
     """
 
     proposals: tuple[Proposal, ...]
@@ -103,13 +100,13 @@ class Tuning:
     effects: tuple[str, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return asdict(self)
 
 
 @dataclass(frozen=True)
 class Sample:
-    """A task for a cluster that has nothing to do: ``number`` of it are kept under way meanwhile."""
+    """A task that generates load on an idle cluster. ``number`` instances of it are kept in flight."""
 
     task: str
     queue: str
@@ -119,21 +116,21 @@ class Sample:
 
     @classmethod
     def of(cls, app: Celery, task: str, arguments: str, number: int) -> Self:
-        """Return the sample of ``task`` with ``arguments`` (JSON).
+        """Create a sample from a task name and its JSON ``arguments``.
 
         Raises:
-            UnknownTaskError: the cluster's release has no such task.
-            BadInputError: the arguments are neither a JSON list nor an object.
+            UnknownTaskError: the deployed release has no such task.
+            BadInputError: the arguments are not a JSON list or object.
         """
         return cls(task, client.queue_of(app, task), *client.read_arguments(arguments), number)
 
 
 @dataclass
 class Watch:
-    """What the tasks' events say while the hosts are looked at.
+    """The task events collected during a measurement.
 
-    ``ended`` has for each worker node the tasks that succeeded: when, by its host's clock in seconds since
-    1970, and how many seconds they ran. ``under_way`` are the sample's that have not.
+    ``finished`` maps each worker node to the (Unix time on its host, run time) of its successful tasks.
+    ``in_flight`` holds the ids of the sample tasks that have not succeeded yet.
     """
 
     ended: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
@@ -142,13 +139,13 @@ class Watch:
     over: threading.Event = field(default_factory=threading.Event)
 
     def succeeded(self, event: dict[str, Any]) -> None:
-        """Note what an event says."""
+        """Record a task-succeeded event."""
         ran = (event["timestamp"], event["runtime"])
         self.ended.setdefault(logical(event["hostname"]), []).append(ran)
         self.under_way.discard(event["uuid"])
 
     def durations(self, node: str, host: HostResources) -> Durations:
-        """Return how long the tasks of ``node`` ran that ended while ``host`` was looked at."""
+        """Return the run times of the tasks that ``node`` finished while ``host`` was being measured."""
         found = Durations()
         for when, seconds in self.ended.get(f"{node}@{host.name}", ()):
             if host.begin <= when <= host.end:
@@ -157,17 +154,17 @@ class Watch:
 
 
 def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None = None) -> Tuning:
-    """Look at ``cluster`` for ``seconds`` and propose; ``app`` has the operator's identity."""
+    """Measure ``cluster`` for ``seconds`` and recommend settings. ``app`` must connect as the operator."""
     watch = Watch()
     with ThreadPoolExecutor(2, thread_name_prefix="tune") as pool:
-        going = [pool.submit(listen, app, watch)]
+        futures = [pool.submit(listen, app, watch)]
         if sample:
-            going.append(pool.submit(feed, app, sample, watch))
+            futures.append(pool.submit(feed, app, sample, watch))
         try:
             found = discover.discover(cluster, seconds)
         finally:
             watch.over.set()
-        for one in going:
+        for one in futures:
             one.result()
     proposals, unknown = [], {}
     for node in cluster.worker_nodes:
@@ -182,16 +179,15 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
             unknown[node.name] = count
         else:
             proposals.append(propose(node, measured, PROFILES[cluster.profile_of(node)]))
-    looked = max((host.seconds for host in found.hosts), default=0.0)
-    return Tuning(tuple(proposals), unknown, round(looked, 1), tuple(effects(cluster, proposals)))
+    elapsed = max((host.seconds for host in found.hosts), default=0.0)
+    return Tuning(tuple(proposals), unknown, round(elapsed, 1), tuple(effects(cluster, proposals)))
 
 
 def listen(app: Celery, watch: Watch) -> None:
-    """Have ``watch`` note the events of tasks until it is over."""
+    """Record task events in ``watch`` until it is stopped."""
     with app.connection_for_read() as connection:
         receiver = app.events.Receiver(connection, handlers={"task-succeeded": watch.succeeded})
-        # A timestamp is compared with the clock of the host it is from: Celery would add the difference of
-        # the time zones to it.
+        # Timestamps are compared with the sending host's clock, so Celery must not add a time zone offset.
         receiver.event_from_message = functools.partial(receiver.event_from_message, localize=False)
         receiver.on_consume_ready = lambda *_, **__: watch.begun.set()
         while not watch.over.is_set():
@@ -202,8 +198,8 @@ def listen(app: Celery, watch: Watch) -> None:
 
 
 def feed(app: Celery, sample: Sample, watch: Watch) -> None:
-    """Keep ``sample`` under way until ``watch`` is over; what fails is not sent again."""
-    while not watch.over.wait(_PAUSE):
+    """Keep the sample tasks in flight until ``watch`` is stopped. Failed tasks are not replaced."""
+    while not watch.over.wait(_POLL_INTERVAL):
         missing = sample.number - len(watch.under_way) if watch.begun.is_set() else 0
         for _ in range(missing):
             task_id = uuid()
@@ -221,18 +217,18 @@ def feed(app: Celery, sample: Sample, watch: Watch) -> None:
 def propose(
     node: WorkerNode, measured: list[tuple[Durations, NodeUse, HostResources]], profile: Profile
 ) -> Proposal:
-    """Say what ``node`` should have, from its tasks and its use on each of its hosts."""
-    count = sum(one.count for one, _, _ in measured)
-    total = sum(one.total for one, _, _ in measured)
+    """Recommend settings for ``node`` from its task run times and resource usage on each of its hosts."""
+    count = sum(durations.count for durations, _, _ in measured)
+    total = sum(durations.total for durations, _, _ in measured)
     mean = total / count
     share = min(sum(use.cores * host.seconds for _, use, host in measured) / max(total, 0.001), 1.0)
     slots = min(use.slots for _, use, _ in measured)
     if isinstance(node.concurrency, Sizes):
-        better, why = slots, "it sizes itself"
+        better, why = slots, "it sets its own concurrency"
     elif node.pool == "prefork":
         better, why = _processes(node, share, measured)
     elif node.pool == "solo":
-        better, why = 1, "the pool solo runs one task"
+        better, why = 1, "the solo pool runs one task at a time"
     else:
         better, why = _slots(measured)
     return Proposal(
@@ -240,7 +236,7 @@ def propose(
         node.pool,
         count,
         round(mean, 4),
-        round(max(one.longest for one, _, _ in measured), 3),
+        round(max(durations.longest for durations, _, _ in measured), 3),
         round(share, 2),
         slots,
         better,
@@ -251,58 +247,57 @@ def propose(
 
 
 def ahead(mean: float) -> int:
-    """Return how many messages a slot should have, its running one included, of ``mean`` seconds each."""
-    return min(max(math.ceil(AHEAD / max(mean, 0.0001)), 1), MOST_AHEAD)
+    """Return the prefetch multiplier for tasks with a mean run time of ``mean`` seconds."""
+    return min(max(math.ceil(_PREFETCH_SECONDS / max(mean, 0.0001)), 1), _MAX_PREFETCH)
 
 
 def _processes(
     node: WorkerNode, share: float, measured: list[tuple[Durations, NodeUse, HostResources]]
 ) -> tuple[int, str]:
-    """Return how many processes keep the node's cores busy, on the host that has the fewest for it."""
+    """Return the process count that keeps the cores busy on the node's smallest host, and the reason."""
     per_core = min(1 / max(share, 1 / MOST_PER_CORE), MOST_PER_CORE)
     found = []
     for _, use, host in measured:
         others = sum(other.cores for other in host.nodes if other.name != use.name)
         cores = min(max(host.cores - round(others), 1), node.most_cores or host.cores)
-        # Tasks that wait for a core look as if they waited for something else.
+        # On a saturated host, tasks that wait for a core are indistinguishable from I/O-bound tasks.
         full = use.cores >= FULL * cores or host.busy >= FULL * host.host_cores
         memory = use.memory / max(use.processes, 1)
-        room = use.slots + int(host.memory_available * MEMORY_SHARE / max(memory, 1))
+        memory_limit = use.slots + int(host.memory_available * MEMORY_SHARE / max(memory, 1))
         wanted = max(use.slots, cores) if full else max(round(cores * per_core), 1)
-        found.append((min(wanted, room), cores, wanted > room, memory, full))
-    better, cores, tight, memory, full = min(found)
+        found.append((min(wanted, memory_limit), cores, wanted > memory_limit, memory, full))
+    better, cores, memory_bound, memory, full = min(found)
     why = f"a task uses {share:.0%} of a core while it runs; {cores} cores"
-    if tight:
-        why += f"; memory for no more, at {memory:.0f} MiB a process"
+    if memory_bound:
+        why += f"; limited by memory, at {memory:.0f} MiB per process"
     elif full:
         why += ", all busy: more processes than cores would not help"
-    elif share < WAITS:
-        why += "; it mostly waits, which gevent or threads do for less memory"
+    elif share < _IO_BOUND_SHARE:
+        why += "; tasks mostly wait, so the gevent or threads pool would use less memory"
     return better, why
 
 
 def _slots(measured: list[tuple[Durations, NodeUse, HostResources]]) -> tuple[int, str]:
-    """Return how many tasks a node of threads or greenlets should run: more when it is full and not busy."""
+    """Return the concurrency for a thread or greenlet pool, and the reason. Double it if only slots lack."""
     slots = min(use.slots for _, use, _ in measured)
-    busiest = max(one.total / host.seconds / use.slots for one, use, host in measured)
+    busiest = max(durations.total / host.seconds / use.slots for durations, use, host in measured)
     cores = max(use.cores for _, use, _ in measured)
     if cores >= FULL:
-        return (
-            slots,
-            f"its one process keeps {cores:.1f} cores busy: more slots would not help, another node would",
-        )
+        return slots, f"its single process uses {cores:.1f} cores: add another node rather than more slots"
     if busiest >= FULL:
-        return slots * 2, f"{busiest:.0%} of its slots were in use, and {cores:.1f} cores"
+        return slots * 2, f"{busiest:.0%} of its slots were in use, using {cores:.1f} cores"
     return slots, f"{busiest:.0%} of its slots were in use"
 
 
 def effects(cluster: Cluster, proposals: list[Proposal]) -> Iterator[str]:
-    """Yield, in words, what bringing ``proposals`` to ``cluster`` replaces and restarts."""
-    for one in proposals:
-        resized = one.pool in scale.RESIZED_POOLS
-        if one.prefetch != one.better_prefetch or (one.concurrency != one.better_concurrency and not resized):
-            yield f"{one.node} is replaced on its hosts; running tasks end on the old one"
-    prefetch = {one.node: one.better_prefetch for one in proposals}
+    """Yield a description of each side effect of applying ``proposals``."""
+    for proposal in proposals:
+        resized = proposal.pool in scale.RESIZED_POOLS
+        if proposal.prefetch != proposal.better_prefetch or (
+            proposal.concurrency != proposal.better_concurrency and not resized
+        ):
+            yield f"{proposal.node} will be replaced on its hosts; running tasks finish on the old node"
+    prefetch = {proposal.node: proposal.better_prefetch for proposal in proposals}
     nodes = tuple(
         node.model_copy(update={"prefetch_multiplier": prefetch.get(node.name, node.prefetch_multiplier)})
         for node in cluster.worker_nodes
@@ -312,18 +307,18 @@ def effects(cluster: Cluster, proposals: list[Proposal]) -> Iterator[str]:
     if before != after:
         longest = max(nodes, key=lambda node: node.longest_hold)
         yield (
-            f"a message may then be with a stuck worker node for {after} s (consumer_timeout), not"
-            f" {before} s. Node {longest.name} decides it, with"
+            f"a stuck worker node could then hold a message for {after} s (consumer_timeout) instead of"
+            f" {before} s. Node {longest.name} determines this value, with"
             f" {longest.prefetch_multiplier} x {longest.time_limit} s for each of its queues: lower its"
             " time_limit first if its tasks are short"
         )
 
 
 def apply(cluster: Cluster, tuning: Tuning) -> None:
-    """Write what was proposed into the inventory; the next `cluster up` brings it to the hosts.
+    """Write the recommendations to the inventory. The next `cluster up` deploys them.
 
     Raises:
-        InventoryError: a place could not be found, or what came of it is not right; that file is as it was.
+        InventoryError: a setting was not found or the edit would be invalid; that file is unchanged.
     """
     with cluster_lock(cluster):
         for proposal in tuning.proposals:
@@ -336,41 +331,41 @@ def apply(cluster: Cluster, tuning: Tuning) -> None:
 
 
 def show(cluster: Cluster, tuning: Tuning, console: Console) -> None:
-    """Print what was measured and what is proposed."""
-    numbers = ("tasks", "tasks/s", "mean", "longest", "CPU of it", "concurrency", "prefetch")
+    """Print the measurements and recommendations."""
+    numbers = ("tasks", "tasks/s", "mean", "longest", "CPU share", "concurrency", "prefetch")
     table = new_table(
         f"Cluster {cluster.name}, {tuning.seconds:g} s", "node", "pool", *numbers, right=numbers
     )
-    for one in tuning.proposals:
+    for proposal in tuning.proposals:
         table.add_row(
-            one.node,
-            one.pool,
-            str(one.tasks),
-            f"{one.tasks / tuning.seconds:.1f}",
-            _time(one.mean),
-            _time(one.longest),
-            f"{one.share:.0%}",
-            _change(one.concurrency, one.better_concurrency),
-            _change(one.prefetch, one.better_prefetch),
+            proposal.node,
+            proposal.pool,
+            str(proposal.tasks),
+            f"{proposal.tasks / tuning.seconds:.1f}",
+            _time(proposal.mean),
+            _time(proposal.longest),
+            f"{proposal.share:.0%}",
+            _change(proposal.concurrency, proposal.better_concurrency),
+            _change(proposal.prefetch, proposal.better_prefetch),
         )
     if tuning.proposals:
         console.print(table)
-    for one in tuning.proposals:
-        console.print(f"[bold]{one.node}[/]: {one.why}", highlight=False, soft_wrap=True)
+    for proposal in tuning.proposals:
+        console.print(f"[bold]{proposal.node}[/]: {proposal.why}", highlight=False, soft_wrap=True)
     for node in cluster.worker_nodes:
         if node.name in tuning.unknown:
-            why = _too_little(node, tuning)
+            why = _why_unmeasured(node, tuning)
             console.print(f"[yellow]{node.name}[/]: {why}", highlight=False, soft_wrap=True)
     for effect in tuning.effects:
         console.print(f"[yellow]note[/]      {effect}", highlight=False, soft_wrap=True)
 
 
-def _too_little(node: WorkerNode, tuning: Tuning) -> str:
+def _why_unmeasured(node: WorkerNode, tuning: Tuning) -> str:
     if not node.task_events:
-        return "it has `task_events: false`: nothing can be measured"
+        return "cannot be measured because it has `task_events: false`"
     return (
-        f"{tuning.unknown[node.name]} tasks in {tuning.seconds:g} s say too little; look while there is work"
-        " (SECONDS=), or send some (TASK= ARGS= N=)"
+        f"{tuning.unknown[node.name]} tasks in {tuning.seconds:g} s are too few to judge; measure under load"
+        " or for longer (SECONDS=), or send sample tasks (TASK= ARGS= N=)"
     )
 
 

@@ -1,4 +1,4 @@
-"""Brings a cluster up, or to what its inventory says now, and proves that it works."""
+"""Deploy or update a cluster, then run a health check."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.markup import escape
 
-from clusterkit.ops.build import bundle as bundles
+from clusterkit.ops.build import bundle
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, urls
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Deployed:
-    """What an ``up`` did: changes made, seconds taken and by what, the release and nodes that run, probes."""
+    """The result of `up`: changes, timings, the running release and nodes, and the health check."""
 
     changes: int
     seconds: float
@@ -46,7 +46,7 @@ class Deployed:
     ran: tuple[TaskRun, ...]
 
     def to_json(self, cluster: Cluster) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the result as a JSON-serializable dict."""
         return {
             "cluster": cluster.name,
             "changes": self.changes,
@@ -62,29 +62,28 @@ class Deployed:
 def up(  # noqa: PLR0913 - the options of the command
     cluster: Cluster,
     console: Console,
-    bundle: Path | None = None,
+    bundle_path: Path | None = None,
     *,
     keep_release: bool = False,
     full: bool = False,
     allow_missing: bool = False,
 ) -> Deployed:
-    """Make the hosts what the inventory says, and prove it with a probe per queue and worker node.
+    """Deploy or update the cluster, then send a probe task through each queue of each worker node.
 
-    ``bundle`` is an archive of the distribution's packages for hosts that reach no registry. With
-    ``keep_release`` the release that all hosts got last is deployed, whatever the app's source holds by now.
-    When nothing changed since the last run only the probes are left; with ``full`` all is done anyway.
-    With ``allow_missing`` the release may lack task names that the running one has.
+    ``bundle_path`` is an archive of Debian packages for offline hosts. ``keep_release`` deploys the current
+    release even if the app's source has changed. If nothing changed since the last run, only the probes run,
+    unless ``full`` is set. ``allow_missing`` lets the release remove tasks.
 
     Raises:
-        PreflightError: a host is not fit; nothing was changed.
-        ReleaseError: the app could not be built or imported, or lacks task names, and no service was touched;
-            or a hook failed.
+        PreflightError: a host failed a check; nothing was changed.
+        ReleaseError: a hook failed, or (before any service was changed) the app could not be built or
+            imported, or lacks tasks.
         DeployError: a step failed.
-        ClusterUnhealthyError: a worker node did not answer its probes.
+        ClusterUnhealthyError: a worker node did not respond to its probes.
     """
-    if bundle:
-        bundles.read(bundle)
-        cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # hosts take all from the bundle
+    if bundle_path:
+        bundle.read(bundle_path)
+        cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # the bundle provides RabbitMQ too
     environment = app_environment.load(cluster)
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, BUILD, *playbook.phases(cluster, "up"), session.PROBE]
@@ -101,23 +100,23 @@ def up(  # noqa: PLR0913 - the options of the command
                 f"[yellow]warning[/] {escape(pinned.why_pinned())}", highlight=False, soft_wrap=True
             )
         kept = record.current if keep_release else pinned
-        same = None
-        if not (full or bundle):
-            same = baseline.unchanged(cluster, environment, record, kept.id if kept else "", progress)
-        if same:
-            add_to_audit(release=same.release)
+        unchanged = None
+        if not (full or bundle_path):
+            unchanged = baseline.unchanged(cluster, environment, record, kept.id if kept else "", progress)
+        if unchanged:
+            add_to_audit(release=unchanged.release)
             probes = _prove(cluster, progress)
-            return Deployed(0, progress.seconds, same.release, same.nodes, probes, (), ())
+            return Deployed(0, progress.seconds, unchanged.release, unchanged.nodes, probes, (), ())
         deploy = later.enter_context(playbook.preloaded(cluster, "up", progress))
         ready = prepare.prepare(cluster, environment, progress, kept.id if kept else "")
-        if bundle:
-            ready.variables["cluster_bundle"] = str(bundle.resolve())
-        went_by = baseline.order(cluster, ready.variables)
+        if bundle_path:
+            ready.variables["cluster_bundle"] = str(bundle_path.resolve())
+        digest = baseline.order(cluster, ready.variables)
         baseline.forget(cluster)
         ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
         old_tasks = kept.tasks if kept else record.tasks()
         with (
-            _gate(cluster, ready, {} if allow_missing else old_tasks),
+            _requiring_tasks(cluster, ready, {} if allow_missing else old_tasks),
             _hooks(cluster, ready, record, progress) if not kept else contextlib.nullcontext(),
         ):
             with _early_broker(cluster, ready, progress):
@@ -134,7 +133,7 @@ def up(  # noqa: PLR0913 - the options of the command
             record.update_tasks(tasks)
             probes = _prove(cluster, progress)
         nodes = status.nodes(cluster, session.operator_app(cluster))
-        baseline.keep(cluster, went_by, ready.hosts, outcome, nodes)
+        baseline.keep(cluster, digest, ready.hosts, outcome, nodes)
         return Deployed(
             progress.changes,
             progress.seconds,
@@ -152,15 +151,15 @@ def _prove(cluster: Cluster, progress: Progress) -> Probes:
 
 @contextlib.contextmanager
 def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iterator[None]:
-    """Boot a new private cluster's broker while the release is installed; remove it if that fails."""
+    """Start a new local cluster's broker while the release is installed, and remove it if that fails."""
     early = cluster.service_backend == "supervisor" and not servers.has_data(cluster)
     ready.variables["cluster_early_broker"] = early
     try:
         yield
     except (ReleaseError, DeployError):
-        # The result store follows the release. Until then no queue exists, so the broker holds no message.
+        # The result store is set up after the release. Until then there are no queues, so no messages.
         if early and (cluster.home / "rabbitmq").exists() and not (cluster.home / "valkey").exists():
-            progress.tell("removing the new cluster's empty broker again")
+            progress.tell("removing the new cluster's empty broker")
             with contextlib.suppress(DeployError):  # the first error is the one to report
                 playbook.run(cluster, "destroy", session.base_variables(cluster))
                 shutil.rmtree(cluster.home / "rabbitmq", ignore_errors=True)
@@ -168,7 +167,7 @@ def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iter
 
 
 @contextlib.contextmanager
-def _gate(cluster: Cluster, ready: Prepared, old_tasks: dict[str, str | None]) -> Iterator[None]:
+def _requiring_tasks(cluster: Cluster, ready: Prepared, old_tasks: dict[str, str | None]) -> Iterator[None]:
     """Make the playbooks refuse a release that lacks one of ``old_tasks``, before any service changes."""
     ready.variables["cluster_required_tasks"] = rollout.required_tasks(old_tasks)
     try:
@@ -180,10 +179,10 @@ def _gate(cluster: Cluster, ready: Prepared, old_tasks: dict[str, str | None]) -
 
 @contextlib.contextmanager
 def _hooks(cluster: Cluster, ready: Prepared, record: Record, progress: Progress) -> Iterator[None]:
-    """Run the hooks around what is done within."""
+    """Run the release's hooks before and after the block."""
     hooks = prepare.hooks(cluster, ready, record, "up", progress)
     if hooks.due and cluster.hooks.before_release:
-        # On all hosts first: an app that one of them cannot import must not migrate anything.
+        # Install on all hosts first: migrations must not run if any host cannot import the app.
         playbook.run(cluster, "send", {**ready.variables, "cluster_release_sent": True}, progress)
     with hooks.around():
         yield

@@ -1,1 +1,1 @@
-"""Messages taken out of queues and put back."""
+"""Commands that read, move and republish queued messages."""

@@ -1,6 +1,6 @@
-"""The dead letters of a cluster: look at them, replay them, drop them; nothing is lost on the way.
+"""List, replay and drop dead-lettered messages without losing any.
 
-Looking holds all of them for its time, so that they go back in the order they had.
+A reader holds all messages unacknowledged until it finishes, so that requeueing preserves their order.
 """
 
 from __future__ import annotations
@@ -43,125 +43,120 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Letters whose workers' notes are asked for at once.
+#: The number of rejection records to fetch per request.
 _BATCH: Final = 200
-#: Letters written to a file before they are taken out of the queue.
+#: The number of messages to write to a file before acknowledging them.
 _SYNC_EVERY: Final = 500
-#: Seconds the result store may take to answer; without it letters have no worker's reason.
-_STORE_TIMEOUT: Final = 2.0
-#: A person sees how far it is at every so many letters.
-_TELL_EVERY: Final = 100
+_STORE_TIMEOUT: Final = 2.0  # seconds
+_REPORT_EVERY: Final = 100
 
 Report = Callable[[str], None]
 
 
 @dataclass
 class Survey:
-    """What one look through all dead letters found; of the letters themselves only names are kept."""
+    """The counts from one pass through the dead-letter queue."""
 
     total: int
-    """Dead letters there are."""
     meant: int = 0
-    """Those that fit the selection."""
+    """The number of messages that match the selection."""
     names: frozenset[str] = frozenset()
-    """The names that the selection's beginnings of names mean."""
+    """The full names that the selection's prefixes resolve to."""
     held_back: Counter[str] = field(default_factory=Counter)
-    """Why some of those meant are not replayed: reason -> letters."""
+    """Reason -> number of matching messages that a replay would skip."""
 
 
 def letters(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tuple[int, Letter]]:
-    """Yield (how many dead letters there are, a letter) for each that is meant, with its worker's reason.
+    """Yield (queue length, dead letter) for each match, oldest first, with the worker's rejection record.
 
-    Whoever stops early has seen the oldest. ``warn`` is told when the workers' reasons cannot be had.
+    ``warn`` is called if the rejection records are unavailable.
 
     Raises:
-        BadInputError: somebody else is reading them.
+        BadInputError: another command is reading the dead-letter queue.
     """
     with connected(cluster) as connection:
         wait_for_others(connection, DEAD_LETTERS)
         with Reader(connection, DEAD_LETTERS) as reader:
-            meant = filter(selection.fits, map(Letter.of, reader.messages(reader.ready)))
-            for letter in _with_reasons(cluster, meant, warn):
-                yield reader.ready, letter
+            matching = filter(selection.fits, map(Letter.of, reader.messages(reader.ready)))
+            for dead in _with_reasons(cluster, matching, warn):
+                yield reader.ready, dead
 
 
 def _with_reasons(cluster: Cluster, found: Iterator[Letter], warn: Report) -> Iterator[Letter]:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
-    answers = True
+    available = True
     try:
         while batch := list(islice(found, _BATCH)):
-            notes: dict[str, rejections.Rejection] = {}
-            if answers:
+            records: dict[str, rejections.Rejection] = {}
+            if available:
                 try:
-                    notes = rejections.read(store, (letter.fingerprint for letter in batch))
+                    records = rejections.read(store, (dead.fingerprint for dead in batch))
                 except redis.exceptions.RedisError as error:
-                    answers = False
-                    warn(
-                        f"the result store does not answer, so the workers' own reasons are missing: {error}"
-                    )
-            yield from (replace(letter, worker=notes.get(letter.fingerprint)) for letter in batch)
+                    available = False
+                    warn(f"cannot show rejection details because the result store is not responding: {error}")
+            yield from (replace(dead, worker=records.get(dead.fingerprint)) for dead in batch)
     finally:
         store.close()
 
 
 @dataclass(frozen=True)
 class Destination:
-    """Where a replay puts letters: into the queue ``to``, or ("") each into the one it came from.
+    """The target of a replay: the queue ``to``, or each message's original queue if ``to`` is empty.
 
-    ``force``: also those that no worker could run.
+    ``force`` also replays messages that no worker could run.
     """
 
     tasks: Collection[str]
-    """Those of the deployed release."""
+    """The task names in the deployed release."""
     queues: Collection[str]
-    """Those of the inventory, which worker nodes read."""
+    """The queues in the inventory."""
     to: str = ""
     force: bool = False
 
-    def queue(self, letter: Letter) -> str:
-        """Return the queue for ``letter``."""
-        return self.to or letter.queue
+    def queue(self, dead: Letter) -> str:
+        """Return the queue to replay ``dead`` to."""
+        return self.to or dead.queue
 
-    def holds_back(self, letter: Letter) -> str:
-        """Return why ``letter`` is not replayed, or nothing."""
-        if not self.queue(letter):
-            return "does not say which queue it comes from: --to QUEUE"
-        # Where a letter died is what its sender may have written; --to is what a person did.
-        if not self.to and letter.queue not in self.queues:
-            return f"queue {letter.queue} is not in the inventory: --to QUEUE"
+    def skip_reason(self, dead: Letter) -> str:
+        """Return the reason to skip ``dead``, or an empty string if it can be replayed."""
+        if not self.queue(dead):
+            return "the original queue is unknown; pass --to QUEUE"
+        # The sender can forge the original queue, whereas --to comes from the operator.
+        if not self.to and dead.queue not in self.queues:
+            return f"queue {dead.queue} is not in the inventory; pass --to QUEUE"
         if self.force:
             return ""
-        if not letter.task:
-            return "names no task: a worker would reject it again"
-        if letter.task not in self.tasks and not letter.task.startswith("celery."):
-            return f"the deployed release has no task {letter.task!r}"
-        return "its `expires` has passed: a worker would discard it" if letter.has_expired else ""
+        if not dead.task:
+            return "the message has no task name, so a worker would reject it again"
+        if dead.task not in self.tasks and not dead.task.startswith("celery."):
+            return f"the deployed release has no task {dead.task!r}"
+        return "the task has expired, so a worker would discard it" if dead.has_expired else ""
 
 
 def survey(
     cluster: Cluster, selection: Selection, report: Report, destination: Destination | None = None
 ) -> Survey:
-    """Look through all dead letters for those that are meant, and that ``destination`` holds back.
+    """Count the dead letters that match ``selection``, and those that a replay to ``destination`` skips.
 
     Raises:
-        BadInputError: a name means no letter, or several; or somebody else is reading them.
-        ClusterUnreachableError: the broker does not answer, or stopped sending.
+        BadInputError: a name is unknown or ambiguous, or another command is reading the queue.
+        ClusterUnreachableError: the broker is unreachable or stopped delivering.
     """
     with connected(cluster) as connection:
         wait_for_others(connection, DEAD_LETTERS)
         with Reader(connection, DEAD_LETTERS) as reader:
             found = Survey(reader.ready)
             names: set[str] = set()
-            for number, letter in enumerate(map(Letter.of, reader.messages(reader.ready)), 1):
-                if number % _TELL_EVERY == 0:
-                    report(f"{number} of {reader.ready} looked at")
-                if not selection.fits(letter):
+            for number, dead in enumerate(map(Letter.of, reader.messages(reader.ready)), 1):
+                if number % _REPORT_EVERY == 0:
+                    report(f"{number} of {reader.ready} checked")
+                if not selection.fits(dead):
                     continue
                 if selection.names:
-                    names.add(letter.name)
+                    names.add(dead.name)
                 found.meant += 1
-                if destination and (reason := destination.holds_back(letter)):
+                if destination and (reason := destination.skip_reason(dead)):
                     found.held_back[reason] += 1
     selection.check(names)
     found.names = selection.exact(names)
@@ -170,42 +165,40 @@ def survey(
 
 @dataclass
 class Replayed:
-    """What a replay did: letters put into each queue, and those left where they are."""
+    """The result of a replay: messages replayed per queue, and messages skipped (``left``) per reason."""
 
     queues: Counter[str] = field(default_factory=Counter)
     left: Counter[str] = field(default_factory=Counter)
 
     @property
     def number(self) -> int:
-        """How many letters are queued again."""
+        """The total number of replayed messages."""
         return self.queues.total()
 
 
 def replay(
     cluster: Cluster, selection: Selection, *, to: str = "", force: bool = False, report: Report
 ) -> Replayed:
-    """Put the letters that are meant back into the queues they came from, or into ``to``.
+    """Republish the matching dead letters to their original queues, or to ``to``.
 
-    A letter is removed when the broker has confirmed the message, so it is never in neither place; ended by
-    force in between, one is in both. What no worker could run is left, unless ``force``: then an unknown
-    task is queued as it is, and an expired one without its ``expires``. What says no queue of the inventory
-    is left unless there is ``to``.
+    A message is acknowledged after the broker confirms its copy, so a kill can duplicate one but not lose it.
+    Unknown and expired tasks are skipped unless ``force`` is set, which also clears a past ``expires``.
+    Messages from queues outside the inventory are skipped unless ``to`` is set.
 
     Raises:
-        UnknownTaskError: there are letters that are meant, and all of them were left.
-        ClusterUnreachableError, PublishTimeoutError, BadInputError: the broker went away, a queue is full or
-            not there, publishers are held back, or somebody else is reading; the letters not yet replayed
-            stay.
-        InterruptedByUserError: likewise.
+        UnknownTaskError: all matching messages were skipped.
+        ClusterUnreachableError, PublishTimeoutError, BadInputError, InterruptedByUserError: the connection
+            was lost, a queue is full or missing, publishers are blocked, another command is reading, or
+            Ctrl-C was pressed. The remaining messages stay in the dead-letter queue.
     """
     tasks = ClusterFile.load(cluster.state_dir / "operator.json").tasks
     destination = Destination(tasks, cluster.queues, to, force)
     found = survey(cluster, selection, report, destination)
     if found.meant and found.meant == found.held_back.total():
-        raise _all_left(found.held_back)
-    done = Replayed()
+        raise _all_skipped(found.held_back)
+    replayed = Replayed()
     with (
-        _Callers(cluster, report) as callers,
+        _Results(cluster, report) as results,
         connected(cluster) as connection,
         connected(cluster) as publishing,
     ):
@@ -214,40 +207,40 @@ def replay(
             check_queue(publishing, to)
         wait_for_others(connection, DEAD_LETTERS)
         with Reader(connection, DEAD_LETTERS) as reader, interruptible() as interrupted:
-            for letter in map(Letter.of, reader.messages(reader.ready)):
+            for dead in map(Letter.of, reader.messages(reader.ready)):
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"{done.number} of {found.meant} dead letters are replayed, the others stay",
-                        next_step="the same command goes on",
+                        f"replayed {replayed.number} of {found.meant} dead letters; the rest were kept",
+                        next_step="run the same command to resume",
                     )
-                if not _meant(letter, selection, found):
+                if not _is_selected(dead, selection, found):
                     continue
-                if reason := destination.holds_back(letter):
-                    done.left[reason] += 1
+                if reason := destination.skip_reason(dead):
+                    replayed.left[reason] += 1
                     continue
-                queue = destination.queue(letter)
-                before = callers.result(letter)
-                publisher.publish(_as_it_was(letter), queue)
-                reader.remove(letter.message)
-                callers.wait_again(letter, before)
-                done.queues[queue] += 1
-                report(f"{done.number} of {found.meant} replayed")
-    if done.left and not done.queues:
-        raise _all_left(done.left)
-    return done
+                queue = destination.queue(dead)
+                before = results.result(dead)
+                publisher.publish(_for_replay(dead), queue)
+                reader.remove(dead.message)
+                results.reset(dead, before)
+                replayed.queues[queue] += 1
+                report(f"{replayed.number} of {found.meant} replayed")
+    if replayed.left and not replayed.queues:
+        raise _all_skipped(replayed.left)
+    return replayed
 
 
-class _Callers:
-    """Those who wait for tasks that are replayed: they were told that it failed, and wait again.
+class _Results:
+    """Clears the failure results of replayed tasks, so that callers can wait for the new results.
 
-    Without the result store a replay goes on, and a result stays as it is until the task has ended again.
+    If the result store is unreachable, the replay continues and each failure stays until its task finishes.
     """
 
     def __init__(self, cluster: Cluster, report: Report) -> None:
         file = ClusterFile.load(cluster.state_dir / "operator.json")
         self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
         self._report = report
-        self._answers = True
+        self._available = True
 
     def __enter__(self) -> Self:
         return self
@@ -255,65 +248,67 @@ class _Callers:
     def __exit__(self, *_: object) -> None:
         self._store.close()
 
-    def result(self, letter: Letter) -> bytes | None:
-        """Return the result that the letter's task has now."""
-        return self._ask(lambda: settled.result(self._store, letter.id)) if letter.id else None
+    def result(self, dead: Letter) -> bytes | None:
+        """Return the stored result of the dead-lettered task, if any."""
+        return self._call(lambda: settled.result(self._store, dead.id)) if dead.id else None
 
-    def wait_again(self, letter: Letter, before: bytes | None) -> None:
-        """Have the task of ``letter``, and what was to follow it, be without a result; it is queued again."""
+    def reset(self, dead: Letter, before: bytes | None) -> None:
+        """Clear the stored failure of a replayed task and of the tasks chained after it."""
 
         def forget() -> None:
-            death = settled.Death(letter.id, identity(letter.id, letter.message.headers), letter.times)
+            death = settled.Death(dead.id, identity(dead.id, dead.message.headers), dead.times)
             settled.replayed(self._store, death, before)
-            for follower in letter.followers:
+            for follower in dead.followers:
                 settled.replayed(self._store, settled.Death(follower, follower, 0))
 
-        if letter.id:
-            self._ask(forget)
+        if dead.id:
+            self._call(forget)
 
-    def _ask(self, do: Callable[[], Any]) -> Any:
-        if not self._answers:
+    def _call(self, request: Callable[[], Any]) -> Any:
+        if not self._available:
             return None
         try:
-            return do()
+            return request()
         except redis.exceptions.RedisError as error:
-            self._answers = False
-            self._report(f"the result store does not answer, so results stay until the tasks end: {error}")
+            self._available = False
+            self._report(
+                f"the result store is not responding, so old failures stay until tasks finish: {error}"
+            )
             return None
 
 
-def _all_left(reasons: Counter[str]) -> UnknownTaskError:
-    told = "; ".join(f"{count} x {reason}" for reason, count in reasons.most_common())
+def _all_skipped(reasons: Counter[str]) -> UnknownTaskError:
+    summary = "; ".join(f"{count} x {reason}" for reason, count in reasons.most_common())
     return UnknownTaskError(
-        f"{reasons.total()} dead letters not replayed: {told}",
-        next_step="a release that has the task, or --to QUEUE; --force queues what has no such task or has"
-        " expired all the same, without `expires`",
+        f"{reasons.total()} dead letters not replayed: {summary}",
+        next_step="deploy a release that has the task, or pass --to QUEUE; --force replays unknown and"
+        " expired tasks anyway, and clears `expires`",
     )
 
 
-def _meant(letter: Letter, selection: Selection, found: Survey) -> bool:
-    return selection.fits(letter) and (not selection.names or letter.name in found.names)
+def _is_selected(dead: Letter, selection: Selection, found: Survey) -> bool:
+    return selection.fits(dead) and (not selection.names or dead.name in found.names)
 
 
-def _as_it_was(letter: Letter) -> Message:
-    message = letter.message.without_deaths()
-    marks: dict[str, Any] = {DEATHS: letter.times}
-    if letter.has_expired:
-        marks["expires"] = None
+def _for_replay(dead: Letter) -> Message:
+    message = dead.message.without_deaths()
+    headers: dict[str, Any] = {DEATHS: dead.times}
+    if dead.has_expired:
+        headers["expires"] = None
     if SENT in message.headers:
-        marks[SENT] = time.time()
-    return replace(message, headers=message.headers | marks)
+        headers[SENT] = time.time()
+    return replace(message, headers=message.headers | headers)
 
 
 def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, report: Report) -> int:
-    """Write the letters that are meant to the file ``path``, then take them out; return how many.
+    """Save the matching dead letters to ``path``, remove them from the queue, and return their number.
 
-    ``found`` is from a survey by the same selection. They can be had back with `clusterkit queue load`.
+    ``found`` must be a survey with the same selection. `clusterkit queue load` restores the file.
 
     Raises:
-        BadInputError: the file is there already, or cannot be written; or somebody else is reading them.
-        ClusterUnreachableError: the broker went away; the file has what was dropped, and breaks off.
-        InterruptedByUserError: the file is complete for what was dropped; the others stay.
+        BadInputError: the file exists or cannot be written, or another command is reading the queue.
+        ClusterUnreachableError: the connection was lost; the file has the dropped messages but no trailer.
+        InterruptedByUserError: the file is valid and has the dropped messages; the rest stay in the queue.
     """
     dropped = 0
     written: list[Message] = []
@@ -325,30 +320,30 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
                 Reader(connection, DEAD_LETTERS) as reader,
                 interruptible() as interrupted,
             ):
-                for letter in map(Letter.of, reader.messages(reader.ready)):
+                for dead in map(Letter.of, reader.messages(reader.ready)):
                     if interrupted():
                         break
-                    if _meant(letter, selection, found):
-                        file.add(letter.message)
-                        written.append(letter.message)
+                    if _is_selected(dead, selection, found):
+                        file.add(dead.message)
+                        written.append(dead.message)
                         dropped += 1
                     if len(written) >= _SYNC_EVERY:
                         _remove(reader, file, written)
                         report(f"{dropped} of {found.meant} dropped")
                     if dropped == found.meant:
-                        break  # what died since was not asked about
+                        break  # the operator did not confirm dropping messages that arrived after the survey
                 _remove(reader, file, written)
     except (BadInputError, ClusterUnreachableError) as error:
         if not dropped:
             raise
         raise type(error)(
-            f"{error}; {path} has up to {dropped} letters, the last of which may be dead letters still",
+            f"{error}; {path} has up to {dropped} messages, and the last ones may also still be in the queue",
             next_step=error.next_step,
         ) from error
     if interrupted() and dropped < found.meant:
         raise InterruptedByUserError(
-            f"{dropped} of {found.meant} dead letters are dropped, they are in {path}; the others stay",
-            next_step="the same command drops those, too; back with:"
+            f"dropped {dropped} of {found.meant} dead letters (saved in {path}); the rest were kept",
+            next_step="run the same command to drop the rest; to undo, run"
             f" {cluster.make('queue-load', FILE=path)}",
         )
     return dropped
@@ -362,13 +357,13 @@ def _remove(reader: Reader, file: Writer, written: list[Message]) -> None:
 
 
 def show(cluster: Cluster, name: str, warn: Report) -> list[Letter]:
-    """Return the letters called ``name``, or whose name begins so; several only if all have one name.
+    """Return the dead letters with the name that ``name`` equals or is a unique prefix of.
 
     Raises:
-        BadInputError: there is none, or several names begin so.
+        BadInputError: the name is unknown or ambiguous.
     """
     selection = Selection(names=(name,))
-    found = [letter for _, letter in letters(cluster, selection, warn)]
-    selection.check(letter.name for letter in found)
-    exact = selection.exact(letter.name for letter in found)
-    return [letter for letter in found if letter.name in exact]
+    found = [dead for _, dead in letters(cluster, selection, warn)]
+    selection.check(dead.name for dead in found)
+    exact = selection.exact(dead.name for dead in found)
+    return [dead for dead in found if dead.name in exact]

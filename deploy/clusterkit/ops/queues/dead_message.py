@@ -1,4 +1,4 @@
-"""What a dead letter says: which task it was, where it died, of what; and which of them are meant."""
+"""Parse dead-lettered messages, and select them by name, task, queue or reason."""
 
 from __future__ import annotations
 
@@ -17,17 +17,16 @@ if TYPE_CHECKING:
     from clusterkit.ops.queues.transport import Message
     from clusterkit.runtime._store.rejections import Rejection
 
-#: Characters of the fingerprint by which a letter without a task id goes.
-_SHORT: Final = 12
-#: What stands in the place of what is not shown.
+#: The length of the fingerprint prefix that names a message without a task id.
+_NAME_LENGTH: Final = 12
 HIDDEN: Final = "(hidden)"
-#: Headers that quote a task's arguments.
-_QUOTING: Final = ("argsrepr", "kwargsrepr")
+#: Headers that contain task arguments, and must be redacted.
+_ARGUMENT_HEADERS: Final = ("argsrepr", "kwargsrepr")
 _BODY_PARTS: Final = 3
 
 
 class Reason(StrEnum):
-    """Why the broker moved a message to the dead letters; the values are what the command takes."""
+    """The reason why the broker dead-lettered a message. The values are the command-line choices."""
 
     REJECTED = "rejected"
     DELIVERY_LIMIT = "delivery-limit"
@@ -37,18 +36,18 @@ class Reason(StrEnum):
 
     @property
     def words(self) -> str:
-        """What it says to a person."""
+        """The reason as shown to the operator."""
         return {
             Reason.REJECTED: "rejected by the worker",
             Reason.DELIVERY_LIMIT: "delivery limit reached",
             Reason.EXPIRED: "expired",
             Reason.FULL: "queue full",
-            Reason.UNKNOWN: "not known",
+            Reason.UNKNOWN: "unknown",
         }[self]
 
 
-#: RabbitMQ's words for them, in the header x-death.
-_OF_BROKER: Final = {
+#: RabbitMQ's names for the reasons, in the x-death header.
+_X_DEATH_REASONS: Final = {
     "rejected": Reason.REJECTED,
     "delivery_limit": Reason.DELIVERY_LIMIT,
     "expired": Reason.EXPIRED,
@@ -58,30 +57,29 @@ _OF_BROKER: Final = {
 
 @dataclass(frozen=True)
 class Letter:
-    """A dead letter; what it does not say is empty."""
+    """A parsed dead-lettered message. Fields that the message lacks are empty."""
 
     message: Message
     name: str
-    """By what it is called: the task's id, or a short hash of its content."""
+    """The task id, or else a short hash of the content."""
     fingerprint: str
     task: str
     id: str
     queue: str
-    """Where it died."""
+    """The queue that the message was dead-lettered from."""
     reason: Reason
     died: datetime | None
     times: int
-    """How often it died: this time, and before each replay."""
+    """The number of times that the message was dead-lettered, including before replays."""
     arguments: str
     expires: datetime | None
-    """When the task is not to be run any more."""
     worker: Rejection | None = None
-    """What the worker that rejected it said, if its note is still there."""
+    """The record of the worker that rejected the message, if the result store still has it."""
 
     @classmethod
     def of(cls, message: Message) -> Self:
-        """Read a message from the dead letters; one that makes no sense is a letter, too."""
-        # Every command imports this module, for its options. Who reads no letter need not wait for Celery.
+        """Parse a message from the dead-letter queue. Malformed messages are accepted."""
+        # Every command imports this module for its options, and importing Celery is slow.
         from kombu import Message as KombuMessage  # noqa: PLC0415
 
         from clusterkit.runtime._store import rejections  # noqa: PLC0415
@@ -101,16 +99,16 @@ class Letter:
         task_id = _text(headers.get("id", old.get("id")))
         return cls(
             message=message,
-            name=task_id if task_id and task_id.isprintable() else fingerprint[:_SHORT],
+            name=task_id if task_id and task_id.isprintable() else fingerprint[:_NAME_LENGTH],
             fingerprint=fingerprint,
             task=_text(headers.get("task", old.get("task"))),
             id=task_id,
             queue=_text(death.get("queue")),
-            reason=_OF_BROKER.get(_text(death.get("reason")), Reason.UNKNOWN),
-            died=_moment(death.get("time")),
+            reason=_X_DEATH_REASONS.get(_text(death.get("reason")), Reason.UNKNOWN),
+            died=_datetime(death.get("time")),
             times=x_death.times(headers),
             arguments=_arguments(payload, decoded.body),
-            expires=_moment(headers.get("expires", old.get("expires"))),
+            expires=_datetime(headers.get("expires", old.get("expires"))),
         )
 
     @property
@@ -120,23 +118,23 @@ class Letter:
 
     @property
     def followers(self) -> list[str]:
-        """The ids of the tasks that were to run after it, in a chain."""
+        """The ids of the tasks that follow this one in its chain."""
         payload = _payload(self.message.body)
         if isinstance(payload, list) and len(payload) == _BODY_PARTS and isinstance(payload[-1], dict):
             payload = payload[-1]
         return list(_followers(payload.get("chain"))) if isinstance(payload, dict) else []
 
     def why(self, *, redact: bool = False) -> str:
-        """Return why it died, in words."""
+        """Describe why the message was dead-lettered. ``redact`` omits the error's details."""
         if self.worker is None:
             return self.reason.words
-        # Only the kind of an error is sure to quote nothing of the message.
+        # Only the error type is guaranteed not to contain message data.
         detail = "" if redact or not self.worker.detail else f": {self.worker.detail}"
         return f"{self.reason.words} {self.worker.node}: {self.worker.kind}{detail}"
 
     def to_json(self, *, redact: bool, whole: bool = False) -> dict[str, Any]:
-        """Return it as JSON-safe values, ``whole`` with headers, properties and body."""
-        said: dict[str, Any] = {
+        """Return a JSON-serializable dict. ``whole`` adds the headers, properties and body."""
+        data: dict[str, Any] = {
             "name": self.name,
             "died": self.died.isoformat() if self.died else None,
             "queue": self.queue,
@@ -155,23 +153,23 @@ class Letter:
             "expires": self.expires.isoformat() if self.expires else None,
         }
         if whole:
-            said |= {
-                "properties": {key: _plain(value) for key, value in self.message.properties.items()},
+            data |= {
+                "properties": {key: _json_value(value) for key, value in self.message.properties.items()},
                 "headers": self.headers(redact=redact),
                 "body": HIDDEN if redact else readable(self.message.body),
             }
-        return said
+        return data
 
     def headers(self, *, redact: bool) -> dict[str, Any]:
-        """Return the message's headers as JSON-safe values."""
+        """Return the message headers as a JSON-serializable dict."""
         return {
-            str(key): HIDDEN if redact and key in _QUOTING else _plain(value)
+            str(key): HIDDEN if redact and key in _ARGUMENT_HEADERS else _json_value(value)
             for key, value in self.message.headers.items()
         }
 
 
 def _followers(chain: Any) -> Iterator[str]:
-    """Yield the ids of the tasks of a message's ``chain``, which fail with it; for a chord, its body's."""
+    """Yield the task ids in a message's ``chain``, including the bodies of chords."""
     for task in chain if isinstance(chain, list) else ():
         if isinstance(task, dict):
             task_id = (task.get("options") or {}).get("task_id")
@@ -203,7 +201,7 @@ def _call(args: Any, kwargs: Any) -> str:
 
 
 def readable(content: bytes | str) -> str:
-    """Return ``content`` as text for a terminal; what is none is escaped, as Python writes it."""
+    """Return ``content`` as printable text, using Python escapes for anything else."""
     try:
         text = content if isinstance(content, str) else content.decode()
     except UnicodeDecodeError:
@@ -212,10 +210,10 @@ def readable(content: bytes | str) -> str:
 
 
 def _text(value: Any) -> str:
-    return "" if value is None else value if isinstance(value, str) else str(_plain(value))
+    return "" if value is None else value if isinstance(value, str) else str(_json_value(value))
 
 
-def _moment(value: Any) -> datetime | None:
+def _datetime(value: Any) -> datetime | None:
     if isinstance(value, str):
         try:
             value = datetime.fromisoformat(value)
@@ -226,12 +224,12 @@ def _moment(value: Any) -> datetime | None:
     return value if value.tzinfo else value.replace(tzinfo=UTC)
 
 
-def _plain(value: Any) -> Any:
-    """Return an AMQP value as JSON has it."""
+def _json_value(value: Any) -> Any:
+    """Convert an AMQP value to a JSON-serializable value."""
     if isinstance(value, dict):
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): _json_value(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_plain(item) for item in value]
+        return [_json_value(item) for item in value]
     if isinstance(value, datetime):
         return value.isoformat()
     if isinstance(value, (bytes, memoryview)):
@@ -241,46 +239,44 @@ def _plain(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class Selection:
-    """Which letters are meant: all that fit everything given here; nothing given means all."""
+    """A filter for dead letters. A message must match all fields that are set."""
 
     names: tuple[str, ...] = ()
-    """Names, or beginnings of names."""
+    """Full names or name prefixes."""
     task: str = ""
     queue: str = ""
     reason: Reason | None = None
 
-    def fits(self, letter: Letter) -> bool:
-        """Return whether ``letter`` is meant."""
+    def fits(self, dead: Letter) -> bool:
+        """Return whether ``dead`` matches the filter."""
         return (
-            (not self.names or letter.name.startswith(self.names))
-            and self.task in ("", letter.task)
-            and self.queue in ("", letter.queue)
-            and self.reason in (None, letter.reason)
+            (not self.names or dead.name.startswith(self.names))
+            and self.task in ("", dead.task)
+            and self.queue in ("", dead.queue)
+            and self.reason in (None, dead.reason)
         )
 
     def check(self, found: Iterable[str]) -> None:
-        """Make sure that each of ``names`` means one name of those ``found``.
-
-        Raises:
-            BadInputError: one means none, or more than one.
-        """
+        """Raise `BadInputError` unless each of ``names`` identifies exactly one name in ``found``."""
         found = sorted(set(found))
         for name in self.names:
-            meant = [one for one in found if one.startswith(name)]
-            if not meant:
-                raise BadInputError(f"there is no dead letter {name!r}", next_step="make dlq-list lists them")
-            if len(meant) > 1 and name not in meant:
+            matches = [candidate for candidate in found if candidate.startswith(name)]
+            if not matches:
                 raise BadInputError(
-                    f"{name!r} is the beginning of {len(meant)} dead letters: {', '.join(meant[:5])}",
-                    next_step="write more of the name",
+                    f"there is no dead letter {name!r}", next_step="run make dlq-list to list them"
+                )
+            if len(matches) > 1 and name not in matches:
+                raise BadInputError(
+                    f"the prefix {name!r} matches {len(matches)} dead letters: {', '.join(matches[:5])}",
+                    next_step="use a longer prefix or the full name",
                 )
 
     def exact(self, found: Iterable[str]) -> frozenset[str]:
-        """Return, of the names ``found``, those that ``names`` mean; a whole name is never a beginning."""
+        """Return the names in ``found`` that ``names`` select. An exact match is not treated as a prefix."""
         found = set(found)
         return frozenset(
-            one
-            for one in found
+            candidate
+            for candidate in found
             for name in self.names
-            if one == name or (one.startswith(name) and name not in found)
+            if candidate == name or (candidate.startswith(name) and name not in found)
         )

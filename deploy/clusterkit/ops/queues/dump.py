@@ -1,4 +1,4 @@
-"""Drains a queue into a file, and a file into a queue; every message is in one of the two at any time."""
+"""Move a queue's messages to a file and back. Each message is always in at least one of the two."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.transport import Message
 
-#: Messages written to the disk before the broker is told that they are taken.
+#: The number of messages to sync to disk before acknowledging them.
 _BATCH: Final = 500
-#: Seconds without a message after which a queue that says it is empty is.
-_SILENCE: Final = 1.0
-#: Queues in which a message's place is what it says: elsewhere it would mean something else.
-_NOT_TO_DUMP: Final = re.compile(r"celery_delayed_.*|celeryev.*|.*pidbox")
+#: Seconds without a delivery before checking whether the queue is empty.
+_IDLE_TIMEOUT: Final = 1.0
+#: Celery's internal queues, whose messages are meaningless in any other queue.
+_INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_.*|celeryev.*|.*pidbox")
 
 Report = Callable[[str], None]
 
 
 def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
-    """Take all messages out of ``queue`` into the new file ``path``; return how many.
+    """Move all messages from ``queue`` to the new file ``path`` and return their number.
 
-    They are on the disk before the broker forgets them. Ended by force in between, those of the last 500
-    are in the file and in the queue. Workers that consume from the queue go on and take their share.
+    Messages are synced to disk before they are acknowledged, so a kill can leave up to 500 in both places.
+    Workers that consume from the queue keep doing so.
 
     Raises:
-        BadInputError: there is no such queue or it is Celery's own; there is such a file.
-        InterruptedByUserError: the file is complete for what was taken; the rest is in the queue.
+        BadInputError: the queue does not exist or is internal to Celery, or the file exists.
+        InterruptedByUserError: the file is valid and has the messages moved so far.
     """
-    if _NOT_TO_DUMP.fullmatch(queue):
+    if _INTERNAL_QUEUES.fullmatch(queue):
         raise BadInputError(
-            f"{queue!r} is Celery's own: its messages are on their way to another queue",
-            next_step=f"{cluster.make('cluster-status')} lists the queues",
+            f"cannot dump {queue!r}: it is an internal Celery queue whose messages are in transit",
+            next_step=f"run {cluster.make('cluster-status')} to list the queues",
         )
     with connected(cluster) as connection:
         check_queue(connection, queue)
-        # The file first: a message that is taken and returned has used up one of its deliveries.
+        # Create the file first: requeueing a message counts against its delivery limit.
         with (
             Writer(path, cluster.name, queue) as file,
             Reader(connection, queue, window=2 * _BATCH) as reader,
@@ -60,8 +60,8 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
             taken = _drain(reader, file, interrupted, report)
     if interrupted():
         raise InterruptedByUserError(
-            f"{taken} messages are in {path}, the others in queue {queue}",
-            next_step="the rest goes to another file",
+            f"saved {taken} messages in {path}; the rest are still in queue {queue}",
+            next_step="dump the rest to another file",
         )
     return taken
 
@@ -69,7 +69,7 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
 def _drain(reader: Reader, file: Writer, interrupted: Callable[[], bool], report: Report) -> int:
     taken, last = 0, None
     while not interrupted():
-        message = reader.next(_SILENCE)
+        message = reader.next(_IDLE_TIMEOUT)
         if message:
             file.add(message)
             taken, last = taken + 1, message
@@ -91,35 +91,34 @@ def _settle(reader: Reader, file: Writer, last: Message) -> None:
 
 @dataclass(frozen=True)
 class Loaded:
-    """What a load did: messages put into ``queue`` now, and by earlier runs of the same load."""
+    """The number of messages loaded into ``queue`` by this run (``now``) and by earlier runs (``before``)."""
 
     queue: str
     now: int
     before: int
     complete: bool
-    """Whether the file had its last line; without it, its last messages may be in their queue, too."""
+    """Whether the file has its trailer. If not, its last messages may also be in the original queue."""
 
 
 def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: bool = False) -> Loaded:
-    """Put the messages of the file ``path`` into ``queue`` ("": where they came from), each confirmed.
+    """Publish the messages in ``path``, with confirms, to ``queue`` (default: their original queue).
 
-    How far it came is kept beside the file, so that the same load, run again, goes on there. Not known to
-    it is the one message that was confirmed when it was ended by force, and after a power cut those of the
-    moment before: these are then sent twice.
+    Progress is saved next to the file, so a rerun resumes. A kill can duplicate one message, and a power
+    failure the messages published just before it.
 
     Raises:
-        BadInputError: the file is damaged, or breaks off and there is no ``force`` (nothing was sent); there
-            is no such queue; all of the file was loaded already, or another command is loading it.
-        PublishTimeoutError: the queue is full, or the broker holds publishers back.
-        InterruptedByUserError: the rest is still to be loaded.
+        BadInputError: the file is corrupt, is truncated and ``force`` is not set, was already loaded or is
+            being loaded; or the queue does not exist.
+        PublishTimeoutError: the queue is full, or the broker is blocking publishers.
+        InterruptedByUserError: some messages have not been loaded yet.
     """
     report("checking the file")
     summary = files.check(path)
     if not (summary.complete or force):
         raise BadInputError(
-            f"{path} breaks off: what wrote it was ended by force, and its last messages may have stayed in"
-            f" queue {summary.queue} of cluster {summary.cluster!r}, too",
-            next_step="look there; --force (FORCE=1) loads all of it, and what is in both then runs twice",
+            f"{path} is truncated because the command that wrote it was killed; its last messages may also"
+            f" still be in queue {summary.queue} of cluster {summary.cluster!r}",
+            next_step="check that queue; --force (FORCE=1) loads the file anyway, and duplicates run twice",
         )
     queue = queue or summary.queue
     with connected(cluster) as connection:
@@ -129,16 +128,16 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
             before = progress.confirmed
             if summary.messages and before >= summary.messages:
                 raise BadInputError(
-                    f"all {before} messages of {path} were put into {queue} already",
-                    next_step=f"remove {progress.path} to put them there once more",
+                    f"all {before} messages in {path} were already loaded into {queue}",
+                    next_step=f"delete {progress.path} to load them again",
                 )
             for number, message in enumerate(files.messages(path), 1):
                 if number <= before:
                     continue
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"{number - 1} of {summary.messages} messages of {path} are in queue {queue}",
-                        next_step="the same command goes on",
+                        f"loaded {number - 1} of {summary.messages} messages from {path} into queue {queue}",
+                        next_step="run the same command to resume",
                     )
                 publisher.publish(message if queue == DEAD_LETTERS else message.without_deaths(), queue)
                 progress.keep(number)
@@ -147,14 +146,14 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
 
 
 class _Progress:
-    """How many messages of a file a cluster's queue has: one line in a file beside it, written after each.
+    """The number of messages loaded so far, saved in `FILE.loaded` after each message.
 
-    The kernel's lock on that file (flock) keeps a second load out, which would send all of it once more.
+    An flock on that file keeps a concurrent load from publishing everything twice.
     """
 
     def __init__(self, path: Path, cluster: str, queue: str) -> None:
         self._file = path
-        self._what = {"cluster": cluster, "queue": queue, "file": _head(path)}
+        self._identity = {"cluster": cluster, "queue": queue, "file": _file_id(path)}
         self.path = path.with_name(f"{path.name}.loaded")
         self.confirmed = 0
         self._synced = 0.0
@@ -182,7 +181,7 @@ class _Progress:
             fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise BadInputError(
-                f"another command is loading {self._file}", next_step="wait for it to end"
+                f"another command is loading {self._file}", next_step="wait for it to finish"
             ) from None
 
     def _read(self) -> int:
@@ -190,21 +189,21 @@ class _Progress:
         if not text:
             return 0
         try:
-            kept = json.loads(text)
-            confirmed = int(kept.pop("confirmed"))
+            saved = json.loads(text)
+            confirmed = int(saved.pop("confirmed"))
         except (ValueError, KeyError, AttributeError):
-            kept, confirmed = None, 0
-        if kept != self._what:
+            saved, confirmed = None, 0
+        if saved != self._identity:
             raise BadInputError(
-                f"{self.path} tells of a load of this file into another cluster or queue",
-                next_step=f"finish that one, or remove {self.path}: what it loaded is then loaded again",
+                f"{self.path} records a load of this file into another cluster or queue",
+                next_step=f"finish that load, or delete {self.path} to load all messages again",
             )
         return confirmed
 
     def keep(self, confirmed: int) -> None:
-        """Note that so many messages of the file are in the queue."""
-        # Of one length, so that it is replaced by one write.
-        line = json.dumps({**self._what, "confirmed": f"{confirmed:12}"}) + "\n"
+        """Save the number of messages that the broker has confirmed."""
+        # A fixed width lets a single write replace the line.
+        line = json.dumps({**self._identity, "confirmed": f"{confirmed:12}"}) + "\n"
         with writing(self.path):
             os.pwrite(self._handle, line.encode(), 0)
             if time.monotonic() - self._synced >= 1:
@@ -212,7 +211,7 @@ class _Progress:
                 self._synced = time.monotonic()
 
 
-def _head(path: Path) -> str:
-    """Return what tells one file of messages from another: its first line has the moment it was made."""
+def _file_id(path: Path) -> str:
+    """Return a digest that identifies a dump file: its first line contains its creation time."""
     with path.open("rb") as file:
         return hashlib.sha256(file.readline()).hexdigest()

@@ -1,7 +1,7 @@
-"""Files of messages: JSON lines, each complete in itself and with its own checksum.
+"""The dump file format: JSON lines, each with its own checksum.
 
-The first line says what the file is, the last one how many messages it has; one without a last line is from
-a command that was ended in the middle. Body and binary values are in base64.
+The first line is a header, and the last is a trailer with the message count. A missing trailer means that the
+writer was killed. Bodies and binary values are base64-encoded.
 """
 
 from __future__ import annotations
@@ -22,30 +22,25 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
-    from types import TracebackType
 
 FORMAT: Final = "clusterkit messages 1"
-_SUM, _MESSAGES = "sha256", "messages"
+_CHECKSUM, _MESSAGES = "sha256", "messages"
 
 
 @contextlib.contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Tell an error of the disk from one of the broker's connection.
-
-    Raises:
-        BadInputError: in the place of an OSError.
-    """
+    """Convert an OSError to `BadInputError`, so that it is not mistaken for a broker connection error."""
     try:
         yield
     except OSError as error:
-        raise BadInputError(f"{path} cannot be written: {error.strerror}") from error
+        raise BadInputError(f"cannot write {path}: {error.strerror}") from error
 
 
 class Writer:
-    """A new file of messages, readable by its owner alone. What was added is safe after ``sync``.
+    """A writer for a new dump file with mode 0600. Messages are durable after `sync`.
 
     Raises:
-        BadInputError: there is a file of that name, or it cannot be made.
+        BadInputError: the file exists or cannot be created.
     """
 
     def __init__(self, path: Path, cluster: str, queue: str) -> None:
@@ -54,9 +49,9 @@ class Writer:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
-            raise BadInputError(f"{path} is there already", next_step="give another file's name") from None
+            raise BadInputError(f"{path} already exists", next_step="choose another file name") from None
         except OSError as error:
-            raise BadInputError(f"{path} cannot be made: {error.strerror}") from error
+            raise BadInputError(f"cannot create {path}: {error.strerror}") from error
         self._file: IO[str] = os.fdopen(handle, "w", encoding="utf-8")
         self._write(
             {"format": FORMAT, "cluster": cluster, "queue": queue, "made": datetime.now(UTC).isoformat()}
@@ -66,16 +61,13 @@ class Writer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             if kind is None:
                 self._write({_MESSAGES: self._count})
                 self.sync()
         finally:
-            # What a full disk did not take is tried again here. The first error is the one to tell, and
-            # nothing counts as written that was not synced.
+            # On a full disk, close() retries the write and would mask the first error.
             with contextlib.suppress(OSError):
                 self._file.close()
 
@@ -93,23 +85,19 @@ class Writer:
         self._count += 1
 
     def sync(self) -> None:
-        """Return when everything added is on the disk.
-
-        Raises:
-            BadInputError: it cannot be written there.
-        """
+        """Flush all added messages to disk, or raise `BadInputError`."""
         with writing(self._path):
             self._file.flush()
             os.fsync(self._file.fileno())
 
     def _write(self, line: dict[str, Any]) -> None:
         with writing(self._path):
-            self._file.write(json.dumps({**line, _SUM: _checksum(line)}) + "\n")
+            self._file.write(json.dumps({**line, _CHECKSUM: _checksum(line)}) + "\n")
 
 
 @dataclass(frozen=True)
 class Summary:
-    """What a file of messages holds; ``complete`` is False when it has no last line."""
+    """The origin and message count of a dump file. ``complete`` is False if the trailer is missing."""
 
     cluster: str
     queue: str
@@ -118,10 +106,10 @@ class Summary:
 
 
 def check(path: Path) -> Summary:
-    """Read a whole file and make sure of every line, without keeping any.
+    """Validate every line of a dump file and return its summary.
 
     Raises:
-        BadInputError: it is no file of messages, or it is damaged.
+        BadInputError: the file is not a dump file, or is corrupt.
     """
     head, count, end = None, 0, None
     for number, line in _lines(path):
@@ -130,24 +118,20 @@ def check(path: Path) -> Summary:
         elif _MESSAGES in line:
             end = line[_MESSAGES]
         elif end is not None:
-            raise BadInputError(f"{path}, line {number}: goes on after its last line")
+            raise BadInputError(f"{path}, line {number}: unexpected message after the end marker")
         else:
             count += 1
     if head is None or head.get("format") != FORMAT:
         raise BadInputError(
-            f"{path} is no file of messages", next_step="make queue-dump and make dlq-drop write them"
+            f"{path} is not a message dump", next_step="use a file from make queue-dump or make dlq-drop"
         )
     if end not in (None, count):
-        raise BadInputError(f"{path} should have {end} messages and has {count}: it is damaged")
+        raise BadInputError(f"{path} is corrupt: expected {end} messages, found {count}")
     return Summary(head["cluster"], head["queue"], count, complete=end is not None)
 
 
 def messages(path: Path) -> Iterator[Message]:
-    """Yield the messages of a file, one in memory at a time.
-
-    Raises:
-        BadInputError: it is damaged.
-    """
+    """Yield the messages in a dump file one at a time. Raise `BadInputError` at a corrupt line."""
     for number, line in _lines(path):
         if number > 1 and _MESSAGES not in line:
             yield Message(
@@ -164,20 +148,20 @@ def _lines(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
         with path.open(encoding="utf-8", errors="replace") as file:
             for number, text in enumerate(file, 1):
                 if not text.endswith("\n"):
-                    return  # the writer was ended within it, and the message is still in its queue
-                yield number, _parsed(text, f"{path}, line {number}")
+                    return  # the writer was killed mid-line, so this message is still in its queue
+                yield number, _parse(text, f"{path}, line {number}")
     except OSError as error:
-        raise BadInputError(f"{path} cannot be read: {error.strerror}") from error
+        raise BadInputError(f"cannot read {path}: {error.strerror}") from error
 
 
-def _parsed(text: str, where: str) -> dict[str, Any]:
+def _parse(text: str, where: str) -> dict[str, Any]:
     try:
         line = json.loads(text)
-        said = line.pop(_SUM)
+        checksum = line.pop(_CHECKSUM)
     except (ValueError, KeyError, AttributeError, TypeError):
-        raise BadInputError(f"{where}: is no line of a file of messages") from None
-    if said != _checksum(line):
-        raise BadInputError(f"{where}: is damaged: its checksum is another")
+        raise BadInputError(f"{where}: not a valid line of a message dump") from None
+    if checksum != _checksum(line):
+        raise BadInputError(f"{where}: checksum mismatch; the file is corrupt")
     return dict(line)
 
 
@@ -185,8 +169,8 @@ def _checksum(line: dict[str, Any]) -> str:
     return hashlib.sha256(json.dumps(line, sort_keys=True).encode()).hexdigest()
 
 
-#: AMQP's values that JSON does not have: type, name of the one key of the object in their place, both ways.
-_KINDS: Final[tuple[tuple[tuple[type, ...], str, Callable[[Any], Any], Callable[[Any], Any]], ...]] = (
+#: AMQP types that JSON lacks, as (Python types, key of the wrapper object, encoder, decoder).
+_CODECS: Final[tuple[tuple[tuple[type, ...], str, Callable[[Any], Any], Callable[[Any], Any]], ...]] = (
     (
         (bytes, bytearray, memoryview),
         "$bytes",
@@ -209,7 +193,7 @@ def _to_json(value: Any) -> Any:
         return [_to_json(item) for item in value]
     if isinstance(value, dict) and all(isinstance(key, str) and not key.startswith("$") for key in value):
         return {key: _to_json(item) for key, item in value.items()}
-    for types, key, write, _ in _KINDS:
+    for types, key, write, _ in _CODECS:
         if isinstance(value, types):
             return {key: write(value)}
     return value
@@ -220,7 +204,7 @@ def _from_json(value: Any) -> Any:
         return [_from_json(item) for item in value]
     if not isinstance(value, dict):
         return value
-    for _, key, _, read in _KINDS:
+    for _, key, _, read in _CODECS:
         if key in value:
             return read(value[key])
     return {key: _from_json(item) for key, item in value.items()}

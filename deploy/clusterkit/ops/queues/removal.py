@@ -1,4 +1,4 @@
-"""Removes a queue that left the inventory: its messages, and those still to come, go to another queue."""
+"""Delete a queue that is no longer in the inventory, and redirect its messages to another queue."""
 
 from __future__ import annotations
 
@@ -23,30 +23,29 @@ if TYPE_CHECKING:
 
 
 def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None]) -> int:
-    """Move the messages of ``queue`` to ``to`` and delete it; return how many were moved.
+    """Move the messages in ``queue`` to ``to``, delete ``queue``, and return the number moved.
 
-    Tasks with a delay that are for ``queue`` go to ``to`` from then on, also when somebody deleted it before.
-    A message is removed when the broker has confirmed its copy: ended by force in between, one is in both.
+    Delayed tasks for ``queue`` are routed to ``to`` from then on, even if ``queue`` was already deleted.
+    A message is acknowledged after the broker confirms its copy, so a kill can duplicate one.
 
     Raises:
-        BadInputError: the inventory has ``queue``, or lacks ``to``; it is Celery's or the kit's; there is
-            none; a worker node takes tasks from it or runs some; it has dead letters that cannot leave it.
-        ClusterUnreachableError, PublishTimeoutError: the broker went away, ``to`` is full, or publishers are
-            held back. The same command goes on.
-        InterruptedByUserError: likewise.
+        BadInputError: ``queue`` is in the inventory, internal, missing, in use, or has undeliverable dead
+            letters; or ``to`` is not in the inventory.
+        ClusterUnreachableError, PublishTimeoutError, InterruptedByUserError: the connection was lost, ``to``
+            is full, publishers are blocked, or Ctrl-C was pressed. A rerun resumes.
     """
     _check_names(cluster, queue, to)
     with session.administrator(cluster) as broker, connected(cluster) as connection:
-        there, bindings = queue in broker.queues(), broker.declared()["bindings"]
-        if not there and queue not in queue_problems.unbound_delay_targets(bindings):
+        exists, bindings = queue in broker.queues(), broker.declared()["bindings"]
+        if not exists and queue not in queue_problems.unbound_delay_targets(bindings):
             raise BadInputError(
-                f"there is no queue {queue!r}", next_step=f"{cluster.make('cluster-status')} lists the queues"
+                f"there is no queue {queue!r}", next_step=f"run {cluster.make('cluster-status')} to list them"
             )
-        if there:
+        if exists:
             _check_unused(cluster, connection, queue)
         for name in _names(cluster, queue, bindings):
-            _redirect(connection, name, queue if there else "", to)
-        if not there:
+            _redirect(connection, name, queue if exists else "", to)
+        if not exists:
             return 0
         moved = shovel.empty(
             cluster,
@@ -55,7 +54,7 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
             lambda publisher, one: publisher.publish(one.without_deaths(), to),
             report,
         )
-        report("waiting until the broker has counted what is left")
+        report("waiting for the broker to update its message counts")
         _wait_until_empty(cluster, broker, queue)
         _check_unused(cluster, connection, queue)
         with connection.channel() as channel:
@@ -68,11 +67,11 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
 def _check_names(cluster: Cluster, queue: str, to: str) -> None:
     if queue in cluster.queues:
         raise BadInputError(
-            f"queue {queue!r} is in the inventory",
-            next_step=f"take it out there, then {cluster.make('cluster-up')}, then this again",
+            f"cannot remove queue {queue!r} while it is in the inventory",
+            next_step=f"delete it there, run {cluster.make('cluster-up')}, then repeat this command",
         )
     if queue == DEAD_LETTERS or queue_problems.INTERNAL_QUEUES.match(queue):
-        raise BadInputError(f"queue {queue!r} is Celery's or the kit's own, and is needed")
+        raise BadInputError(f"cannot remove queue {queue!r}: Celery or clusterkit needs it")
     if to not in cluster.queues:
         raise BadInputError(
             f"the inventory has no queue {to!r} to move messages to",
@@ -81,32 +80,30 @@ def _check_names(cluster: Cluster, queue: str, to: str) -> None:
 
 
 def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
-    """Raise while anybody consumes from ``queue``, or holds a message of it: RabbitMQ counts both."""
+    """Raise if ``queue`` has consumers. RabbitMQ also counts cancelled ones with unacknowledged messages."""
     with connection.channel() as channel:
         if not channel.queue_declare(queue, passive=True).consumer_count:
             return
     raise BadInputError(
-        f"a worker node takes tasks from queue {queue}, or runs one that it had from there",
-        next_step=f"{cluster.make('cluster-up')}, if the inventory changed since; then wait for the task",
+        f"a worker node is still consuming from queue {queue}, or running a task from it",
+        next_step=f"run {cluster.make('cluster-up')} if the inventory changed, then wait for running tasks",
     )
 
 
 def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[str]:
-    """Return the names whose tasks go to ``queue``: its own, and those of queues that were removed before."""
-    keys = {binding["routing_key"] for binding in bindings if _ends(binding) == (EXCHANGE, queue)}
+    """Return the names routed to ``queue``: its own, and those of queues that were redirected to it."""
+    keys = {
+        one["routing_key"] for one in bindings if (one["source"], one["destination"]) == (EXCHANGE, queue)
+    }
     names = {key.removeprefix("#.") for key in keys} - cluster.queues.keys()
     return {queue} | {name for name in names if not set("#*") & set(name)}
 
 
-def _ends(binding: dict[str, Any]) -> tuple[str, str]:
-    return binding["source"], binding["destination"]
-
-
 def _redirect(connection: Connection, name: str, queue: str, to: str) -> None:
-    """Have what is published for ``name`` from now on go to ``to``, above all tasks with a delay.
+    """Route future messages for ``name``, in particular delayed tasks, to the queue ``to``.
 
-    Without a way, such a task could not leave the delays, and 32 of them would hold up all others. The way to
-    ``queue`` is closed first, or a task could get into both; one that comes in between waits.
+    An unroutable task cannot leave the delay queues, and 32 of them block all others. ``queue`` is unbound
+    first so that no task reaches both queues; a task that becomes due in between waits.
     """
     with connection.channel() as channel:
         for key in (name, f"#.{name}"):
@@ -117,14 +114,14 @@ def _redirect(connection: Connection, name: str, queue: str, to: str) -> None:
 
 
 def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
-    """Wait until the broker counts nothing in ``queue``: it deletes a quorum queue with all that it holds."""
-    give_up_at = time.monotonic() + shovel.COUNTED_LATE
+    """Wait until ``queue`` is empty, because deleting a quorum queue discards its messages."""
+    deadline = time.monotonic() + shovel.COUNTED_LATE
     time.sleep(queue_problems.STATS_DELAY)
     while (found := broker.queues()[queue]).messages:
-        if time.monotonic() > give_up_at:
+        if time.monotonic() > deadline:
             left = found.ready + found.unacknowledged
             raise BadInputError(
-                f"queue {queue} still has {left} messages and {found.held} dead letters that cannot leave it",
-                next_step=f"{cluster.make('cluster-status')} says why, then this again",
+                f"queue {queue} still has {left} messages and {found.held} undeliverable dead letters",
+                next_step=f"run {cluster.make('cluster-status')} to find the cause, then repeat this command",
             )
         time.sleep(1)

@@ -1,6 +1,6 @@
-"""Moves messages to another queue or cluster. Each is removed when the broker has confirmed its copy.
+"""Move messages to another queue or cluster.
 
-Ended by force in between, the last ones are in both places; none is ever in neither.
+A message is acknowledged after the broker confirms its copy, so a kill can duplicate messages but loses none.
 """
 
 from __future__ import annotations
@@ -29,13 +29,12 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.transport import Message
 
-#: Messages that are held at once.
-_WINDOW: Final = 500
-#: Seconds without a message after which a queue that says it is empty is.
-_SILENCE: Final = 1.0
-#: Seconds after which the broker has counted a queue's messages anew although it is busy.
+_PREFETCH: Final = 500
+#: Seconds without a delivery before checking whether the queue is empty.
+_IDLE_TIMEOUT: Final = 1.0
+#: Seconds within which even a busy broker updates its message counts.
 COUNTED_LATE: Final = 60.0
-#: The queues of delays with their levels, in the order in which a message passes them.
+#: Delay queue -> level, in the order in which a message passes through them.
 _LEVELS: Final = {level_name(level): level for level in reversed(range(DELAY_BITS))}
 
 
@@ -46,25 +45,25 @@ def empty(
     publish: Callable[[Publisher, Message], None],
     report: Callable[[str], None],
 ) -> int:
-    """Have ``publish`` put each message of ``queue`` somewhere in ``target``; return how many there were.
+    """Republish each message in ``queue`` to ``target`` by calling ``publish``. Return the number moved.
 
     Raises:
-        ClusterUnreachableError, PublishTimeoutError: a broker went away, or did not take a message.
-        InterruptedByUserError: Ctrl-C; the others are still in ``queue``.
+        ClusterUnreachableError, PublishTimeoutError: a connection was lost, or a message was not confirmed.
+        InterruptedByUserError: Ctrl-C was pressed; the remaining messages are still in ``queue``.
     """
     moved = 0
     with (
         connected(target) as publishing,
-        connected(cluster) as reading,  # whose end ends the reader as a consumer, too
-        Reader(reading, queue, window=_WINDOW) as reader,
+        connected(cluster) as reading,  # closing it also removes the reader's consumer
+        Reader(reading, queue, window=_PREFETCH) as reader,
         interruptible() as interrupted,
     ):
         publisher = Publisher(publishing, target)
-        while (message := reader.next(_SILENCE)) or reader.left():
+        while (message := reader.next(_IDLE_TIMEOUT)) or reader.left():
             if interrupted():
                 raise InterruptedByUserError(
-                    f"{moved} messages were moved, the others are still in queue {queue}",
-                    next_step="the same command goes on",
+                    f"moved {moved} messages; the rest are still in queue {queue}",
+                    next_step="run the same command to resume",
                 )
             if message:
                 publish(publisher, message)
@@ -75,14 +74,14 @@ def empty(
 
 
 class Shovel:
-    """Moves all messages of a cluster that nobody publishes to or consumes from any more to another one.
+    """Moves all messages from a cluster that has no more producers or consumers to another cluster.
 
-    ``waiting`` and ``delayed`` count what was moved, by the queue that it is for.
+    ``waiting`` and ``delayed`` count the moved messages by destination queue.
     """
 
     def __init__(self, old: Cluster, new: Cluster, report: Callable[[str], None]) -> None:
         self._old, self._new, self._report = old, new, report
-        #: Routing key -> queue. The key of a queue that was removed leads to the one that got its messages.
+        #: Routing key -> queue. The key of a removed queue maps to the queue that replaced it.
         self._routes: dict[str, str] = {}
         self.waiting: Counter[str] = Counter()
         self.delayed: Counter[str] = Counter()
@@ -91,35 +90,37 @@ class Shovel:
         """Move messages until the old broker has none.
 
         Raises:
-            WaitTimeoutError: it keeps some that cannot be read, as another consumer holds them.
+            WaitTimeoutError: some messages cannot be read, for example because another consumer holds them.
             BadInputError: a delayed task is for a queue that the new cluster does not have.
-            ClusterkitError: as of ``empty``.
+            ClusterkitError: see `empty`.
         """
         with session.administrator(self._old) as broker:
             self._routes = _routes(broker.declared()["bindings"])
-            there = broker.queues()
-            names = [name for name in (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTICES) if name in there]
+            queues = broker.queues()
+            names = [name for name in (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTICES) if name in queues]
             self._empty(names)
             moved_at = time.monotonic()
-            # A message that is on its way from one queue to the next is in the broker's counts alone.
+            # A message in transit between two queues shows up only in the broker's counts.
             while True:
-                self._report("waiting until the broker has counted what is left")
+                self._report("waiting for the broker to update its message counts")
                 time.sleep(queue_problems.STATS_DELAY)
-                there = broker.queues()
-                left = [name for name in names if there[name].messages or not there[name].counted]
+                queues = broker.queues()
+                left = [name for name in names if queues[name].messages or not queues[name].counted]
                 if self._empty(names):
                     moved_at = time.monotonic()
                 elif not left:
                     return
                 elif time.monotonic() - moved_at > COUNTED_LATE:
-                    raise WaitTimeoutError(f"the broker keeps messages in {', '.join(left)}")
+                    raise WaitTimeoutError(f"cannot read the remaining messages in {', '.join(left)}")
 
     def _empty(self, queues: list[str]) -> int:
         with connected(self._old) as connection, connection.channel() as channel:
-            filled = [queue for queue in queues if channel.queue_declare(queue, passive=True).message_count]
+            non_empty = [
+                queue for queue in queues if channel.queue_declare(queue, passive=True).message_count
+            ]
         return sum(
             empty(self._old, queue, self._new, functools.partial(self._publish, queue), self._report)
-            for queue in filled
+            for queue in non_empty
         )
 
     def _publish(self, queue: str, publisher: Publisher, message: Message) -> None:
@@ -134,9 +135,9 @@ class Shovel:
     def _queue_of(self, delayed: Message) -> str:
         name = DELAY.sub("", delayed.routing_key, count=1)
         queue = name if name in self._new.queues else self._routes.get(name, name)
-        if queue not in self._new.queues:  # the broker would take it, and find no way when it is due
+        if queue not in self._new.queues:  # the broker would accept it, but could not route it when due
             raise BadInputError(
-                f"a delayed task is for queue {queue!r}: add that to the inventory of {self._new.name!r}"
+                f"a delayed task is for queue {queue!r}: add it to the inventory of {self._new.name!r}"
             )
         return queue
 
@@ -146,12 +147,12 @@ def _routes(bindings: Iterable[dict[str, Any]]) -> dict[str, str]:
 
 
 def seconds_left(message: Message, level: int, now: float) -> int:
-    """Return for how many more seconds a message that is in the delay queue of ``level`` has to wait.
+    """Return the remaining delay, in seconds, of a message in the delay queue of ``level``.
 
-    The broker does not tell since when it has been there. So one that names no time, as of Celery's message
-    protocol 1, waits there anew: up to 2^``level`` s too long, and never too short.
+    The broker does not expose when a message entered a queue. A message without an `eta` header (message
+    protocol 1) therefore restarts this level: it may be up to 2^``level`` seconds late, but is never early.
     """
-    if TURN in message.headers:  # it waits for its rate, and the worker that gets it delays it again
+    if TURN in message.headers:  # delayed by a rate limit: the next worker delays it again
         return 0
     with contextlib.suppress(KeyError, TypeError, ValueError):
         eta = datetime.fromisoformat(message.headers["eta"])

@@ -1,11 +1,11 @@
-"""Takes messages out of queues and puts them in, whole and unread: for dead letters, dumps and loads.
+"""Consume and publish raw AMQP messages without decoding them, for dead letters, dumps and loads.
 
     with connected(cluster) as connection, Reader(connection, "celery.dead") as reader:
         for message in reader.messages(reader.ready):
             ...
             reader.remove(message)
 
-A message that was read and not removed goes back to its place when the reader ends, however it ends.
+Messages that were read but not removed are requeued in their original position when the connection closes.
 """
 
 from __future__ import annotations
@@ -33,33 +33,32 @@ from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, Pu
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from types import TracebackType
 
     from kombu import Connection
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Messages one reader can hold, the most a consumer may ask for. It asks for all at once: returned together
-#: they keep their order, while those of a part of a queue would go behind the rest (RabbitMQ 3.10, 4.0).
-MOST_HELD: Final = 65_535
-#: Seconds to connect to one broker, and for it to confirm a message.
-_CONNECT_TIMEOUT, CONFIRM_TIMEOUT = 5.0, 15.0
-#: Seconds without a message of a queue that should have some, after which the broker is not waited for.
+#: AMQP's maximum prefetch count. Reading a whole queue preserves its order on requeue; messages from a
+#: partial read would be requeued behind the rest (RabbitMQ 3.10, 4.0).
+_MAX_PREFETCH: Final = 65_535
+#: Seconds to wait for a connection to one broker, and for a publisher confirm.
+_CONNECT_TIMEOUT, _CONFIRM_TIMEOUT = 5.0, 15.0
+#: Seconds to wait for the next delivery from a non-empty queue.
 _SILENCE: Final = 5.0
-#: Seconds another reader is waited for.
-_PATIENCE: Final = 10.0
-#: What RabbitMQ adds to a message's headers when it dies and when it is delivered.
-_DEATHS: Final = ("x-death", "x-first-death-", "x-last-death-")
-_DELIVERIES: Final = ("x-delivery-count", "x-acquired-count")
+#: Seconds to wait for another reader to finish.
+_OTHER_READER_TIMEOUT: Final = 10.0
+#: Prefixes of the headers that RabbitMQ adds on dead-lettering and on delivery.
+_DEATH_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-")
+_DELIVERY_HEADERS: Final = ("x-delivery-count", "x-acquired-count")
 
 
 @dataclass(frozen=True)
 class Message:
-    """A message as it is on the wire; ``tag`` is by what its reader knows it."""
+    """A raw AMQP message. ``tag`` is its delivery tag."""
 
     body: bytes
     properties: dict[str, Any]
-    """AMQP's properties but the headers, by py-amqp's names (content_type, correlation_id, ...)."""
+    """The AMQP properties except the headers, under py-amqp's names (content_type, correlation_id, ...)."""
     headers: dict[str, Any]
     exchange: str = ""
     routing_key: str = ""
@@ -67,7 +66,7 @@ class Message:
 
     @classmethod
     def received(cls, message: amqp.Message) -> Self:
-        """Make one from what py-amqp delivered."""
+        """Create a message from a py-amqp delivery."""
         found = dict(message.properties)
         headers = found.pop("application_headers", None) or {}
         info = message.delivery_info
@@ -75,33 +74,33 @@ class Message:
         return cls(body, found, headers, info["exchange"], info["routing_key"], info["delivery_tag"])
 
     def without_deaths(self) -> Message:
-        """Return it as it was before RabbitMQ noted where it died."""
-        return Message(self.body, self.properties, _without(self.headers, _DEATHS))
+        """Return a copy without RabbitMQ's dead-letter headers."""
+        return Message(self.body, self.properties, _without(self.headers, _DEATH_HEADERS))
 
     def to_publish(self) -> amqp.Message:
-        """Return it for py-amqp, without what the broker counts itself or takes only from whom it names."""
+        """Return a py-amqp message without delivery counts or `user_id` (which RabbitMQ validates)."""
         kept = {key: value for key, value in self.properties.items() if key != "user_id"}
-        return amqp.Message(self.body, application_headers=_without(self.headers, _DELIVERIES), **kept)
+        return amqp.Message(self.body, application_headers=_without(self.headers, _DELIVERY_HEADERS), **kept)
 
 
-def _without(headers: dict[str, Any], beginnings: tuple[str, ...]) -> dict[str, Any]:
-    return {key: value for key, value in headers.items() if not str(key).startswith(beginnings)}
+def _without(headers: dict[str, Any], prefixes: tuple[str, ...]) -> dict[str, Any]:
+    return {key: value for key, value in headers.items() if not str(key).startswith(prefixes)}
 
 
 @contextlib.contextmanager
 def connected(cluster: Cluster) -> Iterator[Connection]:
-    """Give a connection to the broker as the operator; the result store need not be there.
+    """Connect to the broker as the operator. The result store is not needed.
 
     Raises:
-        NoClusterError: the cluster was never brought up from here.
-        ClusterUnreachableError: no broker answers, or the connection broke.
+        NoClusterError: the cluster was never deployed from this machine.
+        ClusterUnreachableError: no broker is responding, or the connection was lost.
     """
     registry.apply(registry.Role.DEAD_LETTER_READER)
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     connection = join(configure(Celery("operator")), file).connection_for_write(
         connect_timeout=_CONNECT_TIMEOUT
     )
-    look = cluster.make("cluster-status")
+    status_command = cluster.make("cluster-status")
     try:
         connection.ensure_connection(
             max_retries=len(connection.alt) or 1,
@@ -110,28 +109,27 @@ def connected(cluster: Cluster) -> Iterator[Connection]:
         )
     except (OSError, OperationalError, AMQPError) as error:
         raise ClusterUnreachableError(
-            f"the broker of cluster {cluster.name!r} does not answer: {error}", next_step=look
+            f"the broker of cluster {cluster.name!r} is not responding: {error}", next_step=status_command
         ) from error
     try:
         yield connection
     except (OSError, AMQPError) as error:
         raise ClusterUnreachableError(
-            f"the connection to the broker broke: {error or type(error).__name__};"
-            " what was not yet removed is back in its queue",
-            next_step=f"{look}, then the same command again",
+            f"lost the connection to the broker: {error or type(error).__name__};"
+            " unacknowledged messages were requeued",
+            next_step=f"check {status_command}, then run the same command again",
         ) from error
     finally:
-        connection.collect()  # whatever state it is in, without waiting
+        connection.collect()  # unlike close(), this does not wait for the broker
 
 
 class Reader:
-    """Reads a queue from its oldest message on, keeping what it read until ``remove`` or its end.
+    """A consumer that reads a queue, oldest first, and leaves messages unacknowledged until `remove`.
 
-    ``window`` is how many messages it may hold unremoved; with so many it gets no more. ``ready`` is how
-    many there were at the start.
+    ``window`` is the prefetch count. ``ready`` is the queue length when reading started.
     """
 
-    def __init__(self, connection: Connection, queue: str, window: int = MOST_HELD) -> None:
+    def __init__(self, connection: Connection, queue: str, window: int = _MAX_PREFETCH) -> None:
         self._connection, self._queue, self._window = connection, queue, window
         self._received: deque[amqp.Message] = deque()
         self._held: set[int] = set()
@@ -140,38 +138,32 @@ class Reader:
         self.ready = 0
 
     def __enter__(self) -> Self:
-        """Begin.
-
-        Raises:
-            BadInputError: there is no such queue.
-        """
+        """Start consuming. Raise `BadInputError` if the queue does not exist."""
         self._channel = self._connection.channel()
         self._channel.auto_decode = False
-        with _there(self._queue):
-            self.ready = self._count()
-        self._channel.basic_qos(0, self._window, False)  # noqa: FBT003 - a_global, by place alone
+        with _must_exist(self._queue):
+            self.ready = self.left()
+        self._channel.basic_qos(0, self._window, False)  # noqa: FBT003 - a_global is positional
         self._tag = self._channel.basic_consume(self._queue, callback=self._keep)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         broken = kind is not None and issubclass(kind, (OSError, AMQPError, GeneratorExit, KeyboardInterrupt))
         if not broken:
             self._received = deque(maxlen=0)
-            # Answered when the queue has every removal before it. Without that, the broker may forget some of
-            # more than 32 when the connection ends (rabbitmq-server issue 10327).
+            # The broker replies after the queue has processed all earlier acks. Without this, it may lose
+            # some of more than 32 pending acks when the connection closes (rabbitmq-server issue 10327).
             self._channel.basic_cancel(self._tag)
-        # The connection's end returns what is held.
+        # Closing the connection requeues the unacknowledged messages.
 
     def _keep(self, message: amqp.Message) -> None:
         self._received.append(message)
 
     def messages(self, number: int) -> Iterator[Message]:
-        """Yield the next ``number`` messages; fewer when it holds all that it may.
+        """Yield the next ``number`` messages, or fewer if the prefetch limit is reached.
 
         Raises:
-            ClusterUnreachableError: the broker stopped sending; a queue that elects a leader does.
+            ClusterUnreachableError: the broker stopped delivering, as it does during a leader election.
         """
         for count in range(number):
             if len(self._held) >= self._window:
@@ -179,18 +171,18 @@ class Reader:
             message = self.next(_SILENCE)
             if message is None:
                 raise ClusterUnreachableError(
-                    f"the broker sent {count} of {number} messages of queue {self._queue}, then none for"
-                    f" {_SILENCE:g} s; what was done with those stays done",
-                    next_step="the same command again goes on; make cluster-status says how the broker is",
+                    f"the broker delivered {count} of {number} messages from queue {self._queue}, then none"
+                    f" for {_SILENCE:g} s; changes made so far are kept",
+                    next_step="check make cluster-status, then run the same command to resume",
                 )
             yield message
 
     def next(self, seconds: float) -> Message | None:
-        """Return the next message; None when none came for ``seconds``."""
-        give_up_at = time.monotonic() + seconds
+        """Return the next message, or None if none arrives within ``seconds``."""
+        deadline = time.monotonic() + seconds
         while not self._received:
             try:
-                self._connection.drain_events(timeout=max(give_up_at - time.monotonic(), 0.01))
+                self._connection.drain_events(timeout=max(deadline - time.monotonic(), 0.01))
             except TimeoutError:
                 return None
         message = Message.received(self._received.popleft())
@@ -198,23 +190,20 @@ class Reader:
         return message
 
     def remove(self, message: Message, *, all_before: bool = False) -> None:
-        """Take a message that was read out of the queue, and ``all_before`` it, too."""
+        """Acknowledge ``message`` and, with ``all_before``, all earlier messages."""
         self._channel.basic_ack(message.tag, multiple=all_before)
         self._held -= {tag for tag in self._held if tag <= message.tag} if all_before else {message.tag}
 
     def left(self) -> int:
-        """Return how many messages wait in the queue that no one holds."""
-        return self._count()
-
-    def _count(self) -> int:
+        """Return the number of ready (undelivered) messages in the queue."""
         return int(self._channel.queue_declare(self._queue, passive=True).message_count)
 
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[Callable[[], bool]]:
-    """Give what tells whether Ctrl-C was pressed, so that work ends between two messages, not within one.
+    """Defer Ctrl-C so that the caller can stop between messages. A second Ctrl-C interrupts immediately.
 
-    The second Ctrl-C ends it at once.
+    Yields a function that returns whether Ctrl-C was pressed.
     """
     pressed = False
 
@@ -232,59 +221,54 @@ def interruptible() -> Iterator[Callable[[], bool]]:
 
 
 def check_queue(connection: Connection, queue: str) -> None:
-    """Make sure that there is a queue of this name.
-
-    Raises:
-        BadInputError: there is not.
-    """
-    with _there(queue), connection.channel() as channel:
+    """Raise `BadInputError` if ``queue`` does not exist."""
+    with _must_exist(queue), connection.channel() as channel:
         channel.queue_declare(queue, passive=True)
 
 
 def wait_for_others(connection: Connection, queue: str) -> None:
-    """Wait until no other reader holds messages of ``queue``, which it would hide.
+    """Wait up to 10 seconds for other consumers of ``queue`` to finish, because they hide messages.
 
     Raises:
-        BadInputError: there is no such queue, or it is being read.
+        BadInputError: the queue does not exist or still has a consumer.
     """
-    give_up_at = time.monotonic() + _PATIENCE
-    with connection.channel() as channel, _there(queue):
+    deadline = time.monotonic() + _OTHER_READER_TIMEOUT
+    with connection.channel() as channel, _must_exist(queue):
         while channel.queue_declare(queue, passive=True).consumer_count:
-            if time.monotonic() > give_up_at:
+            if time.monotonic() > deadline:
                 raise BadInputError(
-                    f"another command is reading {queue}, and what it holds cannot be seen meanwhile",
-                    next_step="wait for it to end",
+                    f"another command is reading {queue}, and the messages that it holds are not visible",
+                    next_step="wait for it to finish",
                 )
             time.sleep(0.5)
 
 
 @contextlib.contextmanager
-def _there(queue: str) -> Iterator[None]:
+def _must_exist(queue: str) -> Iterator[None]:
     try:
         yield
     except NotFound:
         raise BadInputError(
             f"there is no queue {queue!r} on the broker",
-            next_step="make cluster-status lists the queues",
+            next_step="run make cluster-status to list the queues",
         ) from None
 
 
 class Publisher:
-    """Puts messages into queues, each confirmed by the broker before ``publish`` returns."""
+    """A publisher that waits for the broker to confirm each message."""
 
     def __init__(self, connection: Connection, cluster: Cluster) -> None:
         self._channel: Any = connection.channel()
         self._queues = cluster.queues
 
     def publish(self, message: Message, queue: str, *, delay: int = 0) -> None:
-        """Put ``message`` into ``queue``, in ``delay`` seconds. After an error the publisher is of no use.
+        """Publish ``message`` to ``queue``, delayed by ``delay`` seconds. Do not reuse after an error.
 
         Raises:
-            PublishTimeoutError: the broker refused it (the queue is full), or did not confirm it in time;
-                then it is unknown whether the queue has it.
-            BadInputError: there is no such queue.
+            PublishTimeoutError: the queue is full, or no confirm arrived (the message may be queued anyway).
+            BadInputError: the queue does not exist.
         """
-        # As a producer would; only queues that are not the kit's have no way from its exchange.
+        # Route like a producer. Queues outside the inventory have no binding to the task exchange.
         exchange, key = topology.EXCHANGE if queue in self._queues else "", queue
         content = message.to_publish()
         if delay:
@@ -297,19 +281,19 @@ class Publisher:
                 exchange,
                 key,
                 mandatory=True,
-                timeout=CONFIRM_TIMEOUT,
-                confirm_timeout=CONFIRM_TIMEOUT,
+                timeout=_CONFIRM_TIMEOUT,
+                confirm_timeout=_CONFIRM_TIMEOUT,
             )
         except MessageNacked:
             raise PublishTimeoutError(
                 f"the broker refused a message: queue {queue} is full",
-                next_step="when it has room again, the same command goes on",
+                next_step="wait for the queue to shrink, then run the same command to resume",
             ) from None
         except amqp.exceptions.ChannelError as error:
-            raise BadInputError(f"the broker has no way to queue {queue!r}: {error}") from error
+            raise BadInputError(f"the broker cannot route to queue {queue!r}: {error}") from error
         except (TimeoutError, amqp.exceptions.ConnectionError) as error:
             raise PublishTimeoutError(
-                f"the broker did not confirm a message within {CONFIRM_TIMEOUT:g} s: it holds publishers back"
-                f" (an alarm), or cannot be reached; whether queue {queue} has that one is unknown",
-                next_step="make cluster-status; when it is well, the same command goes on",
+                f"the broker did not confirm a message within {_CONFIRM_TIMEOUT:g} s: an alarm is blocking"
+                f" publishers, or the broker cannot be reached. The message may have reached queue {queue}",
+                next_step="check make cluster-status, then run the same command to resume",
             ) from error

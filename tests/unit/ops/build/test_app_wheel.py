@@ -1,4 +1,4 @@
-"""An app is built whatever shape its project has, and what cannot be built is refused with what would do."""
+"""Building the app's wheel from each kind of project, and the errors for unusable ones."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def make(folder: Path, source: str, name: str = "shop.worker") -> App:
 
 
 def write(folder: Path, **files: str) -> None:
-    """Write files; in their names a dot before the last is a slash, as in Python."""
+    """Write ``files``, given as relative path -> text."""
     for name, text in files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -61,20 +61,20 @@ def repo(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_git_url_is_built_at_the_ref_and_in_the_folder_that_it_names(repo: Path, tmp_path: Path) -> None:
+def test_builds_the_ref_and_subdirectory_of_a_git_url(repo: Path, tmp_path: Path) -> None:
     url = f"git+file://{repo}"
     wheel = make(tmp_path, f"{url}@v1#subdirectory=jobs").wheel
     assert zipfile.ZipFile(wheel).read("shop/__init__.py") == b"red"
     assert repository.commit(f"{url}@v1#subdirectory=jobs") != repository.commit(url)
 
 
-def test_a_misspelt_folder_of_a_repository_is_told_what_was_meant(repo: Path, tmp_path: Path) -> None:
+def test_suggests_the_closest_subdirectory(repo: Path, tmp_path: Path) -> None:
     with pytest.raises(ReleaseError, match="has no folder job") as refused:
         make(tmp_path, f"git+file://{repo}#subdirectory=job")
     assert refused.value.next_step == "Did you mean 'jobs'?"
 
 
-def test_a_failing_build_says_what_the_build_back_end_said(tmp_path: Path) -> None:
+def test_failed_build_shows_the_backends_output(tmp_path: Path) -> None:
     write(
         tmp_path / "shop",
         **{
@@ -86,20 +86,20 @@ def test_a_failing_build_says_what_the_build_back_end_said(tmp_path: Path) -> No
         make(tmp_path, "shop")
 
 
-def test_a_package_is_built_whatever_python_its_developers_have(tmp_path: Path) -> None:
+def test_ignores_the_projects_python_version_file(tmp_path: Path) -> None:
     write(tmp_path, **{"pyproject.toml": PACKAGE, ".python-version": "3.99", "src/shop/__init__.py": ""})
     assert make(tmp_path, ".").wheel.exists()
 
 
-def test_an_app_that_is_beside_its_package_is_refused_with_where_it_should_be(tmp_path: Path) -> None:
-    """Flask's example for Celery has it there."""
+def test_rejects_an_app_module_outside_its_package(tmp_path: Path) -> None:
+    """Flask's Celery example has this layout."""
     write(tmp_path, **{"pyproject.toml": PACKAGE, "src/shop/__init__.py": "", "make_celery.py": ""})
-    with pytest.raises(ReleaseError, match=r"make_celery\.py is beside the package") as refused:
+    with pytest.raises(ReleaseError, match=r"make_celery\.py is outside the package") as refused:
         make(tmp_path, ".", "make_celery:app")
     assert "celery_app: mycompany.make_celery" in refused.value.next_step
 
 
-def test_a_project_that_has_its_version_from_git_finds_it(repo: Path, tmp_path: Path) -> None:
+def test_project_can_read_its_version_from_git(repo: Path, tmp_path: Path) -> None:
     write(
         repo,
         **{
@@ -116,9 +116,7 @@ def test_a_project_that_has_its_version_from_git_finds_it(repo: Path, tmp_path: 
     ("address", "refused"),
     [("https://me:secret@pypi.example/simple", True), ("https://me:${TOKEN}@pypi.example/simple", False)],
 )
-def test_a_password_that_every_user_of_a_host_could_read_is_refused(
-    tmp_path: Path, address: str, refused: bool
-) -> None:
+def test_rejects_a_literal_password_in_requirements(tmp_path: Path, address: str, refused: bool) -> None:
     write(
         tmp_path / "shop", **{"worker.py": "", "requirements.txt": f"--extra-index-url {address}\ncelery\n"}
     )
@@ -130,7 +128,7 @@ def test_a_password_that_every_user_of_a_host_could_read_is_refused(
     assert "secret" not in str(error.value)
 
 
-def test_a_packages_needs_may_have_no_password_but_its_readme_may_show_one(tmp_path: Path) -> None:
+def test_rejects_a_password_in_dependencies_but_not_in_the_readme(tmp_path: Path) -> None:
     readme = 'readme = "README.md"\n'
     write(
         tmp_path,

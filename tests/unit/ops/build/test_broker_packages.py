@@ -1,4 +1,4 @@
-"""An operator's own packages travel as a bundle does."""
+"""Packing the inventory's `rabbitmq_packages` as a bundle."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.ops.conftest import Inventory
         ("deb https://packages.example.org/debian trixie main", None, []),
     ],
 )
-def test_a_folder_is_packed_and_a_source_is_named(
+def test_packs_a_folder_or_an_apt_source(
     inventory: Inventory, named: str, source: str | None, files: list[str]
 ) -> None:
     cluster = inventory.load().model_copy(update={"rabbitmq_packages": named})
@@ -33,5 +33,5 @@ def test_a_folder_is_packed_and_a_source_is_named(
         assert json.load(about) == {"source": named if source is None else source}
 
 
-def test_without_any_there_is_nothing_to_send(inventory: Inventory) -> None:
+def test_packs_nothing_without_the_setting(inventory: Inventory) -> None:
     assert broker_packages.pack(inventory.load()) == ""

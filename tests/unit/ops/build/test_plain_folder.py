@@ -1,4 +1,4 @@
-"""A folder that is no package is deployed as it is, and found by Python where it was."""
+"""A folder that is not a package is deployed with its layout intact."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from clusterkit.ops.build import plain_folder
 from clusterkit.ops.common.errors import ReleaseError
 
-#: A Django project as it mostly is, with what its makers leave in it.
+#: A typical Django project, including files that must not be deployed.
 FILES = {
     "requirements.txt": "Django",
     ".gitignore": "db.sqlite3\nmedia/\n.env\n",
@@ -40,7 +40,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path / "store"
 
 
-def test_its_modules_are_importable_and_find_their_files(project: Path, tmp_path: Path) -> None:
+def test_modules_are_importable_and_find_their_files(project: Path, tmp_path: Path) -> None:
     subprocess.run(["git", "init", "-q", project], check=True)
     wheel = plain_folder.wheel(project, "mysite", tmp_path / "wheel")
     with zipfile.ZipFile(wheel) as archive:
@@ -56,7 +56,7 @@ def test_its_modules_are_importable_and_find_their_files(project: Path, tmp_path
     assert plain_folder.left_out(project) == ["backend/.env", "backend/db.sqlite3", "backend/media/"]
 
 
-def test_a_folder_that_git_ignores_as_a_whole_is_deployed(project: Path) -> None:
+def test_deploys_a_folder_that_git_ignores_entirely(project: Path) -> None:
     subprocess.run(["git", "init", "-q", project.parent], check=True)
     (project.parent / ".gitignore").write_text("store/\n")
     assert plain_folder.ignored(project) == frozenset()
@@ -73,9 +73,7 @@ def test_a_folder_that_git_ignores_as_a_whole_is_deployed(project: Path) -> None
     ],
     ids=["tools alone", "uv init", "poetry without package", "hatch", "setuptools"],
 )
-def test_a_pyproject_counts_as_a_package_if_it_says_how_it_is_built(
-    project: Path, settings: str, package: bool
-) -> None:
+def test_pyproject_is_a_package_only_with_build_settings(project: Path, settings: str, package: bool) -> None:
     (project / "pyproject.toml").write_text(settings)
     assert plain_folder.is_package(project) == package
 
@@ -89,7 +87,7 @@ def test_a_pyproject_counts_as_a_package_if_it_says_how_it_is_built(
         ("shop.py", "such as celery"),
     ],
 )
-def test_a_folder_without_requirements_is_told_what_would_do(tmp_path: Path, file: str, advice: str) -> None:
+def test_suggests_a_fix_for_a_folder_without_requirements(tmp_path: Path, file: str, advice: str) -> None:
     path = tmp_path / "store" / file
     path.parent.mkdir(parents=True)
     path.touch()

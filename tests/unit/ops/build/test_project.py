@@ -1,4 +1,4 @@
-"""What a wheel lacks of its project is named."""
+"""Finding the project files that a wheel lacks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ name = "company"
 version = "1"
 [tool.setuptools]
 """
-#: As docs/howto/bring-your-own-app.md has it.
+#: The settings recommended in docs/howto/bring-your-own-app.md.
 EVERYTHING = """
 py-modules = ["settings"]
 packages.find.include = ["company*"]
@@ -29,7 +29,7 @@ package-data."*" = ["**"]
 
 
 def make(project: Path, tables: str) -> Path:
-    """Make a project with all that an app may have, build it, and return the wheel."""
+    """Create a project with subpackages, data files and tests, and return its wheel."""
     for name in (
         "company/__init__.py",
         "company/tests/test_app.py",
@@ -61,13 +61,11 @@ def make(project: Path, tables: str) -> Path:
     ],
     ids=["one package", "as documented"],
 )
-def test_what_the_app_may_need_and_its_wheel_lacks_is_named(
-    tmp_path: Path, tables: str, lacks: list[str]
-) -> None:
+def test_lists_the_files_missing_from_the_wheel(tmp_path: Path, tables: str, lacks: list[str]) -> None:
     assert left_out(tmp_path, make(tmp_path, tables)) == lacks
 
 
-def test_a_project_with_src_is_looked_at_there(tmp_path: Path) -> None:
+def test_supports_the_src_layout(tmp_path: Path) -> None:
     make(tmp_path / "src", 'packages = ["company"]')
     wheel = next((tmp_path / "src" / "dist").glob("*.whl"))
     assert "src/company/reports/" in left_out(tmp_path, wheel)

@@ -1,4 +1,4 @@
-"""A release's id follows its contents, whatever the hosts' Python; what cannot be built is told."""
+"""Release ids, archives, caching and build errors."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from clusterkit.ops.inventory.model import app_source
 
 ROOT = Path(__file__).resolve().parents[4]
 OWN = own_target()
-#: A Python that does not run here.
+#: A Python version other than the running one.
 OTHER = Target("3.13" if OWN.python != "3.13" else "3.12", "x86_64")
 
 
 def cluster(tmp_path: Path, source: str) -> Any:
-    """What ``build`` reads of a cluster; the wheels fetched for one test serve the next."""
+    """Return the cluster attributes that ``build`` reads. The wheel cache is shared between tests."""
     return SimpleNamespace(
         app=app_source(source, tmp_path),
         celery_app="plain:app",
@@ -50,7 +50,7 @@ def project(tmp_path: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Release]:
-    """A release for the Python that runs here, and the folder in which it was built."""
+    """The build folder and a release for the running Python."""
     folder = tmp_path_factory.mktemp("built")
     make_project(folder)
     return folder, build(folder, "plain", OWN)
@@ -67,7 +67,7 @@ def make_project(parent: Path) -> Path:
     return folder
 
 
-def test_the_same_contents_are_the_same_release(project: Path, tmp_path: Path) -> None:
+def test_same_contents_give_the_same_release(project: Path, tmp_path: Path) -> None:
     first = build(tmp_path, "plain")
     os.utime(project / "plain.py", (0, 1_000_000_000))
     (project / "notes.txt").write_text("no part of the wheel")
@@ -110,19 +110,19 @@ def test_a_second_checkout_is_released_with_its_own_sibling_projects(project: Pa
         )
 
 
-def test_the_kits_own_wheel_is_built_once_for_all_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_caches_the_runtime_wheel_for_all_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
     wheel = release.runtime_wheel(ROOT)
     monkeypatch.setattr(release, "app_wheel", None)
     assert release.runtime_wheel(ROOT) == wheel
 
 
-def test_an_archive_has_all_a_host_needs(built: tuple[Path, Release]) -> None:
+def test_archive_has_everything_a_host_installs(built: tuple[Path, Release]) -> None:
     found = names(built[1].archives[OWN])
     for wanted in ("plain-1-", "clusterkit_runtime-", "celery-5.7", "pip-", "flower-", "requirements.txt"):
         assert any(name.startswith(wanted) for name in found), wanted
 
 
-def test_hosts_with_different_pythons_get_the_same_release_each_in_its_own_archive(
+def test_one_release_has_an_archive_per_python(
     built: tuple[Path, Release], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, alone = built
@@ -132,13 +132,13 @@ def test_hosts_with_different_pythons_get_the_same_release_each_in_its_own_archi
     compiled = [name for name in names(both.archives[OTHER]) if name.startswith("gevent-")]
     assert len(compiled) == 1
     assert f"-cp{OTHER.python.replace('.', '')}-" in compiled[0]
-    # What is built is found again, and nothing is run for it.
+    # A cached release needs no build.
     monkeypatch.setattr(release, "wheelhouse", None)
     monkeypatch.setattr(release, "wheels", None)
     assert build(folder, "plain", OTHER, OWN) == both
 
 
-def test_an_app_that_is_compiled_for_another_python_is_refused(tmp_path: Path) -> None:
+def test_rejects_a_wheel_compiled_for_another_python(tmp_path: Path) -> None:
     wheel = f"fast-1-{str(OWN).partition('-')[0]}-{str(OWN).partition('-')[0]}-linux_x86_64.whl"
     with zipfile.ZipFile(tmp_path / wheel, "w") as archive:
         archive.writestr("fast.so", "machine code")
@@ -146,22 +146,22 @@ def test_an_app_that_is_compiled_for_another_python_is_refused(tmp_path: Path) -
         build(tmp_path, wheel, OTHER)
 
 
-def test_a_wheel_without_a_wheels_name_is_refused(tmp_path: Path) -> None:
+def test_rejects_an_invalid_wheel_file_name(tmp_path: Path) -> None:
     (tmp_path / "latest.whl").touch()
     with pytest.raises(ReleaseError, match=r"app_source: Invalid wheel filename .*latest"):
         build(tmp_path, "latest.whl")
 
 
-def test_a_source_that_is_not_there_is_refused(tmp_path: Path) -> None:
+def test_rejects_a_missing_source(tmp_path: Path) -> None:
     with pytest.raises(ReleaseError, match="nowhere does not exist"):
         build(tmp_path, "nowhere")
 
 
-def test_an_app_with_another_celery_is_told_which_versions_meet(project: Path, tmp_path: Path) -> None:
+def test_reports_a_conflicting_celery_version(project: Path, tmp_path: Path) -> None:
     text = (project / "pyproject.toml").read_text()
     (project / "pyproject.toml").write_text(
         text.replace('version = "1"', 'version = "1"\ndependencies = ["celery==5.4.0"]')
     )
     with pytest.raises(ReleaseError, match=r"(?s)plain.* depends on\s+celery==5\.4\.0") as refused:
         build(tmp_path, "plain")
-    assert "the kit needs celery==5.7" in refused.value.next_step
+    assert "clusterkit needs celery==5.7" in refused.value.next_step

@@ -1,4 +1,4 @@
-"""A private cluster gets its servers from a conda channel, and keeps them.
+"""A local cluster gets its servers from a conda channel, and keeps their versions.
 
 The channel is an HTTP server on loopback with tiny packages; the real ones run in every integration test.
 """
@@ -29,7 +29,7 @@ from clusterkit.ops.cli import options
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import host_requirements
 from clusterkit.ops.operations import brokers
-from clusterkit.ops.state import servers as record
+from clusterkit.ops.state.servers import SYSTEM_PATHS
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:
@@ -117,8 +117,8 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in ("rabbitmq-server", "redis-server", "epmd"):
         (folder / name).touch(0o755)
     monkeypatch.setenv("PATH", str(folder))
-    for name, paths in record.SYSTEM_PATHS.items():
-        monkeypatch.setitem(record.SYSTEM_PATHS, name, tuple(f"/nowhere{path}" for path in paths))
+    for name, paths in SYSTEM_PATHS.items():
+        monkeypatch.setitem(SYSTEM_PATHS, name, tuple(f"/nowhere{path}" for path in paths))
     return folder
 
 
@@ -197,7 +197,7 @@ def test_refuses_a_package_with_the_wrong_hash(cluster: Cluster, channel: Channe
         "set XDG_CACHE_HOME",
     ],
 )
-def test_falls_back_to_the_installed_servers_with_a_note(
+def test_falls_back_to_the_installed_servers_with_a_warning(
     cluster: Cluster, channel: Channel, own: Path, monkeypatch: pytest.MonkeyPatch, reason: str
 ) -> None:
     if "refused" in reason:
@@ -210,9 +210,9 @@ def test_falls_back_to_the_installed_servers_with_a_note(
         monkeypatch.setattr(platform, "machine", lambda: "riscv64")
     else:
         monkeypatch.setenv("XDG_CACHE_HOME", str(own / "my cache"))
-    (note,) = provide(cluster)
-    assert reason in note
-    assert "uses the machine's own packages" in note
+    (warning,) = provide(cluster)
+    assert reason in warning
+    assert "uses the machine's own packages" in warning
     assert store(cluster) == str(own / "redis-server")
     assert servers.role_variables(cluster) == {
         "rabbitmq_server": str(own / "rabbitmq-server"),
@@ -266,7 +266,7 @@ def test_a_cluster_with_data_never_falls_back(cluster: Cluster, channel: Channel
 @pytest.mark.usefixtures("channel")
 def test_broker_upgrade_is_refused_for_servers_from_the_channel(cluster: Cluster) -> None:
     provide(cluster)
-    with pytest.raises(PreflightError, match="keeps its first version"):
+    with pytest.raises(PreflightError, match="cannot be upgraded in place"):
         brokers.upgrade(cluster, None, Console(quiet=True))
 
 
@@ -274,7 +274,7 @@ def test_remote_hosts_keep_the_distributions_packages(inventory: Inventory, chan
     hosts = inventory.load()
     assert (provide(hosts), servers.role_variables(hosts), channel.requests) == ((), {}, [])
     assert [one["names"][0] for one in host_requirements.preflight_packages(hosts)["h1"]][:2] == [
-        *record.SYSTEM_PATHS
+        *SYSTEM_PATHS
     ]
 
 

@@ -1,4 +1,4 @@
-"""What a tool says when it fails is shown."""
+"""Error output of the build tools."""
 
 from __future__ import annotations
 

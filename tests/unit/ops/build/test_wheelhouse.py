@@ -1,4 +1,4 @@
-"""A release has what the app needs, in the versions that it allows, and the projects beside it."""
+"""Resolving an app's dependencies and sibling projects."""
 
 from __future__ import annotations
 
@@ -40,24 +40,22 @@ def wheel(folder: Path, name: str, version: str = "1", *needs: str, python: str 
 
 @pytest.fixture
 def kit(tmp_path: Path) -> Path:
-    """The kit's wheels: one that it insists on, and one that it does not."""
+    """The runtime's dependencies: one pinned (redis), and one that the app may override."""
     wheel(tmp_path / "kit", "redis", "5")
     wheel(tmp_path / "kit", "colours", "2")
     return tmp_path / "kit"
 
 
 def pack(folder: Path, kit: Path, app: App) -> tuple[set[Path], list[str]]:
-    """Return the projects beside the app, and the pins of what hosts install."""
+    """Return the app's sibling projects and the pins that hosts install."""
     resolved = wheelhouse.pack(folder / "release.tar", app, wheel(folder, "runtime"), kit, own_target())
     with tarfile.open(folder / "release.tar") as tar:
         pins = tar.extractfile("requirements.txt")
         assert pins
-        return set(resolved.beside), pins.read().decode().split()
+        return set(resolved.siblings), pins.read().decode().split()
 
 
-def test_of_a_package_that_the_app_has_in_another_version_only_that_is_installed(
-    tmp_path: Path, kit: Path
-) -> None:
+def test_apps_version_replaces_an_unpinned_package(tmp_path: Path, kit: Path) -> None:
     wheel(tmp_path / "index", "colours", "1")
     needs = tmp_path / "requirements.txt"
     needs.write_text("--no-index\n--find-links index\ncolours==1\n")
@@ -65,7 +63,7 @@ def test_of_a_package_that_the_app_has_in_another_version_only_that_is_installed
     assert pack(tmp_path, kit, app)[1] == ["colours==1", "redis==5", "runtime==1", "shop==1"]
 
 
-def test_a_lock_file_counts_where_the_kit_does_not_insist(tmp_path: Path, kit: Path) -> None:
+def test_lock_file_applies_except_to_pinned_packages(tmp_path: Path, kit: Path) -> None:
     for name, version in (("colours", "1"), ("colours", "2"), ("redis", "4"), ("redis", "5")):
         wheel(tmp_path / "index", name, version)
     needs, lock = tmp_path / "requirements.txt", tmp_path / "uv.lock"
@@ -78,7 +76,7 @@ def test_a_lock_file_counts_where_the_kit_does_not_insist(tmp_path: Path, kit: P
 
 
 @pytest.mark.parametrize("extras", ["", "[paint]"])
-def test_extras_bring_what_they_need(tmp_path: Path, kit: Path, extras: str) -> None:
+def test_installs_the_dependencies_of_extras(tmp_path: Path, kit: Path, extras: str) -> None:
     wheel(tmp_path / "index", "brushes")
     needs = tmp_path / "requirements.txt"
     needs.write_text("--no-index\n--find-links index\n")
@@ -87,7 +85,7 @@ def test_extras_bring_what_they_need(tmp_path: Path, kit: Path, extras: str) -> 
     assert ("brushes==1" in pins) == bool(extras)
 
 
-def test_an_app_may_say_where_its_developers_have_the_kits_runtime(tmp_path: Path, kit: Path) -> None:
+def test_overrides_the_apps_copy_of_the_runtime(tmp_path: Path, kit: Path) -> None:
     theirs = wheel(tmp_path / "theirs", "runtime", "0")
     needs = tmp_path / "requirements.txt"
     needs.write_text(f"{theirs}\n")
@@ -96,7 +94,7 @@ def test_an_app_may_say_where_its_developers_have_the_kits_runtime(tmp_path: Pat
     assert pins == ["colours==2", "redis==5", "runtime==1", "shop==1"]
 
 
-def test_projects_beside_the_app_are_built_and_told(tmp_path: Path, kit: Path) -> None:
+def test_builds_and_reports_sibling_projects(tmp_path: Path, kit: Path) -> None:
     workspace = tmp_path / "company"
     for name, needs in (("shop", '["shared"]'), ("shared", "[]")):
         (workspace / name / "src" / name).mkdir(parents=True)
@@ -106,21 +104,21 @@ def test_projects_beside_the_app_are_built_and_told(tmp_path: Path, kit: Path) -
     project = workspace / "shop" / "pyproject.toml"
     project.write_text(project.read_text() + "[tool.uv.sources]\nshared = {workspace = true}\n")
     app = App(wheel(tmp_path, "shop", "1", "shared"), folder=project.parent, requirements=project)
-    beside, pins = pack(tmp_path, kit, app)
-    assert beside == {workspace / "shared"}
+    siblings, pins = pack(tmp_path, kit, app)
+    assert siblings == {workspace / "shared"}
     assert "shared==1" in pins
 
 
 @pytest.mark.parametrize(
-    ("project", "said", "place"),
+    ("project", "advice", "place"),
     [
-        ("requires-python = '>=4'\ndependencies = ['redis']", "the app needs >=4: take hosts with that", 2),
-        ("dependencies = [\n  'colours==3',\n]", "colours==3 needs >=4: take hosts with that", 3),
-        ("dependencies = [\n  'colours', 'redis<5',\n]", "the kit needs redis==5", 3),
+        ("requires-python = '>=4'\ndependencies = ['redis']", "the app needs >=4: use hosts that have it", 2),
+        ("dependencies = [\n  'colours==3',\n]", "colours==3 needs >=4: use hosts that have it", 3),
+        ("dependencies = [\n  'colours', 'redis<5',\n]", "clusterkit needs redis==5", 3),
     ],
 )
-def test_what_does_not_fit_is_told_with_its_line_and_what_the_hosts_have(
-    tmp_path: Path, kit: Path, project: str, said: str, place: int
+def test_reports_a_conflict_with_its_line_and_the_hosts_python(
+    tmp_path: Path, kit: Path, project: str, advice: str, place: int
 ) -> None:
     wheel(tmp_path / "index", "colours", "3", python=">=4")
     folder = tmp_path / "shop"
@@ -131,12 +129,12 @@ def test_what_does_not_fit_is_told_with_its_line_and_what_the_hosts_have(
     app = App(plain_folder.wheel(folder, "shop", tmp_path / "app"), folder=folder, requirements=file)
     with pytest.raises(ReleaseError) as refused:
         pack(tmp_path, kit, app)
-    assert said in refused.value.next_step
+    assert advice in refused.value.next_step
     assert f"pyproject.toml:{place}: " in refused.value.next_step
-    assert ("the hosts have Python" in refused.value.next_step) == ("take hosts" in said)
+    assert ("the hosts have Python" in refused.value.next_step) == ("use hosts" in advice)
 
 
-def test_lines_of_every_file_that_the_requirements_name_are_found(tmp_path: Path, kit: Path) -> None:
+def test_finds_conflicts_in_included_files(tmp_path: Path, kit: Path) -> None:
     (tmp_path / "requirements.txt").write_text("-r more/base.txt\n")
     (tmp_path / "more").mkdir()
     (tmp_path / "more" / "base.txt").write_text("# ours\nRedis[hiredis] < 5\n")

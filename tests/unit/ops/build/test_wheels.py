@@ -1,4 +1,4 @@
-"""Wheels are chosen for the Python of the hosts, not for the one that runs here."""
+"""Wheels are selected for the hosts' Python, not the control machine's."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterkit.ops.build.wheels import Target
 BOOKWORM = Target("3.11", "x86_64")
 TRIXIE = Target("3.13", "x86_64")
 ARM = Target("3.13", "aarch64")
-#: A version of Python that nothing is built with here.
+#: A Python version other than the running one.
 OTHER = TRIXIE if wheels.own_target() != TRIXIE else Target("3.12", "x86_64")
 
 
@@ -33,11 +33,11 @@ def wheel(tags: str) -> Path:
         ("cp313-cp313-macosx_11_0_arm64", set()),
     ],
 )
-def test_a_wheel_goes_where_its_tags_say(tags: str, takers: set[Target]) -> None:
+def test_matches_wheel_tags_to_targets(tags: str, takers: set[Target]) -> None:
     assert {target for target in (BOOKWORM, TRIXIE, ARM) if target.takes(wheel(tags))} == takers
 
 
-def test_markers_are_looked_at_for_the_hosts_python(tmp_path: Path) -> None:
+def test_evaluates_markers_for_the_hosts_python(tmp_path: Path) -> None:
     lock = tmp_path / "lock.txt"
     lock.write_text(
         "# made by uv\n"
@@ -47,15 +47,13 @@ def test_markers_are_looked_at_for_the_hosts_python(tmp_path: Path) -> None:
         "arm==4 ; platform_machine == 'aarch64' \\\n    --hash=sha256:ee\n"
     )
     always = "always==1 --hash=sha256:aa --hash=sha256:bb"
-    # Debian 12 has 3.11.2: all of 3.11 is served by what its first release needs.
+    # Debian 12 has 3.11.2, so markers are evaluated for 3.11.0.
     assert list(wheels._locked(lock, BOOKWORM)) == [always, "early==2 --hash=sha256:cc"]
     assert list(wheels._locked(lock, TRIXIE)) == [always]
     assert list(wheels._locked(lock, ARM)) == [always, "arm==4 --hash=sha256:ee"]
 
 
-def test_wheels_that_another_command_fetched_first_are_taken(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_uses_the_wheels_of_a_concurrent_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lock = tmp_path / "lock.txt"
     lock.write_text("always==1 --hash=sha256:aa\n")
 

@@ -1,4 +1,4 @@
-"""Which hosts come and go, and how the inventory has them. tests/cluster/test_autoscale.py does it."""
+"""Scaling decisions, and autoscaled hosts in the inventory. See also tests/cluster/test_autoscale.py."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ LATE = replace(BUSY, waiting=9_000, wait=3_000)
 @pytest.mark.parametrize(
     ("node", "added", "spare_for", "change", "why"),
     [
-        (LATE, "", 0, ("ab", ""), "tasks of cpu wait for more than 300 s"),
-        (LATE, "a", 900, ("b", ""), "tasks of cpu wait"),
+        (LATE, "", 0, ("ab", ""), "tasks on cpu wait for more than 300 s"),
+        (LATE, "a", 900, ("b", ""), "tasks on cpu wait"),
         (LATE, "ab", 0, ("", ""), "but max_hosts is 2"),
         (LATE, "abcd", 0, ("", "cd"), "max_hosts is 2"),
         (replace(LATE, full=False), "", 0, ("", ""), "would not help"),
-        (BUSY, "a", 900, ("", ""), "tasks begin within"),
-        (IDLE, "", 900, ("", ""), "tasks begin within"),
-        (IDLE, "ab", 500, ("", ""), "it goes in 100 s"),
+        (BUSY, "a", 900, ("", ""), "tasks start within"),
+        (IDLE, "", 900, ("", ""), "tasks start within"),
+        (IDLE, "ab", 500, ("", ""), "due for removal in 100 s"),
         (IDLE, "ab", 600, ("", "b"), "b is not needed"),
     ],
 )
-def test_one_node_that_is_late_adds_hosts_and_all_have_to_spare_one(
+def test_scales_out_if_any_node_is_late_and_in_if_all_have_spare_capacity(
     node: Demand, added: str, spare_for: float, change: tuple[str, str], why: str
 ) -> None:
     found = decide(SETTINGS, [IDLE, node], list(added), list("ab"[len(added) :]), spare_for)
@@ -56,7 +56,7 @@ def test_one_node_that_is_late_adds_hosts_and_all_have_to_spare_one(
         ({0: "a", 90_000: "a"}, 0),
     ],
 )
-def test_a_host_is_spare_since_all_runs_have_found_it_so(
+def test_counts_spare_time_over_consecutive_runs(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch, runs: dict[int, str], seconds: int
 ) -> None:
     cluster = inventory.load()
@@ -67,7 +67,7 @@ def test_a_host_is_spare_since_all_runs_have_found_it_so(
     assert scaled_hosts.spare_for(cluster, "a") == seconds
 
 
-def test_added_hosts_come_last_and_run_the_nodes_that_name_none(inventory: Inventory) -> None:
+def test_autoscaled_hosts_come_last_and_run_nodes_without_a_host_list(inventory: Inventory) -> None:
     inventory.nodes("name: cpu, queues: [cpu]", "name: io, queues: [io, default], hosts: [h1, h2]")
     hosts = {"auto2": "192.0.2.8", "auto1": "192.0.2.9"}
     scaled_hosts.write(inventory.load(), hosts)
@@ -77,7 +77,7 @@ def test_added_hosts_come_last_and_run_the_nodes_that_name_none(inventory: Inven
     assert tuple(node.name for node in cluster.nodes_on("auto1")) == cluster.nodes_everywhere == ("cpu",)
 
 
-def test_nothing_else_in_the_inventory_may_name_an_added_host(inventory: Inventory) -> None:
+def test_rejects_inventory_references_to_autoscaled_hosts(inventory: Inventory) -> None:
     scaled_hosts.write(inventory.load(), {"h2": "192.0.2.8", "auto1": "192.0.2.9"})
     inventory.nodes("name: cpu, queues: [cpu, io, default], hosts: [auto1]")
     of_node, of_host = inventory.problems
@@ -85,7 +85,7 @@ def test_nothing_else_in_the_inventory_may_name_an_added_host(inventory: Invento
     assert of_host.startswith("scaled-hosts.yml:4: workers.hosts.h2: an autoscaled host must be only in")
 
 
-def test_a_misspelt_key_and_hosts_without_work_are_refused(inventory: Inventory) -> None:
+def test_rejects_misspelled_keys_and_hosts_that_would_run_nothing(inventory: Inventory) -> None:
     inventory.settings(autoscale=WRITTEN.replace("2}", "2, target_wiat: 9}"))
     assert "Did you mean 'target_wait'" in inventory.problems[0]
     node = "{name: cpu, queues: [default], hosts: [h1]}"
@@ -93,10 +93,10 @@ def test_a_misspelt_key_and_hosts_without_work_are_refused(inventory: Inventory)
     assert "an added host would run nothing" in inventory.problems[0]
 
 
-def test_it_needs_its_commands_and_removes_no_host_of_the_operators(inventory: Inventory) -> None:
+def test_requires_settings_and_does_not_remove_static_hosts(inventory: Inventory) -> None:
     with pytest.raises(BadInputError, match="has no `autoscale`"):
         Autoscaler(inventory.load(), Console())
     inventory.settings(autoscale=WRITTEN)
-    assert "autoscale" not in inventory.load().to_ansible(), "it would take the braces for a template"
-    with pytest.raises(BadInputError, match="has not added 'h2'"):
+    assert "autoscale" not in inventory.load().to_ansible(), "Ansible would template the braces"
+    with pytest.raises(BadInputError, match="'h2' is not an autoscaled host"):
         Autoscaler(inventory.load(), Console()).remove("h2")

@@ -1,4 +1,4 @@
-"""A backup's file: encrypted, checked whole before anything is changed, and never over what is there."""
+"""Backup files are encrypted, validated before a restore, and never overwrite existing files."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_it_holds_what_was_put_in_and_shows_nothing_of_it(file: Path) -> None:
+def test_round_trips_without_exposing_secrets(file: Path) -> None:
     assert backup.read(file, VAULT) == BACKUP
     assert b"secret" not in file.read_bytes()
     assert "secret" not in repr(BACKUP)
 
 
-def test_another_password_and_a_damaged_file_are_refused(file: Path) -> None:
+def test_rejects_a_wrong_password_and_a_corrupt_file(file: Path) -> None:
     with pytest.raises(PreflightError, match="cannot be decrypted with this password"):
         backup.read(file, Vault(typed="another"))
     content = bytearray(file.read_bytes())
@@ -62,37 +62,35 @@ def test_another_password_and_a_damaged_file_are_refused(file: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"{}", b"text", b'{"format": "clusterkit backup 9"}', b'{"format": "clusterkit backup 1"}']
 )
-def test_other_encrypted_files_are_refused(content: bytes, file: Path) -> None:
+def test_rejects_files_that_are_not_backups(content: bytes, file: Path) -> None:
     file.write_bytes(VAULT.encrypt(content))
-    with pytest.raises(BadInputError, match="is no backup of a cluster"):
+    with pytest.raises(BadInputError, match="is not a cluster backup"):
         backup.read(file, VAULT)
     file.write_bytes(content)
-    with pytest.raises(BadInputError, match="is no backup of a cluster"):
+    with pytest.raises(BadInputError, match="is not a cluster backup"):
         backup.read(file, VAULT)
 
 
 @pytest.mark.parametrize("name", ["../../etc/passwd", "/etc/passwd"])
-def test_no_file_leaves_its_directory(name: str, file: Path) -> None:
+def test_rejects_path_traversal(name: str, file: Path) -> None:
     evil = backup.Backup(**{**vars(BACKUP), "inventory": {name: b""}})
     file.write_bytes(VAULT.encrypt(evil.to_bytes()))
-    with pytest.raises(BadInputError, match="leads out of its directory"):
+    with pytest.raises(BadInputError, match="points outside its directory"):
         backup.read(file, VAULT)
 
 
-def test_files_of_the_inventory_get_the_permissions_they_had_and_are_private_without(
-    inventory: Inventory, tmp_path: Path
-) -> None:
-    there, cluster = tmp_path / "elsewhere" / "test", inventory.load()
-    there.mkdir(parents=True)
-    (there / "hosts.yml").write_text("other")
-    aside = backup.put_in_place(BACKUP, cluster, there, keep_inventory=False)
+def test_restores_file_permissions_and_defaults_to_private(inventory: Inventory, tmp_path: Path) -> None:
+    directory, cluster = tmp_path / "elsewhere" / "test", inventory.load()
+    directory.mkdir(parents=True)
+    (directory / "hosts.yml").write_text("other")
+    aside = backup.put_in_place(BACKUP, cluster, directory, keep_inventory=False)
     assert aside
     assert (aside / "inventory" / "hosts.yml").read_text() == "other"
-    modes = {name: (there / name).stat().st_mode & 0o777 for name in BACKUP.inventory}
+    modes = {name: (directory / name).stat().st_mode & 0o777 for name in BACKUP.inventory}
     assert modes == {"hosts.yml": 0o644, "group_vars/all.yml": 0o600}
 
 
-def test_hosts_that_were_added_since_stay_and_are_not_in_the_way(inventory: Inventory) -> None:
+def test_restore_keeps_autoscaled_hosts(inventory: Inventory) -> None:
     cluster = inventory.load()
     inventory.write("added since", "scaled-hosts.yml")
     backup.put_in_place(BACKUP, cluster, inventory.directory, keep_inventory=False)
@@ -100,14 +98,14 @@ def test_hosts_that_were_added_since_stay_and_are_not_in_the_way(inventory: Inve
     assert backup.in_the_way(BACKUP, inventory.directory, cluster.state_dir) == []
 
 
-def test_an_inventory_is_checked_below_the_state_and_nothing_of_it_stays(inventory: Inventory) -> None:
+def test_validates_the_inventory_in_a_temporary_directory(inventory: Inventory) -> None:
     files = backup._files(inventory.directory)
     found = backup.loaded(backup.Backup(**{**vars(BACKUP), "inventory": files}), inventory.root)
     assert found.directory.is_relative_to(inventory.root / ".cluster")
     assert list((inventory.root / ".cluster").iterdir()) == []
 
 
-#: Is killed while it checks the inventory of the backup in its standard input.
+#: Reads a backup from stdin and is killed while validating its inventory.
 KILLED_RESTORE = """
 import os, pathlib, signal, sys
 from clusterkit.ops.operations import backup
@@ -117,7 +115,7 @@ backup.loaded(backup.Backup.from_bytes(sys.stdin.buffer.read(), root), root)
 """
 
 
-def test_a_restore_removes_the_inventory_that_a_killed_restore_left(inventory: Inventory) -> None:
+def test_cleans_up_after_a_killed_restore(inventory: Inventory) -> None:
     content = replace(BACKUP, inventory=backup._files(inventory.directory))
     command = [sys.executable, "-c", KILLED_RESTORE, str(inventory.root)]
     assert subprocess.run(command, input=content.to_bytes(), check=False).returncode == -signal.SIGKILL
@@ -126,7 +124,7 @@ def test_a_restore_removes_the_inventory_that_a_killed_restore_left(inventory: I
 
 
 @pytest.mark.parametrize("own", [True, False], ids=["its own backup", "another cluster's backup"])
-def test_a_fresh_checkout_takes_over_a_private_home_only_with_its_backup(
+def test_new_checkout_takes_over_a_local_cluster_only_with_its_own_backup(
     inventory: Inventory, own: bool
 ) -> None:
     inventory.hosts(ONE_HOST)
@@ -147,13 +145,13 @@ def test_a_fresh_checkout_takes_over_a_private_home_only_with_its_backup(
         pass
 
 
-def test_a_backup_from_before_permissions_were_kept_is_read() -> None:
+def test_reads_old_backups_without_permissions() -> None:
     content = json.loads(BACKUP.to_bytes())
     del content["modes"]
     assert backup.Backup.from_bytes(json.dumps(content).encode(), Path("old")).modes == {}
 
 
-def test_what_is_there_and_other_than_in_the_backup_is_named(tmp_path: Path) -> None:
+def test_reports_existing_files_that_differ_from_the_backup(tmp_path: Path) -> None:
     directory, state = tmp_path / "test", tmp_path / "state"
     assert backup.in_the_way(BACKUP, directory, state) == []
     for base, files in ((directory, BACKUP.inventory), (state, BACKUP.state)):

@@ -1,4 +1,4 @@
-"""An `up` is left out only if nothing that it goes by changed, and nothing that the last one left."""
+"""`up` is skipped only if neither its inputs nor the cluster have changed since the last run."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def private(inventory: Inventory) -> Cluster:
-    """A cluster of this machine with the files that services read, and one that they write."""
+    """A local cluster with configuration files and data files."""
     inventory.hosts(ONE_HOST)
     inventory.settings(**PRIVATE)
     playbook = inventory.root / "ansible" / "up.yml"
@@ -51,22 +51,22 @@ def private(inventory: Inventory) -> Cluster:
     return cluster
 
 
-def listed(cluster: Cluster) -> list[str]:
+def list_files(cluster: Cluster) -> list[str]:
     done = subprocess.run(
         ["/bin/sh", "-c", footprint.command(cluster)], capture_output=True, text=True, check=True
     )
     return done.stdout.splitlines()
 
 
-def change_and_set_the_time_back(path: Path) -> None:
+def edit_and_backdate(path: Path) -> None:
     path.write_text("something ")
     subprocess.run(["touch", "--date=2020-01-01", str(path)], check=True)
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "subject"),
     [
-        (lambda home: change_and_set_the_time_back(home / "worker/cluster.json"), "worker/cluster.json"),
+        (lambda home: edit_and_backdate(home / "worker/cluster.json"), "worker/cluster.json"),
         (lambda home: (home / "worker/cluster.json").chmod(0o604), "worker/cluster.json"),
         (lambda home: (home / "valkey/settings.conf").unlink(), "valkey/settings.conf"),
         (lambda home: (home / "worker").chmod(0o777), "worker"),
@@ -76,23 +76,21 @@ def change_and_set_the_time_back(path: Path) -> None:
         (lambda _: None, ""),
     ],
 )
-def test_what_somebody_did_to_the_kits_files_is_found(
-    private: Cluster, change: Callable[[Path], Any], told: str
+def test_detects_manual_changes_to_managed_files(
+    private: Cluster, change: Callable[[Path], Any], subject: str
 ) -> None:
-    before = {"localhost": listed(private)}
+    before = {"localhost": list_files(private)}
     change(private.home)
-    found = baseline.difference(before, {"localhost": listed(private)})
-    assert found == (f"localhost: {told}" if told else "")
+    found = baseline.difference(before, {"localhost": list_files(private)})
+    assert found == (f"localhost: {subject}" if subject else "")
 
 
-def test_a_host_that_says_nothing_is_a_difference() -> None:
+def test_unresponsive_host_counts_as_a_change() -> None:
     before = {"h1": ["cores: 2"], "h2": ["cores: 2"]}
     assert baseline.difference(before, {"h1": ["cores: 2"]}) == "h2: cores"
 
 
-def test_a_run_goes_by_the_inventory_the_secrets_and_the_playbooks(
-    inventory: Inventory, private: Cluster
-) -> None:
+def test_digest_covers_the_inventory_secrets_and_playbooks(inventory: Inventory, private: Cluster) -> None:
     def order() -> str:
         return baseline.order(private, for_release(private))
 
@@ -107,7 +105,7 @@ def test_a_run_goes_by_the_inventory_the_secrets_and_the_playbooks(
     assert len({*orders}) == len(orders)
 
 
-def test_another_certificate_is_another_order(inventory: Inventory) -> None:
+def test_digest_covers_certificates(inventory: Inventory) -> None:
     file = inventory.directory / "hosts.yml"
     file.write_text(file.read_text().replace("{h1: }", "{h1: {ansible_host: 192.0.2.1}}", 1))
     (inventory.root / "ansible").mkdir()
@@ -120,7 +118,7 @@ def test_another_certificate_is_another_order(inventory: Inventory) -> None:
     assert baseline.order(cluster, {**variables, "cluster_pki": other}) != first
 
 
-def test_a_baseline_is_kept_for_the_owner_alone_until_it_is_forgotten(private: Cluster) -> None:
+def test_saves_the_baseline_privately_until_forgotten(private: Cluster) -> None:
     kept = Baseline(
         "digest", {"localhost": HostFacts(**FACTS)}, {"localhost": ["cores: 2"]}, ["users app: 1"]
     )
@@ -135,7 +133,7 @@ def test_a_baseline_is_kept_for_the_owner_alone_until_it_is_forgotten(private: C
 
 @pytest.fixture
 def deployed(private: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A cluster with release `r1` as its last run left it; nothing of it runs."""
+    """A cluster with a baseline for release `r1`. No services are running."""
     built = release.Release("r1", {release.Target("3.11", "x86_64"): Path("r1.tar")})
     monkeypatch.setattr(release, "build", lambda *_: built)
     monkeypatch.setattr(baseline, "as_it_was", lambda *_: ())
@@ -146,18 +144,18 @@ def deployed(private: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return private
 
 
-def look(cluster: Cluster) -> baseline.Unchanged | None:
+def check(cluster: Cluster) -> baseline.Unchanged | None:
     progress = Progress("", [], QUIET)
     return baseline.unchanged(cluster, app_environment.load(cluster), Record.load(cluster), "", progress)
 
 
-def test_a_release_that_did_not_go_through_its_hooks_is_a_change(deployed: Cluster) -> None:
-    assert look(deployed) is None
+def test_pending_release_hooks_count_as_a_change(deployed: Cluster) -> None:
+    assert check(deployed) is None
     Record.load(deployed).record_hooks([])
-    assert look(deployed) == baseline.Unchanged("r1", ())
+    assert check(deployed) == baseline.Unchanged("r1", ())
 
 
-def test_an_app_for_the_python_that_hosts_have_by_now_is_not_refused(
+def test_ignores_a_build_error_if_the_hosts_have_changed(
     deployed: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: Any) -> None:
@@ -166,17 +164,17 @@ def test_an_app_for_the_python_that_hosts_have_by_now_is_not_refused(
     monkeypatch.setattr(release, "build", refuse)
     monkeypatch.setattr(baseline, "_ask_hosts", lambda _: (Hosts(()), {"h1": ["cores: 2"]}))
     with pytest.raises(ReleaseError):
-        look(deployed)
+        check(deployed)
     monkeypatch.setattr(baseline, "_ask_hosts", lambda _: (Hosts(()), {"h1": ["cores: 4"]}))
-    assert look(deployed) is None
+    assert check(deployed) is None
 
 
-def test_a_broker_that_does_not_tell_ends_no_run_that_is_done(private: Cluster) -> None:
+def test_unreachable_broker_does_not_fail_a_finished_run(private: Cluster) -> None:
     baseline.keep(private, "digest", {}, Outcome(), ())
     assert Baseline.load(private) is None
 
 
-def test_while_a_worker_node_that_was_replaced_has_a_task_there_is_no_baseline(
+def test_saves_no_baseline_while_a_replaced_node_is_running(
     private: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(baseline, "_at_broker", lambda _: [])
@@ -187,24 +185,22 @@ def test_while_a_worker_node_that_was_replaced_has_a_task_there_is_no_baseline(
     assert Baseline.load(private)
 
 
-def test_another_version_of_the_broker_is_a_difference(
-    private: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Packages may be new for long before the broker is restarted; then there are feature flags to enable."""
+def test_new_broker_version_counts_as_a_change(private: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The broker may restart long after a package upgrade, and then has feature flags to enable."""
 
     def of(version: str) -> list[str]:
-        told = SimpleNamespace(
+        broker = SimpleNamespace(
             version=lambda: version,
             definitions=lambda: dict.fromkeys(baseline._SECTIONS, ()),
             items=lambda *_: (),
         )
-        monkeypatch.setattr(session, "administrator", lambda _: contextlib.nullcontext(told))
+        monkeypatch.setattr(session, "administrator", lambda _: contextlib.nullcontext(broker))
         return baseline._at_broker(private)
 
     assert baseline.difference({"broker": of("4.0.5")}, {"broker": of("4.1.0")}) == "broker: version"
 
 
-def test_what_is_edited_while_a_run_is_under_way_is_a_change_for_the_next_one(
+def test_edits_during_a_run_count_as_a_change_for_the_next_run(
     inventory: Inventory, private: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys, environment, variables = Keys.load(private), app_environment.load(private), for_release(private)

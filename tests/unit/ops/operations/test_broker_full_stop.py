@@ -1,4 +1,4 @@
-"""An upgrade for which all brokers stop: what has to be there before and after, and where it goes on."""
+"""Full-stop broker upgrades: preconditions, verification and resuming."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WANTED = BrokerUpgrade("4.0.5", "4.3.6-1", release="forky")
 
 
 @pytest.mark.parametrize(
-    ("after", "said"),
+    ("after", "expected"),
     [
         (HELD, []),
         (Holdings(("user worker", "queue cpu", "queue new"), {"cpu": 2, "io": 2}), []),
@@ -44,10 +44,10 @@ WANTED = BrokerUpgrade("4.0.5", "4.3.6-1", release="forky")
         ),
     ],
 )
-def test_what_is_missing_is_named_but_messages_may_have_gone_to_another_queue(
-    after: Holdings, said: list[str]
+def test_reports_missing_items_but_allows_messages_to_change_queues(
+    after: Holdings, expected: list[str]
 ) -> None:
-    assert broker_full_stop.missing(HELD, after) == said
+    assert broker_full_stop.missing(HELD, after) == expected
 
 
 @pytest.mark.parametrize(
@@ -58,40 +58,40 @@ def test_what_is_missing_is_named_but_messages_may_have_gone_to_another_queue(
         ("cluster up --cluster lab", "ok", 2),
     ],
 )
-def test_without_a_backup_of_the_last_day_it_is_refused(
+def test_requires_a_backup_from_the_last_24_hours(
     cluster: Cluster, command: str, outcome: Result, hours: int
 ) -> None:
-    def did(command: str, outcome: Result, hours: int) -> None:
+    def record(command: str, outcome: Result, hours: int) -> None:
         since = datetime.now().astimezone() - timedelta(hours=hours)
         audit.write(cluster, AuditEntry(since.isoformat(), "me@here", 1, command, outcome))
 
     offers = [offer("4.0.5", "4.3.6-1", "29.1")]
     cluster.state_dir.mkdir(parents=True, exist_ok=True)
-    did(command, outcome, hours)
-    with pytest.raises(PreflightError, match="no backup of the last day"):
+    record(command, outcome, hours)
+    with pytest.raises(PreflightError, match="needs a backup from the last 24 hours"):
         broker_full_stop.planned(cluster, offers, "forky")
-    did("cluster backup --cluster lab", "ok", 2)
+    record("cluster backup --cluster lab", "ok", 2)
     assert broker_full_stop.planned(cluster, offers, "forky") == WANTED
 
 
-def test_the_broker_of_a_cluster_on_this_machine_is_upgraded_with_the_machine() -> None:
+def test_rejects_a_local_cluster() -> None:
     local = loader.load("local", Path(__file__).resolve().parents[4])
-    with pytest.raises(PreflightError, match="runs the RabbitMQ of this machine"):
+    with pytest.raises(PreflightError, match="uses this machine's packages"):
         broker_full_stop.planned(local, [offer("4.0.5", "4.3.6-1", "29.1")], "forky")
 
 
-def test_debian_13s_brokers_stop_all_at_once_for_debian_14s_and_may_not_be_mixed_with_them() -> None:
+def test_debian_13_to_14_needs_a_full_stop_and_cannot_be_mixed() -> None:
     offers = [offer("4.0.5", "4.3.6-1", "29.1", host=host) for host in ("h1", "h2")]
     assert broker_versions.refusals(offers) == []
     assert broker_versions.at_once(offers)
     assert not broker_versions.at_once([offer("4.0.5", "4.2.1-1", "27.3")])
     mixed = [offers[0], offer("4.3.6", "4.3.6-1", "29.1", host="h2", order="same")]
-    assert "RabbitMQ 4.0 and 4.3 run in one cluster" in str(broker_versions.refusals(mixed))
+    assert "the cluster mixes RabbitMQ 4.0 and 4.3" in str(broker_versions.refusals(mixed))
 
 
 @pytest.fixture
 def holdings(monkeypatch: pytest.MonkeyPatch) -> list[Holdings]:
-    """What the brokers hold, one after the other."""
+    """The broker contents that successive stages find."""
     found = [HELD, HELD]
 
     def next_one(_: object, outcome: Outcome) -> Holdings:
@@ -102,18 +102,18 @@ def holdings(monkeypatch: pytest.MonkeyPatch) -> list[Holdings]:
     return found
 
 
-def test_an_upgrade_goes_stage_by_stage_and_is_forgotten_at_its_end(
+def test_runs_the_stages_in_order_and_clears_its_state(
     cluster: Cluster, handed: Handed, holdings: list[Holdings]
 ) -> None:
-    done = broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
+    result = broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
     assert handed.names == ["broker_close", "broker_khepri", "broker_exchange", "broker_open"]
     assert handed.runs[2][1]["broker_messages"] == 4
-    assert (done.before, done.after, done.messages, done.declared) == ("4.0.5", "4.3.6-1", 4, 2)
+    assert (result.before, result.after, result.messages, result.declared) == ("4.0.5", "4.3.6-1", 4, 2)
     assert BrokerUpgrade.load(cluster) is None
     assert not holdings
 
 
-def test_clients_are_let_in_again_when_it_fails_before_a_broker_was_stopped(
+def test_unblocks_clients_after_a_failure_before_any_broker_stopped(
     cluster: Cluster, handed: Handed, holdings: list[Holdings], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = handed.run
@@ -132,11 +132,11 @@ def test_clients_are_let_in_again_when_it_fails_before_a_broker_was_stopped(
     assert BrokerUpgrade.load(cluster) is None
 
 
-def test_clients_stay_shut_out_while_something_is_missing_and_nothing_else_may_start_a_broker(
+def test_missing_data_keeps_clients_blocked_and_prevents_restarts(
     cluster: Cluster, handed: Handed, holdings: list[Holdings]
 ) -> None:
     holdings[1] = Holdings(("queue cpu",), HELD.messages)
-    with pytest.raises(ClusterUnhealthyError, match=r"(?s)still shut out.*user worker"):
+    with pytest.raises(ClusterUnhealthyError, match=r"(?s)still blocked.*user worker"):
         broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
     assert "broker_open" not in handed.names
     with pytest.raises(PreflightError, match="being upgraded"):
@@ -149,7 +149,7 @@ def test_clients_stay_shut_out_while_something_is_missing_and_nothing_else_may_s
     assert handed.names[-2:] == ["broker_exchange", "broker_open"]
 
 
-def test_who_was_told_what_is_missing_can_go_on_without_that_and_no_more(
+def test_force_accepts_only_the_reported_losses(
     cluster: Cluster, handed: Handed, holdings: list[Holdings]
 ) -> None:
     def forced() -> broker_full_stop.SwitchResult:
@@ -161,6 +161,6 @@ def test_who_was_told_what_is_missing_can_go_on_without_that_and_no_more(
         with pytest.raises(ClusterUnhealthyError, match=f"{lost} of {HELD.total} messages"):
             forced()
     assert "broker_open" not in handed.names
-    done = forced()
-    assert (done.messages, handed.names[-1]) == (1, "broker_open")
+    result = forced()
+    assert (result.messages, handed.names[-1]) == (1, "broker_open")
     assert BrokerUpgrade.load(cluster) is None

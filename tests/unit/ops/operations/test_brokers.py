@@ -1,4 +1,4 @@
-"""Which brokers may be restarted or removed, and what is told of a restart."""
+"""Argument checks and results of broker restarts and removals."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ CLUSTER = loader.load("local", Path(__file__).resolve().parents[4])
 [ONLY] = CLUSTER.group("brokers")
 
 
-def test_a_host_without_a_broker_is_refused_with_those_that_have_one() -> None:
-    with pytest.raises(BadInputError, match=f"'h9' has no broker .*these have: {ONLY}"):
+def test_rejects_a_host_that_is_not_a_broker() -> None:
+    with pytest.raises(BadInputError, match=f"'h9' is not a broker .*its brokers are: {ONLY}"):
         brokers.restart(CLUSTER, "h9", Console(quiet=True))
 
 
@@ -27,18 +27,18 @@ def test_the_only_broker_cannot_be_removed() -> None:
         brokers.remove(CLUSTER, ONLY, Console(quiet=True))
 
 
-def test_brokers_are_told_in_the_order_of_their_restarts_without_those_that_had_none() -> None:
-    def kept(seconds: str) -> dict[str, object]:
+def test_reports_restarted_brokers_in_order() -> None:
+    def restarted(seconds: str) -> dict[str, object]:
         return {
             "ansible_facts": {"rabbitmq_restarted": {"before": "4.0", "after": "4.1", "seconds": seconds}}
         }
 
     outcome = Outcome(
         {
-            Task.RECORD_RESTART: {"h1": kept("3.14"), "h3": kept("2")},
+            Task.RECORD_RESTART: {"h1": restarted("3.14"), "h3": restarted("2")},
             Task.SETTLE_QUEUES: {"h3": {"changes": ["enabled khepri_db"]}, "h1": {}},
         }
     )
-    done = brokers._done(("h3", "h2", "h1"), outcome, 9.0)
-    assert done.turns == (BrokerRestart("h3", "4.0", "4.1", 2.0), BrokerRestart("h1", "4.0", "4.1", 3.1))
-    assert done.mended == ("enabled khepri_db",)
+    result = brokers._result(("h3", "h2", "h1"), outcome, 9.0)
+    assert result.turns == (BrokerRestart("h3", "4.0", "4.1", 2.0), BrokerRestart("h1", "4.0", "4.1", 3.1))
+    assert result.mended == ("enabled khepri_db",)

@@ -1,4 +1,4 @@
-"""What of a broker's definitions is given back to a new one."""
+"""Selecting the broker definitions that a restore declares again."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ OWN: dict[str, list[dict[str, Any]]] = {
 AUDIT = {"vhost": "/", "name": "audit", "durable": True, "auto_delete": False}
 
 
-def test_a_broker_with_nothing_but_the_kits_own_needs_nothing() -> None:
+def test_ignores_managed_definitions() -> None:
     changed = {**OWN, "policies": [{"vhost": "/", "name": "cpu", "definition": {"max-length": 9}}]}
     assert additions(changed, OWN) == ({}, [])
 
 
-def test_queues_that_somebody_added_come_back_and_users_do_not() -> None:
+def test_restores_added_queues_but_not_users() -> None:
     found = {
         **OWN,
         "queues": [*OWN["queues"], AUDIT],
@@ -40,18 +40,22 @@ def test_queues_that_somebody_added_come_back_and_users_do_not() -> None:
     assert additions(found, OWN) == ({"queues": [AUDIT]}, ["user eve", "permission eve"])
 
 
-def test_a_queue_that_left_the_inventory_comes_back_with_its_policy() -> None:
+def test_restores_a_removed_queue_with_its_policy() -> None:
     policy = {"vhost": "/", "name": "audit", "definition": {"max-length": 5}}
     found = {**OWN, "queues": [*OWN["queues"], AUDIT], "policies": [*OWN["policies"], policy]}
     assert additions(found, OWN) == ({"queues": [AUDIT], "policies": [policy]}, [])
 
 
-def test_what_rabbitmq_and_workers_make_themselves_is_theirs() -> None:
-    theirs = [
+def test_ignores_objects_created_by_rabbitmq_and_workers() -> None:
+    automatic = [
         {"vhost": "/", "name": name}
         for name in ("amq.gen-1", "celeryev", "celeryev.123", "cpu@h1.celery.pidbox", "reply.celery.pidbox")
     ]
     temporary = {"vhost": "/", "name": "mine", "auto_delete": True}
     binding = {**OWN["bindings"][0], "source": "celery.pidbox", "destination": "cpu@h1.celery.pidbox"}
-    found = {**OWN, "queues": [*OWN["queues"], *theirs, temporary], "bindings": [*OWN["bindings"], binding]}
+    found = {
+        **OWN,
+        "queues": [*OWN["queues"], *automatic, temporary],
+        "bindings": [*OWN["bindings"], binding],
+    }
     assert additions(found, OWN) == ({}, [])

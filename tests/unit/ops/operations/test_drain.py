@@ -1,4 +1,4 @@
-"""A host that shall work again."""
+"""Returning a drained host to service."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.operations import drain
-from clusterkit.ops.operations import up as up_module
+from clusterkit.ops.operations import drain, up
 from clusterkit.ops.state import drain_marks
 from clusterkit.runtime.errors import BadInputError
 
@@ -35,33 +34,31 @@ def hosts(cluster: Cluster) -> list[str]:
     return [mark.host for mark in drain_marks.marks(cluster)]
 
 
-def test_it_is_brought_up_with_the_release_of_the_others(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_undrain_deploys_the_current_release(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     brought_up: list[Any] = []
 
-    def up(whole: Cluster, _: Console, *, keep_release: bool) -> None:
+    def deploy(whole: Cluster, _: Console, *, keep_release: bool) -> None:
         brought_up.extend([{name for name, _ in whole.expected_nodes()}, keep_release, hosts(whole)])
 
-    monkeypatch.setattr(up_module, "up", up)
+    monkeypatch.setattr(up, "up", deploy)
     drain.undrain(cluster, "h2", CONSOLE)
     assert brought_up == [{"cpu@h2", "io@h2"}, True, ["h1", "h2"]]
     assert hosts(cluster) == ["h1"]
 
 
-def test_it_stays_drained_when_the_cluster_does_not_come_up_with_it(
+def test_host_stays_drained_if_the_deployment_fails(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def up(*_: Any, **__: Any) -> None:
+    def fail(*_: Any, **__: Any) -> None:
         raise PreflightError("the disk is full")
 
-    monkeypatch.setattr(up_module, "up", up)
+    monkeypatch.setattr(up, "up", fail)
     with pytest.raises(PreflightError):
         drain.undrain(cluster, "h2", CONSOLE)
     assert hosts(cluster) == ["h1", "h2"]
 
 
-def test_one_that_is_not_drained_is_a_mistake_with_a_way_out(cluster: Cluster) -> None:
+def test_undrain_rejects_a_host_that_is_not_drained(cluster: Cluster) -> None:
     drain_marks.unmark(cluster, "h2")
     with pytest.raises(BadInputError, match="'h2' of cluster 'test' is not drained") as refused:
         drain.undrain(cluster, "h2", CONSOLE)

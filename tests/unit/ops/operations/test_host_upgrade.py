@@ -1,4 +1,4 @@
-"""Another Debian for every host: what is refused, in which order they come, and where it goes on."""
+"""Debian upgrades of hosts: preconditions, order and resuming."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config.host_requirements import HostFacts
-from clusterkit.ops.operations import brokers, drain, host_upgrade, prepare
-from clusterkit.ops.operations import up as up_module
+from clusterkit.ops.operations import brokers, drain, host_upgrade, prepare, up
 from clusterkit.ops.operations.host_upgrade import Plan, Turn
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.models import ServiceStatus
@@ -54,7 +53,7 @@ OFFER = {
 
 @pytest.fixture
 def five(inventory: Inventory) -> Cluster:
-    """Three hosts with data, of which one has worker nodes as well, and two without."""
+    """Three hosts with data, one of which also has worker nodes, and two hosts without data."""
     inventory.hosts(HOSTS)
     return inventory.load()
 
@@ -63,7 +62,7 @@ def test_hosts_without_data_come_first_and_the_master_last(five: Cluster) -> Non
     assert host_upgrade.ordered(five, [*five.hosts], "h1", ()) == ["h4", "h5", "h2", "h3", "h1"]
 
 
-def test_a_host_in_the_middle_of_it_comes_before_all_others(five: Cluster) -> None:
+def test_partly_upgraded_host_comes_first(five: Cluster) -> None:
     assert host_upgrade.ordered(five, [*five.hosts], "h1", ["h3"])[:2] == ["h3", "h4"]
 
 
@@ -76,46 +75,46 @@ def refused(cluster: Cluster, before: str = "trixie", *, force: bool = False, lo
     return host_upgrade.refusals(cluster, "forky", now, facts, force=force)
 
 
-def test_nothing_is_in_the_way_where_others_do_the_work_of_each_host(five: Cluster) -> None:
+def test_allows_the_upgrade_if_every_host_is_redundant(five: Cluster) -> None:
     assert refused(five) == []
 
 
-def test_a_queue_that_nobody_consumes_meanwhile_is_refused_unless_it_is_forced(inventory: Inventory) -> None:
+def test_rejects_leaving_a_queue_without_a_consumer_unless_forced(inventory: Inventory) -> None:
     inventory.nodes("name: cpu, queues: [default, cpu]", "name: io, queues: [io], hosts: [h2]")
     assert refused(inventory.load()) == [
-        "h2: nobody takes tasks from io meanwhile. FORCE=yes lets them wait",
+        "h2: these queues would have no consumer: io. FORCE=yes lets tasks wait",
     ]
     assert refused(inventory.load(), force=True) == []
 
 
-def test_a_host_stays_as_it_is_when_nobody_can_do_what_it_serves(five: Cluster, inventory: Inventory) -> None:
+def test_skips_hosts_whose_servers_cannot_be_upgraded_in_place(five: Cluster, inventory: Inventory) -> None:
     assert host_upgrade.left_out(five, "forky") == []
     assert host_upgrade.left_out(five, "trixie") == ["h1", "h2", "h3"]
     inventory.hosts(HOSTS.replace("results: {hosts: {h1: , h2: , h3: }}", "results: {hosts: {h2: }}"))
     assert host_upgrade.left_out(inventory.load(), "forky") == ["h2"]
 
 
-def test_a_release_is_not_left_out(five: Cluster) -> None:
-    assert "h1: Debian forky may not follow bookworm; next to it is trixie" in refused(five, "bookworm")
+def test_rejects_skipping_a_debian_release(five: Cluster) -> None:
+    assert "h1: cannot upgrade Debian bookworm to forky; next release: trixie" in refused(five, "bookworm")
 
 
-def test_the_host_that_the_command_runs_on_is_refused(five: Cluster) -> None:
+def test_rejects_upgrading_the_control_machine(five: Cluster) -> None:
     assert refused(five, force=True, local="h4") == [
-        "h4: this command runs on it. Run it from another machine"
+        "h4: this command is running on that host. Run it from another machine"
     ]
 
 
 @pytest.fixture
 def found(five: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch) -> dict[str, dict[str, Any]]:
-    """What the hosts say of their upgrade; the cluster is well, and has a release for all."""
+    """Each host's upgrade offer, in a healthy cluster with a deployed release."""
     offers = {host: dict(OFFER) for host in five.hosts}
     run = handed.run
 
-    def asked(cluster: Cluster, name: str, *rest: Any, **more: Any) -> Outcome:
+    def run_with_offers(cluster: Cluster, name: str, *rest: Any, **more: Any) -> Outcome:
         outcome = run(cluster, name, *rest, **more)
         return Outcome({**outcome.results, Task.QUERY_PACKAGE: offers})
 
-    monkeypatch.setattr(playbook, "run", asked)
+    monkeypatch.setattr(playbook, "run", run_with_offers)
     monkeypatch.setattr(host_upgrade, "_check_health", lambda _: None)
     monkeypatch.setattr(prepare, "running_release", lambda *_: None)
     monkeypatch.setattr(brokers, "at_once", lambda *_: None)
@@ -124,18 +123,18 @@ def found(five: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch) -> dic
     return offers
 
 
-def test_the_plan_has_what_is_left_and_says_what_it_costs(
+def test_plan_lists_the_remaining_hosts_and_the_consequences(
     five: Cluster, found: dict[str, dict[str, Any]]
 ) -> None:
     found["h4"] |= {"version": "forky", "order": "same"}
-    wanted = host_upgrade.plan(five, "forky", QUIET)
-    assert [turn.host for turn in wanted.turns] == ["h5", "h1", "h3", "h2"]
-    said = host_upgrade.steps(five, wanted)
-    assert "h5 (workers, monitors): 1 packages, 90 MB to fetch; removes old" in said
-    assert "There is no way back for a host" in said
+    planned = host_upgrade.plan(five, "forky", QUIET)
+    assert [turn.host for turn in planned.turns] == ["h5", "h1", "h3", "h2"]
+    text = host_upgrade.steps(five, planned)
+    assert "h5 (workers, monitors): 1 packages, 90 MB to download; removes old" in text
+    assert "A host cannot be downgraded" in text
 
 
-def test_a_host_that_stays_as_it_is_is_not_asked(
+def test_does_not_query_skipped_hosts(
     five: Cluster, found: dict[str, dict[str, Any]], handed: Handed
 ) -> None:
     found["h4"] |= {"version": "trixie", "order": "same"}
@@ -144,22 +143,20 @@ def test_a_host_that_stays_as_it_is_is_not_asked(
     assert [given["hosts_asked"] for name, given in handed.runs if name == "host_offers"] == [["h4", "h5"]]
 
 
-def test_where_all_have_it_there_is_nothing_to_do(five: Cluster, found: dict[str, dict[str, Any]]) -> None:
+def test_plan_is_empty_if_all_hosts_are_upgraded(five: Cluster, found: dict[str, dict[str, Any]]) -> None:
     for offer in found.values():
         offer |= {"version": "forky", "order": "same"}
     assert host_upgrade.plan(five, "forky", QUIET).turns == ()
 
 
-def test_a_host_that_is_drained_for_something_else_is_told(
-    five: Cluster, found: dict[str, dict[str, Any]]
-) -> None:
+def test_rejects_a_host_drained_for_another_reason(five: Cluster, found: dict[str, dict[str, Any]]) -> None:
     drain_marks.mark(five, "h4", "new disk")
     with pytest.raises(PreflightError, match=r"h4 is drained since .*: new disk") as refused:
         host_upgrade.plan(five, "forky", QUIET)
     assert "cluster-undrain" in refused.value.next_step
 
 
-def test_who_is_in_the_middle_of_it_does_the_next_ones_work(
+def test_partly_upgraded_host_counts_as_a_consumer_for_later_hosts(
     inventory: Inventory, five: Cluster, found: dict[str, dict[str, Any]]
 ) -> None:
     inventory.nodes("name: cpu, queues: [default, cpu, io], hosts: [h4, h5]")
@@ -169,48 +166,48 @@ def test_who_is_in_the_middle_of_it_does_the_next_ones_work(
 
 
 @pytest.fixture
-def done(found: dict[str, dict[str, Any]], handed: Handed, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What is done to hosts, one after the other."""
+def actions(found: dict[str, dict[str, Any]], handed: Handed, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The operations performed on hosts, in order."""
     acts: list[str] = []
 
-    def up(whole: Cluster, *_: Any, **__: Any) -> None:
+    def deploy(whole: Cluster, *_: Any, **__: Any) -> None:
         acts.append(f"up with {len(whole.expected_nodes())}")
 
     monkeypatch.setattr(drain, "drain", lambda _, host, *__: acts.append(f"drain {host}"))
-    monkeypatch.setattr(up_module, "up", up)
+    monkeypatch.setattr(up, "up", deploy)
     running = tuple(ServiceStatus(host, "worker-cpu", "running", 1, 1) for host in ("h3", "h4"))
     monkeypatch.setattr(session, "services", lambda _: running)
     return acts
 
 
-def wanted(*hosts: str) -> Plan:
+def plan_for(*hosts: str) -> Plan:
     return Plan("forky", tuple(Turn(host, "trixie", 1, 90, ()) for host in hosts), None)
 
 
-def test_each_host_works_again_before_the_next_ones_turn(
-    five: Cluster, handed: Handed, done: list[str]
+def test_returns_each_host_to_service_before_the_next(
+    five: Cluster, handed: Handed, actions: list[str]
 ) -> None:
-    assert host_upgrade.upgrade(five, wanted("h4", "h1"), QUIET).hosts == ("h4", "h1")
+    assert host_upgrade.upgrade(five, plan_for("h4", "h1"), QUIET).hosts == ("h4", "h1")
     # Two worker nodes on each of three hosts; h1 has none to be drained.
-    assert done == ["drain h4", "up with 6", "up with 6"]
+    assert actions == ["drain h4", "up with 6", "up with 6"]
     assert [one["host_upgraded"] for name, one in handed.runs if name == "host_upgrade"] == ["h4", "h1"]
     assert drain_marks.marks(five) == ()
 
 
-def test_a_host_that_failed_stays_away_and_is_the_next_ones_first(
-    five: Cluster, handed: Handed, done: list[str], monkeypatch: pytest.MonkeyPatch
+def test_failed_host_stays_drained_and_is_resumed_first(
+    five: Cluster, handed: Handed, actions: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(*_: Any, **__: Any) -> None:
         raise DeployError("the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(up_module, "up", fails)
+        patch.setattr(up, "up", fails)
         with pytest.raises(DeployError):
-            host_upgrade.upgrade(five, wanted("h2", "h1"), QUIET)
+            host_upgrade.upgrade(five, plan_for("h2", "h1"), QUIET)
     assert [mark.host for mark in drain_marks.marks(five)] == ["h2"]
 
     def refuse(_: object) -> None:
-        raise AssertionError("a cluster in the middle of it is not well")
+        raise AssertionError("a partly upgraded cluster is not healthy")
 
     monkeypatch.setattr(host_upgrade, "_check_health", refuse)
     again = host_upgrade.plan(five, "forky", QUIET)
@@ -220,16 +217,16 @@ def test_a_host_that_failed_stays_away_and_is_the_next_ones_first(
     assert drain_marks.marks(five) == ()
 
 
-def test_its_playbook_has_all_that_the_roles_ask_for_where_servers_run(
-    five: Cluster, handed: Handed, done: list[str]
+def test_passes_all_role_variables_for_server_hosts(
+    five: Cluster, handed: Handed, actions: list[str]
 ) -> None:
-    host_upgrade.upgrade(five, wanted("h1"), QUIET)
+    host_upgrade.upgrade(five, plan_for("h1"), QUIET)
     given = next(variables for name, variables in handed.runs if name == "host_upgrade")
     running = [{"name": name, "state": "RUNNING"} for name in ("valkey", "rabbitmq")]
     assert complaints(five, "host_upgrade", {**given, "service_status": running}) == []
 
 
-def test_the_release_that_runs_has_to_be_there_for_the_new_python(
+def test_requires_the_running_release_for_the_new_python(
     five: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     five.state_dir.mkdir(parents=True)
@@ -240,7 +237,7 @@ def test_the_release_that_runs_has_to_be_there_for_the_new_python(
     prepare.running_release(five, targets, Progress("", [], QUIET))
     built["shop"] = "r2"
     with pytest.raises(
-        ReleaseError, match=r"r1 runs, and cannot be built for Python 3\.14: shop has changed"
+        ReleaseError, match=r"cannot rebuild the running release r1 for Python 3\.14: shop has changed"
     ):
         prepare.running_release(five, targets, Progress("", [], QUIET))
     kept = five.state_dir / "builds" / "r1-cp314-x86_64.tar"

@@ -1,4 +1,4 @@
-"""What moves from one result store to another, between two databases of a real server."""
+"""Moving results and the schedule between two databases of a real result store."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def two_stores(server: Store, *, decode: bool = False) -> tuple[Any, Any]:
     return old, new
 
 
-def test_keys_of_tasks_move_with_their_time_and_those_of_the_cluster_stay(server: Store) -> None:
+def test_moves_task_keys_with_their_ttl_and_leaves_cluster_keys(server: Store) -> None:
     old, new = two_stores(server)
     for number in range(450):
         old.set(f"celery-task-meta-{number}", b"\xff", ex=DAY)
@@ -53,7 +53,7 @@ def test_keys_of_tasks_move_with_their_time_and_those_of_the_cluster_stay(server
     assert new.ttl(f"{CHORD}.d") == -1
 
 
-def test_what_the_new_store_knows_already_stays(server: Store) -> None:
+def test_keeps_existing_keys_in_the_new_store(server: Store) -> None:
     old, new = two_stores(server)
     old.set(RESULT, "old")
     new.set(RESULT, "new")
@@ -64,7 +64,7 @@ def test_what_the_new_store_knows_already_stays(server: Store) -> None:
     assert dict(new.zrange(revokes.KEY, 0, -1, withscores=True)) == {b"old": 1, b"new": 3, b"both": 4}
 
 
-def test_nothing_is_deleted_that_no_replica_has_and_a_second_try_counts_nothing_twice(
+def test_deletes_nothing_before_replication_and_retries_idempotently(
     server: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_migration, "_REPLICATED", 1)
@@ -78,7 +78,7 @@ def test_nothing_is_deleted_that_no_replica_has_and_a_second_try_counts_nothing_
 
 
 def weekly(definition: str, day: int, runs: int) -> ScheduleEntry:
-    """An entry that last ran on a ``day`` of January, or was made then."""
+    """Return an entry that last ran, or was created, on ``day`` of January."""
     last = datetime(2027, 1, day, tzinfo=UTC)
     meta = json.dumps({"last_run_at": last, "total_run_count": runs}, cls=RedBeatJSONEncoder)
     return ScheduleEntry("weekly", {"definition": definition, "meta": meta}, last.timestamp() + 7 * DAY)
@@ -89,10 +89,10 @@ def weekly(definition: str, day: int, runs: int) -> ScheduleEntry:
     [
         pytest.param([weekly("new", 5, 0)], [weekly("new", 1, 9)], id="has not run there"),
         pytest.param([weekly("new", 5, 1)], [weekly("new", 5, 1)], id="has run there since"),
-        pytest.param([], [], id="the new app has it no more"),
+        pytest.param([], [], id="removed from the new app"),
     ],
 )
-def test_an_entry_of_the_app_goes_on_from_its_last_run(
+def test_static_entry_keeps_its_last_run(
     server: Store, before: list[ScheduleEntry], after: list[ScheduleEntry]
 ) -> None:
     old, new = two_stores(server, decode=True)
@@ -103,7 +103,7 @@ def test_an_entry_of_the_app_goes_on_from_its_last_run(
     assert (schedule.read(old), schedule.read(new)) == ([], after)
 
 
-def test_an_entry_that_a_program_added_moves_once(server: Store) -> None:
+def test_dynamic_entry_moves_once(server: Store) -> None:
     old, new = two_stores(server, decode=True)
     schedule.write(old, [weekly("old", 1, 9)])
     assert schedule.hand_over(old, new, replicated=False) == (["weekly"], [])
@@ -112,7 +112,7 @@ def test_an_entry_that_a_program_added_moves_once(server: Store) -> None:
     assert schedule.hand_over(old, new, replicated=False) == ([], ["weekly"])
 
 
-def test_the_new_cluster_needs_the_apps_tasks_but_not_those_of_an_older_kit(inventory: Inventory) -> None:
+def test_new_cluster_needs_the_apps_tasks_but_not_builtin_ones(inventory: Inventory) -> None:
     old = inventory.load()
     new = old.model_copy(update={"name": "green"})
     for cluster, names in ((old, ["app.kept", "app.gone", "clusterkit.drill"]), (new, ["app.kept"])):

@@ -1,7 +1,7 @@
-"""What each change hands to its playbooks is what their roles ask for, on every host.
+"""Each operation passes its playbooks the variables that their roles require, on every host.
 
-No host is touched: Ansible itself fills in the templates of the plays and checks the roles' options, as it
-does when it begins a role.
+No host is contacted. Ansible renders the plays' templates and validates the roles' argument specs, as it
+does when a role starts.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 ANSIBLE = Path(__file__).parents[4] / "ansible"
 QUIET = Console(quiet=True)
-#: What the plays find out on the hosts, for those after them.
+#: Variables that earlier plays register for later ones.
 FOUND: dict[str, Any] = {
     "packages_result": {"programs": {"valkey-server": "/usr/bin/valkey-server"}},
     "rabbitmq_pending": ["rabbitmq"],
@@ -77,18 +77,18 @@ def roles(play: dict[str, Any]) -> Iterator[tuple[str, str, dict[str, Any], Any]
 
 @functools.cache
 def specs(role: str) -> dict[str, Any]:
-    """Return what a role says of its options, by entry point."""
+    """Return a role's argument specs, by entry point."""
     text = (ANSIBLE / "roles" / role / "meta/argument_specs.yml").read_text(encoding="utf-8")
     found: dict[str, Any] = yaml.safe_load(text)["argument_specs"]
     return found
 
 
 def complaints(cluster: Cluster, name: str, given: dict[str, Any]) -> list[str]:
-    """Return what the roles of the playbook ``name`` have against the variables ``given``."""
+    """Return the errors from validating ``given`` against the roles of the playbook ``name``."""
     loader = _loader(ANSIBLE / "ansible.cfg")
-    told: dict[str, Any] = {"groups": {**cluster.members, "all": list(cluster.hosts)}}
+    defaults: dict[str, Any] = {"groups": {**cluster.members, "all": list(cluster.hosts)}}
     for file in sorted((ANSIBLE / "playbooks/group_vars/all").iterdir()):
-        told |= loader.load_from_file(str(file), trusted_as_template=True)
+        defaults |= loader.load_from_file(str(file), trusted_as_template=True)
     found = []
     for play in plays(name):
         for host in cluster.hosts.values():
@@ -96,7 +96,7 @@ def complaints(cluster: Cluster, name: str, given: dict[str, Any]) -> list[str]:
             if not {"all", *host.groups} & {*groups}:
                 continue
             for role, entry, own, when in roles(play):
-                variables = {**told, **play.get("vars", {}), **FOUND, **given, **own}
+                variables = {**defaults, **play.get("vars", {}), **FOUND, **given, **own}
                 templar = Templar(loader=loader, variables={**variables, "inventory_hostname": host.name})
                 options = specs(role)[entry].get("options", {})
                 where = f"{name}: {play['name']}: {role} on {host.name}"
@@ -104,7 +104,7 @@ def complaints(cluster: Cluster, name: str, given: dict[str, Any]) -> list[str]:
                     conditions = when if isinstance(when, list) else [when]
                     if not all(templar.evaluate_conditional(one) for one in conditions):
                         continue
-                    asked = {
+                    rendered = {
                         option: templar.template(trust_as_template(f"{{{{ {option} }}}}"))
                         for option in options
                         if option in variables
@@ -112,7 +112,7 @@ def complaints(cluster: Cluster, name: str, given: dict[str, Any]) -> list[str]:
                 except AnsibleError as error:
                     found.append(f"{where}: {error}")
                     continue
-                checked = ArgumentSpecValidator(options).validate(asked, validate_role_argument_spec=True)
+                checked = ArgumentSpecValidator(options).validate(rendered, validate_role_argument_spec=True)
                 found += [f"{where}: {message}" for message in checked.error_messages]
     return found
 
@@ -143,13 +143,13 @@ def for_release(cluster: Cluster) -> dict[str, Any]:
 
 @pytest.fixture
 def watched(inventory: Inventory, cluster: Cluster) -> Cluster:
-    """Has a Prometheus of its own, too."""
+    """A cluster with its own Prometheus."""
     inventory.settings(x="prometheus: true\nalerts: {webhook: {command: echo https://example.org}}")
     return inventory.load()
 
 
 @pytest.mark.parametrize("kind", ["cluster", "watched", "private"])
-def test_a_release_brings_all_that_the_roles_ask_for(kind: str, request: pytest.FixtureRequest) -> None:
+def test_release_passes_all_role_variables(kind: str, request: pytest.FixtureRequest) -> None:
     cluster: Cluster = request.getfixturevalue(kind)
     variables = for_release(cluster)
     assert complaints(cluster, "up", variables) == []
@@ -164,7 +164,7 @@ def test_a_release_needs_no_archive_for_the_python_of_a_server_only_host(cluster
 
 
 class Handed:
-    """Takes the playbooks' place: keeps what they are handed, and has it checked."""
+    """A fake playbook runner that records and validates the variables of each run."""
 
     def __init__(self) -> None:
         self.runs: list[tuple[str, dict[str, Any]]] = []
@@ -190,13 +190,11 @@ def handed(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Handed:
     return found
 
 
-def test_another_authority_is_trusted_by_all_before_and_after_it_issues(
-    cluster: Cluster, handed: Handed
-) -> None:
+def test_ca_rotation_trusts_both_cas_while_it_reissues_certificates(cluster: Cluster, handed: Handed) -> None:
     first = Keys.load(cluster).pki
     assert first
     rotate.rotate(cluster, QUIET, authority=True)
-    look, *steps, last = handed.runs
+    first_run, *steps, last = handed.runs
     trusting, issuing, settled = (variables["cluster_pki"] for _, variables in steps)
     assert [one["ca"].count("BEGIN CERTIFICATE") for one in (trusting, issuing, settled)] == [2, 2, 1]
     assert trusting["hosts"]["h1"]["certificate"] == first.hosts["h1"].certificate
@@ -204,13 +202,13 @@ def test_another_authority_is_trusted_by_all_before_and_after_it_issues(
     assert first.ca not in settled["ca"]
     assert (cluster.state_dir / "ca.pem").read_text() == settled["ca"]
     assert pki.stored(cluster.state_dir / "pki").step == "settled"
-    assert (look[0], last[0]) == ("preflight", "restart")
-    # They read whom to trust when they start.
+    assert (first_run[0], last[0]) == ("preflight", "restart")
+    # These services read the CA only at start-up.
     assert last[1]["cluster_services"] == ["metrics", "flower", "flower-admin"]
 
 
 @pytest.mark.parametrize("runs", [True, False])
-def test_another_authority_has_alertmanager_restarted_if_it_is_there_already(
+def test_ca_rotation_restarts_alertmanager_if_it_is_deployed(
     watched: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch, *, runs: bool
 ) -> None:
     there = [ServiceStatus("h1", "alertmanager", "running", 7, 60)] if runs else []
@@ -219,9 +217,7 @@ def test_another_authority_has_alertmanager_restarted_if_it_is_there_already(
     assert ("alertmanager" in handed.runs[-1][1]["cluster_services"]) is runs
 
 
-def test_only_the_certificates_of_the_hosts_that_are_named_are_replaced(
-    cluster: Cluster, handed: Handed
-) -> None:
+def test_rotates_only_the_named_hosts(cluster: Cluster, handed: Handed) -> None:
     first = Keys.load(cluster).pki
     rotate.rotate(cluster, QUIET, only=["h2"])
     assert first
@@ -230,7 +226,7 @@ def test_only_the_certificates_of_the_hosts_that_are_named_are_replaced(
     assert [host for host in shown if shown[host]["certificate"] == first.hosts[host].certificate] == ["h1"]
 
 
-def test_a_restart_is_of_the_services_that_are_named(cluster: Cluster, handed: Handed) -> None:
+def test_restarts_only_the_named_services(cluster: Cluster, handed: Handed) -> None:
     assert restart.restart(cluster, ["flower"], QUIET, gate_timeout=7) == ["flower"]
     ((name, variables),) = handed.runs
     assert (name, variables["cluster_services"]) == ("restart", ["flower"])
@@ -251,9 +247,7 @@ def test_a_hook_runs_once_on_a_host_that_has_worker_nodes(
     assert (name, variables["cluster_hook"], variables["cluster_hook_host"]) == ("hook", "the order", "h2")
 
 
-def test_a_cluster_that_is_destroyed_leaves_nothing_but_the_record_of_it(
-    private: Cluster, handed: Handed
-) -> None:
+def test_destroy_leaves_only_the_audit_log(private: Cluster, handed: Handed) -> None:
     Keys.load(private)
     down.destroy(private, QUIET)
     assert handed.names == ["destroy"]
@@ -262,7 +256,7 @@ def test_a_cluster_that_is_destroyed_leaves_nothing_but_the_record_of_it(
     assert [entry.outcome for entry in audit.entries(private, 9)] == ["ok"]
 
 
-def test_what_the_operator_knows_of_tasks_stays_while_a_release_is_on_its_way(cluster: Cluster) -> None:
+def test_rewriting_the_operator_file_keeps_the_task_names(cluster: Cluster) -> None:
     path = cluster.state_dir / "operator.json"
     keys = Keys.load(cluster)
     keys.write_operator_file(cluster)

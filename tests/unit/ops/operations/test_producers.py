@@ -1,4 +1,4 @@
-"""A producer that the inventory does not have is told with the one that was probably meant."""
+"""Errors from looking up and exporting producers."""
 
 from __future__ import annotations
 
@@ -15,22 +15,20 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 
-def test_a_misspelt_producer(inventory: Inventory) -> None:
+def test_suggests_the_closest_producer_name(inventory: Inventory) -> None:
     inventory.settings(producers="producers: [{name: web}]")
     with pytest.raises(BadInputError, match=r"no producer 'wbe'\. Did you mean 'web'\?"):
         producers.find(inventory.load(), "wbe")
 
 
-def test_a_folder_with_other_files_is_left_alone(inventory: Inventory) -> None:
-    with pytest.raises(BadInputError, match="has other files"):
+def test_export_rejects_a_folder_with_other_files(inventory: Inventory) -> None:
+    with pytest.raises(BadInputError, match="contains other files"):
         producers.export(inventory.load(), "client", inventory.root)
 
 
-def test_a_producer_that_the_cluster_does_not_know_yet_is_not_exported(
-    inventory: Inventory, tmp_path: Path
-) -> None:
+def test_export_rejects_a_producer_that_is_not_deployed(inventory: Inventory, tmp_path: Path) -> None:
     inventory.settings(producers="producers: [{name: web}]")
-    with pytest.raises(ClusterUnreachableError, match="does not let the producer 'web' in yet") as refused:
+    with pytest.raises(ClusterUnreachableError, match="producer 'web' cannot connect") as refused:
         producers.export(inventory.load(), "web", tmp_path / "out")
     assert refused.value.next_step == "make cluster-up CLUSTER=test"
     assert not (tmp_path / "out").exists()

@@ -1,4 +1,4 @@
-"""Which worker nodes can change their size while they run, and when one has done so."""
+"""Which worker nodes can be resized while running, and when a resize is complete."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from clusterkit.runtime.errors import BadInputError
 
 
 @pytest.mark.parametrize(
-    ("node", "said", "next_step"),
+    ("node", "message", "next_step"),
     [
         ("cpuu", "Did you mean 'cpu'", ""),
-        ("io", "the pool threads, whose size is fixed", "make cluster-up CLUSTER=test then replaces it"),
-        ("one", "the pool solo, whose size is fixed", "add hosts or nodes"),
-        ("own", "sizes itself, between 2 and 16", "change min and max"),
+        ("io", "the threads pool, which cannot be resized", "then run make cluster-up CLUSTER=test"),
+        ("one", "the solo pool, which cannot be resized", "add hosts or nodes"),
+        ("own", "sets its own concurrency, between 2 and 16", "change min and max"),
     ],
 )
-def test_a_node_that_cannot_be_resized_is_refused_before_anything_changes(
-    inventory: Any, node: str, said: str, next_step: str
+def test_rejects_a_node_that_cannot_be_resized_without_changes(
+    inventory: Any, node: str, message: str, next_step: str
 ) -> None:
     inventory.nodes(
         "name: cpu, queues: [cpu]",
@@ -31,7 +31,7 @@ def test_a_node_that_cannot_be_resized_is_refused_before_anything_changes(
         "name: own, queues: [cpu], concurrency: {min: 2, max: 16}",
     )
     before = (inventory.directory / "group_vars/all.yml").read_text()
-    with pytest.raises(BadInputError, match=said) as refused:
+    with pytest.raises(BadInputError, match=message) as refused:
         scale.scale(inventory.load(), node, 4, Console(quiet=True), timeout=0)
     assert next_step in refused.value.next_step
     assert (inventory.directory / "group_vars/all.yml").read_text() == before
@@ -46,9 +46,9 @@ def test_a_node_that_cannot_be_resized_is_refused_before_anything_changes(
         ("gevent", 4, 1, "", True),
         ("prefork", 4, 4, "does not answer", False),
     ],
-    ids=["all gone", "two still finish their tasks", "not told yet", "greenlets", "with a problem"],
+    ids=["resized", "two processes still busy", "not applied yet", "greenlets", "unhealthy"],
 )
-def test_a_node_has_its_new_size_when_its_processes_have_it_too(
+def test_resize_is_complete_when_the_process_count_matches(
     pool: str, concurrency: int, processes: int, problem: str, done: bool
 ) -> None:
     found = NodeStatus("cpu@h1", pool, concurrency, ("cpu",), processes, 0, 0, 0, problem)

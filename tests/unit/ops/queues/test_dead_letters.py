@@ -1,4 +1,4 @@
-"""Drops and replays: what is taken is somewhere else first, and what is left is named."""
+"""Dropping and replaying dead letters loses no message, and reports skipped ones."""
 
 from __future__ import annotations
 
@@ -28,24 +28,24 @@ from clusterkit.runtime.errors import (
 from tests.unit.ops.conftest import Inventory
 
 
-def letter(number: int, queue: str = "cpu", task: str = "shop.ping", **headers: Any) -> Message:
+def dead_letter(number: int, queue: str = "cpu", task: str = "shop.ping", **headers: Any) -> Message:
     death = {"queue": queue, "reason": "rejected", "count": 1}
     return Message(
         b"[[], {}, {}]", {}, {"task": task, "id": f"id-{number}", "x-death": [death], **headers}, tag=number
     )
 
 
-#: The operator's cluster file: the tasks of the deployed release, and a result store that is away.
+#: The operator's cluster file, with the deployed tasks and an unreachable result store.
 FILE = SimpleNamespace(
     tasks={"shop.ping": None}, result_url="redis://operator@127.0.0.1:1/0", result_master="", ca_file=""
 )
 
 
 class DeadLetters:
-    """The queue of dead letters and its reader; ``before`` is called before a letter is read."""
+    """A fake dead-letter queue, reader and publisher. ``before`` is called before each delivery."""
 
     def __init__(self) -> None:
-        self.messages_there: list[Message] = []
+        self.queued: list[Message] = []
         self.before: Callable[[int], None] = lambda _: None
         self.replayed: list[tuple[str, Message]] = []
 
@@ -57,10 +57,10 @@ class DeadLetters:
 
     @property
     def ready(self) -> int:
-        return len(self.messages_there)
+        return len(self.queued)
 
     def messages(self, number: int) -> Iterator[Message]:
-        for message in self.messages_there[:number]:
+        for message in self.queued[:number]:
             self.before(message.tag)
             yield message
 
@@ -68,7 +68,7 @@ class DeadLetters:
         self.replayed.append((queue, message))
 
     def remove(self, message: Message) -> None:
-        self.messages_there.remove(message)
+        self.queued.remove(message)
 
 
 @pytest.fixture
@@ -100,80 +100,79 @@ def tags(messages: list[Message]) -> list[int]:
     return [message.tag for message in messages]
 
 
-def test_ctrl_c_ends_a_drop_between_two_letters_with_a_complete_file(
+def test_ctrl_c_stops_a_drop_between_messages_with_a_valid_file(
     cluster: Cluster, dead: DeadLetters, tmp_path: Path
 ) -> None:
     path = tmp_path / "dropped"
-    dead.messages_there = [letter(number) for number in range(1, 6)]
+    dead.queued = [dead_letter(number) for number in range(1, 6)]
     dead.before = lambda number: signal.raise_signal(signal.SIGINT) if number == 3 else None
-    with pytest.raises(InterruptedByUserError, match=f"2 of 5 dead letters are dropped, they are in {path};"):
+    with pytest.raises(InterruptedByUserError, match=rf"dropped 2 of 5 dead letters \(saved in {path}\);"):
         drop(cluster, dead, path)
-    assert tags(dead.messages_there) == [3, 4, 5]
+    assert tags(dead.queued) == [3, 4, 5]
     assert files.check(path) == files.Summary("test", "celery.dead", 2, complete=True)
 
 
-def test_a_drop_that_loses_its_broker_says_where_the_letters_are(
+def test_drop_names_its_file_after_losing_the_connection(
     cluster: Cluster, dead: DeadLetters, tmp_path: Path
 ) -> None:
     def lose(number: int) -> None:
         if number == 3:
-            raise ClusterUnreachableError("the broker is away", next_step="look")
+            raise ClusterUnreachableError("the broker is down", next_step="check it")
 
     path = tmp_path / "dropped"
-    dead.messages_there = [letter(number) for number in range(1, 6)]
+    dead.queued = [dead_letter(number) for number in range(1, 6)]
     dead.before = lose
-    with pytest.raises(ClusterUnreachableError, match=f"is away; {path} has up to 2 letters") as error:
+    with pytest.raises(ClusterUnreachableError, match=f"is down; {path} has up to 2 messages") as error:
         drop(cluster, dead, path)
-    assert error.value.next_step == "look"
-    assert tags(dead.messages_there) == [1, 2, 3, 4, 5], "what was not synced was not taken"
+    assert error.value.next_step == "check it"
+    assert tags(dead.queued) == [1, 2, 3, 4, 5], "unsynced messages stay in the queue"
     assert files.check(path) == files.Summary("test", "celery.dead", 2, complete=False)
 
 
-def test_a_drop_takes_nothing_when_its_file_is_there(
-    cluster: Cluster, dead: DeadLetters, tmp_path: Path
-) -> None:
-    dead.messages_there = [letter(1)]
-    dead.before = lambda _: pytest.fail("a letter was read")
+def test_drop_reads_nothing_if_its_file_exists(cluster: Cluster, dead: DeadLetters, tmp_path: Path) -> None:
+    dead.queued = [dead_letter(1)]
+    dead.before = lambda _: pytest.fail("a message was read")
     path = tmp_path / "dropped"
     path.touch()
-    with pytest.raises(BadInputError, match=f"{path} is there already"):
+    with pytest.raises(BadInputError, match=f"{path} already exists"):
         drop(cluster, dead, path)
 
 
-def test_a_letter_from_a_queue_that_no_worker_reads_is_left_and_the_others_are_replayed(
-    cluster: Cluster, dead: DeadLetters
-) -> None:
-    dead.messages_there = [letter(1, "renamed"), letter(2), letter(3, ""), letter(4, "celery.dead")]
+def test_replay_skips_messages_from_unknown_queues(cluster: Cluster, dead: DeadLetters) -> None:
+    dead.queued = [
+        dead_letter(1, "renamed"),
+        dead_letter(2),
+        dead_letter(3, ""),
+        dead_letter(4, "celery.dead"),
+    ]
     done = replay(cluster, force=True)
-    assert (done.queues, tags(dead.messages_there)) == ({"cpu": 1}, [1, 3, 4])
+    assert (done.queues, tags(dead.queued)) == ({"cpu": 1}, [1, 3, 4])
     assert done.left == {
-        "queue renamed is not in the inventory: --to QUEUE": 1,
-        "queue celery.dead is not in the inventory: --to QUEUE": 1,
-        "does not say which queue it comes from: --to QUEUE": 1,
+        "queue renamed is not in the inventory; pass --to QUEUE": 1,
+        "queue celery.dead is not in the inventory; pass --to QUEUE": 1,
+        "the original queue is unknown; pass --to QUEUE": 1,
     }
     assert replay(cluster, to="io").queues == {"io": 3}
 
 
-@pytest.mark.parametrize("only", [letter(1, "renamed"), letter(1, ""), letter(1, task="nobody.knows")])
-def test_a_replay_that_leaves_all_is_an_error_whatever_the_reason(
-    only: Message, cluster: Cluster, dead: DeadLetters
-) -> None:
-    dead.messages_there = [only]
+@pytest.mark.parametrize(
+    "only", [dead_letter(1, "renamed"), dead_letter(1, ""), dead_letter(1, task="nobody.knows")]
+)
+def test_replay_fails_if_it_skips_every_message(only: Message, cluster: Cluster, dead: DeadLetters) -> None:
+    dead.queued = [only]
     with pytest.raises(UnknownTaskError, match="1 dead letters not replayed: 1 x "):
         replay(cluster)
-    dead.messages_there = []
-    assert replay(cluster).number == 0, "none is meant"
+    dead.queued = []
+    assert replay(cluster).number == 0, "an empty selection is not an error"
 
 
-def test_a_replayed_message_is_as_it_was_before_it_died_but_for_how_often_it_did(
-    cluster: Cluster, dead: DeadLetters
-) -> None:
+def test_replay_restores_the_original_headers_and_counts_deaths(cluster: Cluster, dead: DeadLetters) -> None:
     before: dict[str, Any] = {"expires": "2020-01-01T00:00:00+00:00", DEATHS: 3}
     sent: dict[str, Any] = {SENT: 1.0}
-    dead.messages_there = [letter(1, mine=1), letter(2, **before), letter(3, **sent)]
+    dead.queued = [dead_letter(1, mine=1), dead_letter(2, **before), dead_letter(3, **sent)]
     replay(cluster, force=True)
     *_, (_, last) = dead.replayed
-    assert last.headers.pop(SENT) > 1, "it waits from now on"
+    assert last.headers.pop(SENT) > 1, "the wait time restarts"
     assert [message.headers for _, message in dead.replayed] == [
         {"task": "shop.ping", "id": "id-1", "mine": 1, DEATHS: 1},
         {"task": "shop.ping", "id": "id-2", "expires": None, DEATHS: 4},

@@ -1,4 +1,4 @@
-"""A load goes on only where the same load was, alone, and with a file that has its end."""
+"""Loading a dump: resuming, locking and truncated files."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def break_off(path: Path) -> None:
+def truncate(path: Path) -> None:
     path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:-1]))
 
 
-def test_a_load_goes_on_where_it_was(file: Path) -> None:
+def test_resumes_a_load(file: Path) -> None:
     with _Progress(file, "lab", "cpu") as progress:
         assert progress.confirmed == 0
         progress.keep(7)
@@ -34,14 +34,14 @@ def test_a_load_goes_on_where_it_was(file: Path) -> None:
 
 
 @pytest.mark.parametrize(("cluster", "queue"), [("prod", "cpu"), ("lab", "io")])
-def test_a_load_into_another_cluster_or_queue_skips_nothing(cluster: str, queue: str, file: Path) -> None:
+def test_rejects_the_progress_of_another_cluster_or_queue(cluster: str, queue: str, file: Path) -> None:
     with _Progress(file, "lab", "cpu") as progress:
         progress.keep(7)
     with pytest.raises(BadInputError, match="another cluster or queue"), _Progress(file, cluster, queue):
         pass
 
 
-def test_a_file_is_not_loaded_twice_at_once(file: Path) -> None:
+def test_rejects_a_concurrent_load(file: Path) -> None:
     with (
         _Progress(file, "lab", "cpu"),
         pytest.raises(BadInputError, match=f"another command is loading {file}"),
@@ -52,12 +52,10 @@ def test_a_file_is_not_loaded_twice_at_once(file: Path) -> None:
         pass
 
 
-def test_a_file_that_breaks_off_is_refused_before_the_broker_is_asked(
-    file: Path, inventory: Inventory
-) -> None:
-    break_off(file)
+def test_rejects_a_truncated_file_before_connecting(file: Path, inventory: Inventory) -> None:
+    truncate(file)
     cluster = inventory.load()
-    with pytest.raises(BadInputError, match=r"breaks off.* in queue cpu of cluster 'lab', too"):
+    with pytest.raises(BadInputError, match=r"is truncated.* in queue cpu of cluster 'lab'"):
         dump.load(cluster, file, "io", print)
     with pytest.raises(NoClusterError):
         dump.load(cluster, file, "io", print, force=True)

@@ -1,4 +1,4 @@
-"""Files of messages: exact, checked line by line, and of use when they break off."""
+"""Dump files round-trip exactly, detect corruption, and stay readable when truncated."""
 
 from __future__ import annotations
 
@@ -36,21 +36,21 @@ def write(path: Path, *messages: Message) -> Path:
     return path
 
 
-def test_a_message_comes_back_as_it_was(tmp_path: Path) -> None:
+def test_round_trips_a_message(tmp_path: Path) -> None:
     path = write(tmp_path / "dump", MESSAGE, MESSAGE)
     assert list(files.messages(path)) == [MESSAGE, MESSAGE]
     assert files.check(path) == files.Summary("test", "cpu", 2, complete=True)
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_file_that_is_there_is_not_written_over(tmp_path: Path) -> None:
+def test_does_not_overwrite_a_file(tmp_path: Path) -> None:
     path = write(tmp_path / "dump", MESSAGE)
-    with pytest.raises(BadInputError, match="is there already"):
+    with pytest.raises(BadInputError, match="already exists"):
         write(path)
     assert files.check(path).messages == 1
 
 
-def test_a_file_that_breaks_off_has_the_messages_written_whole(tmp_path: Path) -> None:
+def test_reads_the_complete_lines_of_a_truncated_file(tmp_path: Path) -> None:
     path = write(tmp_path / "dump", MESSAGE, MESSAGE)
     lines = path.read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join(lines[:2]) + lines[2][:20])
@@ -59,7 +59,7 @@ def test_a_file_that_breaks_off_has_the_messages_written_whole(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("line", [0, 1, 2, 3])
-def test_a_changed_byte_anywhere_is_noticed(line: int, tmp_path: Path) -> None:
+def test_detects_a_changed_byte_in_any_line(line: int, tmp_path: Path) -> None:
     path = write(tmp_path / "dump", MESSAGE, MESSAGE)
     lines = path.read_bytes().splitlines(keepends=True)
     lines[line] = lines[line].replace(b"a", b"b", 1)
@@ -68,23 +68,23 @@ def test_a_changed_byte_anywhere_is_noticed(line: int, tmp_path: Path) -> None:
         files.check(path)
 
 
-def test_a_missing_line_is_noticed(tmp_path: Path) -> None:
+def test_detects_a_missing_line(tmp_path: Path) -> None:
     path = write(tmp_path / "dump", MESSAGE, MESSAGE)
     lines = path.read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join([lines[0], lines[1], lines[3]]))
-    with pytest.raises(BadInputError, match="should have 2 messages and has 1"):
+    with pytest.raises(BadInputError, match="expected 2 messages, found 1"):
         files.check(path)
 
 
 @pytest.mark.parametrize("content", [b"", b"text\n", b"{}\n", b"[1]\n", b"\xff\xfe\n"])
-def test_other_files_are_refused(content: bytes, tmp_path: Path) -> None:
+def test_rejects_other_files(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "other"
     path.write_bytes(content)
-    with pytest.raises(BadInputError, match=r"no file of messages|no line of a file"):
+    with pytest.raises(BadInputError, match=r"not a message dump|not a valid line"):
         files.check(path)
 
 
-#: Writes messages to a file that can take 4 kB only, as a full disk.
+#: Writes messages with a file size limit of 4 kB, to simulate a full disk.
 _FULL = """
 import resource, sys
 from pathlib import Path
@@ -102,17 +102,17 @@ except BadInputError as error:
 
 
 @pytest.mark.parametrize("messages", [3, 100])
-def test_a_full_disk_is_told_as_such_in_the_middle_and_at_the_end(messages: int, tmp_path: Path) -> None:
+def test_reports_a_full_disk_on_write_and_on_close(messages: int, tmp_path: Path) -> None:
     path = tmp_path / "dump"
     done = subprocess.run(
         [sys.executable, "-c", _FULL, str(path), str(messages)], capture_output=True, text=True, check=False
     )
-    assert done.stdout == f"{path} cannot be written: File too large\n", done.stderr
+    assert done.stdout == f"cannot write {path}: File too large\n", done.stderr
     assert files.check(path).messages == 2
     assert not files.check(path).complete
 
 
-def test_what_the_broker_adds_is_not_published_again() -> None:
+def test_strips_broker_headers_before_republishing() -> None:
     message = Message(
         b"",
         {"user_id": "worker", "priority": 1},

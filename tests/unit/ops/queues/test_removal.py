@@ -1,4 +1,4 @@
-"""Which queues are not removed, and which ways lead to one that is."""
+"""Which queues can be removed, and which routes are redirected."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.parametrize(
-    ("queue", "to", "said", "next_step"),
+    ("queue", "to", "message", "next_step"),
     [
-        ("cpu", "default", "'cpu' is in the inventory", "make cluster-up CLUSTER=test, then this again"),
-        ("celery.dead", "default", "Celery's or the kit's own", ""),
-        ("celery.dead.notices", "default", "Celery's or the kit's own", ""),
-        ("celery_delayed_3", "default", "Celery's or the kit's own", ""),
+        ("cpu", "default", "'cpu' while it is in the inventory", "make cluster-up CLUSTER=test, then repeat"),
+        ("celery.dead", "default", "Celery or clusterkit needs it", ""),
+        ("celery.dead.notices", "default", "Celery or clusterkit needs it", ""),
+        ("celery_delayed_3", "default", "Celery or clusterkit needs it", ""),
         ("old", "defualt", "no queue 'defualt'", "Did you mean 'default'"),
     ],
 )
-def test_a_queue_that_is_needed_is_refused_before_the_cluster_is_asked(
-    inventory: Inventory, queue: str, to: str, said: str, next_step: str
+def test_rejects_required_queues_before_connecting(
+    inventory: Inventory, queue: str, to: str, message: str, next_step: str
 ) -> None:
-    with pytest.raises(BadInputError, match=said) as refused:
+    with pytest.raises(BadInputError, match=message) as refused:
         removal.remove(inventory.load(), queue, to, print)
     assert next_step in refused.value.next_step
 
 
-def test_what_an_earlier_removal_sent_to_the_queue_goes_on_with_it(inventory: Inventory) -> None:
+def test_redirects_the_routes_of_earlier_removals(inventory: Inventory) -> None:
     bindings = [
         {"source": EXCHANGE, "destination": destination, "routing_key": key}
         for destination, key in [

@@ -1,4 +1,4 @@
-"""How long a delayed task has to wait in the cluster that it moves to."""
+"""The remaining delay of a delayed task that moves to another cluster."""
 
 from __future__ import annotations
 
@@ -26,14 +26,12 @@ NOW = datetime(2027, 1, 1, 12, tzinfo=UTC).timestamp()
         ({"eta": "2027-01-01T11:00:00+00:00"}, 0),
         ({"eta": "2100-01-01T00:00:00+00:00"}, MAX_DELAY),
         ({"eta": None, TURN: NOW + 10}, 0),
-        # Without a time: of 64 + 32 + 4 s, the level of 64 is over.
+        # Without an eta: of the levels 64 + 32 + 4 s, the first has passed.
         ({}, 36),
         ({"eta": None}, 36),
         ({"eta": "soon"}, 36),
     ],
 )
-def test_a_delayed_task_waits_until_its_time_and_is_never_early(
-    headers: dict[str, Any], seconds: int
-) -> None:
+def test_remaining_delay_is_never_too_short(headers: dict[str, Any], seconds: int) -> None:
     message = Message(b"", {}, headers, routing_key=calculate_routing_key(100, "cpu"))
     assert seconds_left(message, 5, NOW) == seconds

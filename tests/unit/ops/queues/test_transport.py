@@ -1,4 +1,4 @@
-"""A reader gets all the messages that were there, or says that it did not."""
+"""A reader delivers all ready messages or raises an error."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 
 
 class Broker:
-    """A queue that says it has ``ready`` messages and sends ``sent`` of them, as far as the window goes."""
+    """A fake queue that reports ``ready`` messages and delivers ``sent`` of them, up to the prefetch count."""
 
     def __init__(self, ready: int, sent: int) -> None:
         self.ready, self.window, self.unacknowledged = ready, 0, 0
@@ -53,7 +53,7 @@ class Broker:
 
 
 @pytest.fixture(autouse=True)
-def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "_SILENCE", 0.01)
 
 
@@ -62,22 +62,22 @@ def reader(broker: Broker, window: int = 10) -> Reader:
     return Reader(connection, "cpu", window)
 
 
-def test_all_messages_are_read_also_more_than_may_be_held_at_once() -> None:
+def test_reads_more_messages_than_the_prefetch_count() -> None:
     with reader(Broker(25, 25), window=10) as found:
         for message in found.messages(found.ready):
             found.remove(message, all_before=message.tag % 5 == 0)
     assert message.tag == 25
 
 
-def test_a_broker_that_stops_sending_is_told_as_such() -> None:
+def test_reports_a_broker_that_stops_delivering() -> None:
     with reader(Broker(3, 2)) as found:
         messages = found.messages(found.ready)
         assert [next(messages).tag, next(messages).tag] == [1, 2]
-        with pytest.raises(ClusterUnreachableError, match="sent 2 of 3 messages of queue cpu"):
+        with pytest.raises(ClusterUnreachableError, match="delivered 2 of 3 messages from queue cpu"):
             next(messages)
 
 
-def test_a_reader_that_holds_all_it_may_ends_without_waiting_for_more(
+def test_stops_at_the_prefetch_limit_without_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transport, "_SILENCE", 3600)
