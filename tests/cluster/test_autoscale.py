@@ -179,7 +179,7 @@ def test_no_machine_is_left_of_a_run_that_was_killed(cloud: Cloud) -> None:
 @pytest.mark.parametrize(
     ("trouble", "said"),
     [
-        ("echo no capacity; exit 3", "ended with exit code 3\n  no capacity"),
+        ("echo no capacity; exit 3", "failed with exit code 3\n  no capacity"),
         ("docker kill $(docker ps --quiet --filter name={lab}-{machine})", "auto1"),
     ],
     ids=["the command fails", "the machine does not answer"],

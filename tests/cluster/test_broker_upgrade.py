@@ -122,15 +122,15 @@ def test_in_place(trixie: LabCluster) -> None:
 def test_interrupted_at_each_step(trixie: LabCluster) -> None:
     with nothing_is_lost(trixie, "interrupted at each step"):
         for step in BEFORE_BROKERS_STOP:
-            assert "shut out until" not in interrupt_after(trixie, "broker-upgrade", step)
+            assert "blocked until" not in interrupt_after(trixie, "broker-upgrade", step)
             trixie.healthy()
         for step in WHILE_CLIENTS_WAIT:
-            assert "clients are shut out until" in interrupt_after(trixie, "broker-upgrade", step)
+            assert "clients are blocked until" in interrupt_after(trixie, "broker-upgrade", step)
             assert "are being upgraded" in trixie.make("cluster-up", code=4).stderr
         assert json.loads(trixie.make("broker-upgrade", "JSON=yes").stdout)["messages"] >= DELAYED
         trixie.healthy()
         for step in OF_A_HOST:
-            assert "goes on with h" in interrupt_after(trixie, "cluster-upgrade", step)
+            assert "to resume with h" in interrupt_after(trixie, "cluster-upgrade", step)
         trixie.make("cluster-upgrade", *TO_FORKY, patience=3 * MAKE_PATIENCE)
 
 

@@ -167,7 +167,7 @@ def test_it_is_refused_while_a_producer_is_connected(move: Move, old: LocalClust
 
 
 def test_every_task_that_the_old_cluster_confirmed_has_its_result_in_the_new_one(move: Move) -> None:
-    assert "the same command goes on" in move.interruption
+    assert "run the same command to resume" in move.interruption
     values = [move.app.AsyncResult(task).get(timeout=PATIENCE) for task in move.confirmed]
     assert values[:BACKLOG] == list(range(BACKLOG))
     assert set(values[BACKLOG:]) == {"steady"}

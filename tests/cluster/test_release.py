@@ -88,7 +88,7 @@ def test_a_release_that_does_not_come_up_stays_on_the_canary(cluster: LabCluster
     )
     canary = cluster.model.group("workers")[-1]
     refused = cluster.make("cluster-release", f"CANARY={canary}", code=8)
-    assert f"does not serve on the canary {canary}" in refused.stderr
+    assert f"failed on the canary {canary}" in refused.stderr
     assert running(cluster, "worker-") == before
 
 

@@ -32,14 +32,14 @@ def test_the_only_broker_is_restarted_with_a_word_that_clients_wait(
 ) -> None:
     before = cluster.pid_of("rabbitmq")
     done = cluster.make("broker-restart")
-    assert "clients and workers wait meanwhile" in done.stderr
+    assert "clients and workers wait until it is back" in done.stderr
     assert "localhost" in done.stdout
     assert cluster.pid_of("rabbitmq") != before
     assert app.send_task("tasks.probes.echo", ["back"]).get(timeout=PATIENCE) == "back"
 
 
 def test_a_broker_that_does_not_exist_is_a_mistake(cluster: LocalCluster) -> None:
-    assert "these have: localhost" in cluster.make("broker-restart", "HOST=h9", code=2).stderr
+    assert "its brokers are: localhost" in cluster.make("broker-restart", "HOST=h9", code=2).stderr
 
 
 def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCluster) -> None:
@@ -55,7 +55,7 @@ def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCl
         subprocess.run([rabbitmqctl, "set_vm_memory_high_watermark", "0.4"], check=True, capture_output=True)
     for done in (refused, same_way):
         assert "memory alarm, publishers are held back (let the workers empty the queues" in done.stderr
-    assert "nothing was changed; the broker holds publishers back:" in up.stderr
+    assert "nothing was changed; a broker alarm is blocking publishers:" in up.stderr
     assert re.search(
         r"@localhost: memory alarm: [\d,]+ MB are used, and the limit is \d+ MB\s+let the workers", up.stderr
     )
@@ -84,7 +84,8 @@ def test_a_broker_that_an_interrupted_restart_drained_serves_again_after(
 
 def test_the_last_host_of_a_queue_is_not_drained(cluster: LocalCluster) -> None:
     refused = cluster.make("cluster-drain", HOST, code=4)
-    assert "without localhost nobody would consume: cpu, default, io; nothing was changed" in refused.stderr
+    expected = "draining localhost would leave no consumer for queues: cpu, default, io; nothing was changed"
+    assert expected in refused.stderr
     cluster.healthy()
 
 

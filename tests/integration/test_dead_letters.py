@@ -243,7 +243,7 @@ def test_a_queue_goes_to_a_file_and_back(cluster: LocalCluster, app: Celery, tmp
         assert waiting(cluster, "io") == []
         assert file.stat().st_mode & 0o777 == 0o600
         again = clusterkit(cluster, "queue", "dump", "io", str(file), code=2)
-        assert "is there already" in again.stderr
+        assert "already exists" in again.stderr
         assert (
             "no queue 'nowhere'"
             in clusterkit(cluster, "queue", "load", str(file), "--queue", "nowhere", code=2).stderr
@@ -253,7 +253,7 @@ def test_a_queue_goes_to_a_file_and_back(cluster: LocalCluster, app: Celery, tmp
             result.id for result in results
         ]
         twice = clusterkit(cluster, "queue", "load", str(file), code=2)
-        assert "were put into io already" in twice.stderr
+        assert "were already loaded into io" in twice.stderr
     assert [result.get(timeout=PATIENCE) for result in results] == list(range(20))
 
 
@@ -321,7 +321,7 @@ def test_an_old_queue_is_removed_and_its_tasks_run_also_those_with_a_delay(
 def test_a_queue_that_is_needed_is_not_removed(cluster: LocalCluster) -> None:
     for queue, to, said in (
         ("io", "cpu", "is in the inventory"),
-        (DEAD_LETTERS, "cpu", "is needed"),
+        (DEAD_LETTERS, "cpu", "clusterkit needs it"),
         ("old", "cqu", "Did you mean 'cpu'?"),
         ("nowhere", "cpu", "there is no queue 'nowhere'"),
     ):

@@ -36,7 +36,7 @@ def test_measures_sample_tasks_and_writes_the_proposal_to_the_inventory(cluster:
 
 def test_without_tasks_nothing_is_said(cluster: LocalCluster) -> None:
     idle = cluster.make("cluster-tune", "SECONDS=1").stdout
-    assert "say too little" in idle
+    assert "are too few" in idle
 
 
 def test_a_task_that_there_is_not_and_arguments_that_are_none_are_refused(cluster: LocalCluster) -> None:

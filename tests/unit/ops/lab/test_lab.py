@@ -400,7 +400,7 @@ def test_a_docker_command_that_fails_says_why(machine: Path) -> None:
 
 def test_a_command_that_hangs_has_failed(machine: Path) -> None:
     command(machine, "docker", "exec sleep 60")
-    with pytest.raises(DeployError, match=r"did not end within 0\.1 s"):
+    with pytest.raises(DeployError, match=r"timed out after 0\.1 s"):
         images.docker("pull", deadline=0.1)
 
 

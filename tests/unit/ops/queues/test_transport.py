@@ -15,7 +15,7 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 
 
 class Broker:
-    """A fake queue that reports ``ready`` messages and delivers ``sent`` of them, up to the prefetch count."""
+    """A queue that reports ``ready`` messages and delivers ``sent`` of them, up to the prefetch count."""
 
     def __init__(self, ready: int, sent: int) -> None:
         self.ready, self.window, self.unacknowledged = ready, 0, 0
