@@ -92,7 +92,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
                 for target, archive in missing.items()
             ]
             siblings = {
-                str(folder): tree_digest(folder) for done in packed for folder in done.result().beside
+                str(folder): tree_digest(folder) for done in packed for folder in done.result().siblings
             }
             pinned = all(done.result().pinned for done in packed)
         if siblings:

@@ -51,7 +51,7 @@ class RestartResult:
     """The restarts in order (``turns``), repairs to feature flags and queues (``mended``), and total time."""
 
     turns: tuple[BrokerRestart, ...]
-    repairs: tuple[str, ...]
+    mended: tuple[str, ...]
     seconds: float
     kept: dict[str, str] = field(default_factory=dict)
     """Host -> version, for brokers that were already up to date."""
@@ -186,7 +186,10 @@ def remove(cluster: Cluster, host: str, console: Console) -> None:
             next_step=f"to remove the whole cluster, run {cluster.make('cluster-destroy')}",
         )
     broker_upgrade.refuse(cluster)
-    with cluster_lock(cluster), _progress(cluster, f"remove broker {host}", ["broker_remove"], console) as progress:
+    with (
+        cluster_lock(cluster),
+        _progress(cluster, f"remove broker {host}", ["broker_remove"], console) as progress,
+    ):
         variables = {**for_brokers(cluster), "broker_host": host}
         playbook.run(cluster, "broker_remove", variables, progress)
 
