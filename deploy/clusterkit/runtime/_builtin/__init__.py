@@ -1,1 +1,1 @@
-"""The kit's own tasks, and Celery as it comes, for comparison."""
+"""The tasks that clusterkit adds to every app, and the stock Celery settings that drills compare against."""

@@ -1,11 +1,9 @@
-"""The task of drills: it notes down that it ran, apart from Celery's own result.
+"""The task that drills submit. It records each execution separately from Celery's result.
 
-Two notes an execution, its begin and its end, in the list ``clusterkit:executions:<drill>`` of the result
-store. A result that is lost is then no lost task, and the other way round; and a task that began twice and
-ended once can be told from one that ended twice.
+Each execution appends a `begin` and an `end` record to the list `clusterkit:executions:<drill>` in the result
+store. That distinguishes a lost result from a lost task, and an interrupted run from a duplicate.
 
-The task can kill its process, so it is registered only on a cluster with ``drills: true``. A release's
-manifest does not list it: the same release runs with and without it.
+The task can kill its process, so only a cluster with `drills: true` registers it.
 """
 
 from __future__ import annotations
@@ -26,10 +24,9 @@ if TYPE_CHECKING:
     import redis
     from celery import Celery
 
-#: The drill task's name.
 DRILL: Final = "clusterkit.drill"
-#: What the task does besides waiting; `poison` and `os_exit` end their process: for prefork nodes alone.
-#: `requeue` returns its first delivery to the queue without running.
+#: What the task does besides sleeping. `poison` and `os_exit` kill their process, so they need a prefork
+#: pool. `requeue` requeues the first delivery without running.
 Kind = Literal["ok", "requeue", "memory_error", "system_exit", "keyboard_interrupt", "poison", "os_exit"]
 _RAISED: Final[dict[Kind, type[BaseException]]] = {
     "memory_error": MemoryError,
@@ -37,62 +34,62 @@ _RAISED: Final[dict[Kind, type[BaseException]]] = {
     "keyboard_interrupt": KeyboardInterrupt,
 }
 #: The message of the exceptions that the task raises on purpose.
-ON_PURPOSE: Final = "a drill asked for it"
-#: Seconds the notes of a drill are kept.
-KEPT: Final = 86_400
-#: Milliseconds a replica has to take over the note of an end.
+ON_PURPOSE: Final = "raised on purpose by a drill"
+#: Seconds until a drill's records expire.
+_TTL: Final = 86_400
+#: Milliseconds to wait for a replica to confirm an end record.
 _CONFIRM_TIMEOUT: Final = 2_000
 
 
 def key(drill: str) -> str:
-    """Return the key of the list that the executions of ``drill`` are noted in."""
+    """Return the key of the list that holds the execution records of `drill`."""
     return f"clusterkit:executions:{drill}"
 
 
-class Notes:
-    """Writes the notes of one app's process."""
+class ExecutionLog:
+    """Writes execution records to the result store."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
         self._client: redis.Redis | None = None
 
-    def write(self, drill: str, note: dict[str, Any], *, safely: bool) -> None:
-        """Append ``note``, however long the store is away; ``safely``: until a replica has it, too.
+    def write(self, drill: str, record: dict[str, Any], *, replicated: bool) -> None:
+        """Append `record`, retrying until the store accepts it and, if `replicated`, a replica has it.
 
-        A note that is written twice, for an answer was lost, carries the same ``run`` and ``what``.
+        A lost reply can duplicate a record; the copies have the same `run` and `what`.
         """
         cluster = self._app.conf.clusterkit_cluster_file
         if self._client is None:
             self._client = store_client(cluster, retry_for=None)
-        confirmed = safely and bool(cluster.result_master)
+        confirmed = replicated and bool(cluster.result_master)
         RetryPolicy(None).call_with_retry(
-            lambda: self._append(key(drill), json.dumps(note), confirmed=confirmed), lambda *_: None
+            lambda: self._append(key(drill), json.dumps(record), confirmed=confirmed), lambda *_: None
         )
 
-    def _append(self, name: str, note: str, *, confirmed: bool) -> None:
-        assert self._client is not None  # noqa: S101 - made by write
+    def _append(self, name: str, record: str, *, confirmed: bool) -> None:
+        assert self._client is not None  # noqa: S101 - set by write()
         with self._client.pipeline(transaction=False) as commands:
-            commands.rpush(name, note)
-            commands.expire(name, KEPT)
+            commands.rpush(name, record)
+            commands.expire(name, _TTL)
             if confirmed:
                 commands.wait(1, _CONFIRM_TIMEOUT)
-            answers = commands.execute()
-        if confirmed and not answers[-1]:
-            raise NotConfirmedError("no replica of the result store has the note of an execution")
+            replies = commands.execute()
+        if confirmed and not replies[-1]:
+            raise NotConfirmedError("no replica of the result store confirmed the execution record")
 
 
 def register(app: Celery) -> None:
-    """Add the drill task to ``app``."""
-    notes = Notes(app)
+    """Register the task `clusterkit.drill` with `app`."""
+    log = ExecutionLog(app)
 
     @app.task(name=DRILL, bind=True, ignore_result=False, shared=False)  # type: ignore[untyped-decorator]
     def drill(
         task: celery.Task, drill_id: str, number: int, milliseconds: int = 10, kind: Kind = "ok"
     ) -> int:
-        """Work for ``milliseconds``, note down begin and end, and return ``number``."""
+        """Sleep for `milliseconds`, record the start and the end, and return `number`."""
         if kind == "requeue" and not task.request.delivery_info["redelivered"]:
             raise Reject(requeue=True)
-        note = {
+        record = {
             "task": task.request.id,
             "number": number,
             "run": uuid.uuid4().hex,
@@ -101,13 +98,13 @@ def register(app: Celery) -> None:
             "release": os.environ.get("CLUSTERKIT_RELEASE", ""),
             "redelivered": bool((task.request.delivery_info or {}).get("redelivered")),
         }
-        notes.write(drill_id, {**note, "what": "begin", "at": time.time()}, safely=False)
+        log.write(drill_id, {**record, "what": "begin", "at": time.time()}, replicated=False)
         if kind == "poison":
             os.kill(os.getpid(), signal.SIGKILL)
         if kind == "os_exit":
             os._exit(1)
         time.sleep(milliseconds / 1_000)
-        notes.write(drill_id, {**note, "what": "end", "at": time.time()}, safely=True)
+        log.write(drill_id, {**record, "what": "end", "at": time.time()}, replicated=True)
         if kind in _RAISED:
             raise _RAISED[kind](ON_PURPOSE)
         return number

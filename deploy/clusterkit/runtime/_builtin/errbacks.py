@@ -1,7 +1,7 @@
-"""The task that calls the error callbacks of a task that became a dead letter.
+"""The task that calls the errbacks of a dead-lettered task.
 
-Who tells callers of it does not have the app's code, and a callback may be a function that Celery calls where
-the error is handled, with the request and the exception.
+Celery calls some errbacks in-process, which needs the app's code. The dead-letter notifier does not have that
+code, so it delegates to a worker.
 """
 
 from __future__ import annotations
@@ -16,15 +16,14 @@ if TYPE_CHECKING:
     import celery
     from celery import Celery
 
-#: The task's name.
 ERRBACKS: Final = "clusterkit.errbacks"
 
 
 def register(app: Celery) -> None:
-    """Add the task to ``app``."""
+    """Register the task `clusterkit.errbacks` with `app`."""
 
     @app.task(name=ERRBACKS, bind=True, ignore_result=True, shared=False)  # type: ignore[untyped-decorator]
     def errbacks(task: celery.Task, request: dict[str, Any], error: dict[str, Any]) -> None:
-        """Call the ``errbacks`` of ``request``, whose task ended with ``error``."""
+        """Call the errbacks of `request`, whose task failed with `error`."""
         backend = task.backend
         internals.call_errbacks(backend, Context(request), backend.exception_to_python(error))

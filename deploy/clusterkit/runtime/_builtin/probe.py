@@ -1,4 +1,4 @@
-"""The task every worker node of every cluster answers, whatever app runs on it."""
+"""The health check task, which every worker node has regardless of the app."""
 
 from __future__ import annotations
 
@@ -9,16 +9,15 @@ if TYPE_CHECKING:
     import celery
     from celery import Celery
 
-#: The probe task's name.
 PROBE = "clusterkit.probe"
 
 
 def register(app: Celery) -> None:
-    """Add the probe to ``app``."""
+    """Register the task `clusterkit.probe` with `app`."""
 
     @app.task(name=PROBE, bind=True, ignore_result=False, shared=False)  # type: ignore[untyped-decorator]
     def probe(task: celery.Task, note: str = "") -> dict[str, str | int]:
-        """Return who ran it: node name, process, release; and ``note`` as it came."""
+        """Return the node name, process id and release that ran the task, and `note` unchanged."""
         return {
             "node": task.request.hostname,
             "pid": os.getpid(),

@@ -1,7 +1,7 @@
-"""Celery as it comes, for a cluster that drills compare with the kit's own: it loses tasks.
+"""Restore stock Celery behaviour (`celery_settings: stock`), so that drills can show how it loses tasks.
 
-Early acknowledgements, no confirms, no `mandatory`, Celery's own task class, consumer, producer and result
-backend. What finds the cluster stays (addresses, passwords, queue names), and so does the record of what ran.
+That means early acknowledgements, no confirms, no `mandatory` flag, and Celery's own task class, consumer,
+producer and result backend. Addresses, passwords, queue names and execution records are kept.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
-#: Names of the exchange and of what carries the message: without them nothing would reach the queues.
-_WAY_TO_THE_QUEUES = {"task_default_exchange", "task_default_exchange_type"}
+#: These keep their cluster values, or no message would reach the queues.
+_EXCHANGE_SETTINGS = {"task_default_exchange", "task_default_exchange_type"}
 
 
 def undo(app: Celery, cluster: ClusterFile, changed: Iterable[str]) -> None:
-    """Give ``app`` Celery's own classes and its defaults for the settings ``changed``."""
+    """Restore Celery's own classes in `app`, and Celery's defaults for the settings in `changed`."""
     app.amqp_cls, app.control_cls = Celery.amqp_cls, Celery.control_cls
     defaults = {name: DEFAULTS[name] for name in changed if name in DEFAULTS}
-    apps.hold(app, **{name: defaults[name] for name in defaults.keys() - _WAY_TO_THE_QUEUES})
+    apps.hold(app, **{name: defaults[name] for name in defaults.keys() - _EXCHANGE_SETTINGS})
     apps.hold(
         app,
         broker_transport_options={},

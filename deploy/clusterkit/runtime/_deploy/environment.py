@@ -1,12 +1,9 @@
-"""Gives a program the app's environment variables byte for byte, whatever runs the program.
-
-systemd, supervisor and Compose each read values in their own way: one takes quotes away, one cuts at `#`,
-one fills in what follows a `$`. So a service gets all variables in one, in letters that none of them minds.
+"""Start a program with the app's environment variables, byte for byte.
 
     CLUSTERKIT_ENVIRONMENT=eyJ... python -I -m clusterkit.runtime.base.environment PROGRAM [ARGUMENT]...
 
-becomes PROGRAM with them, before any code of the app runs. Without the variable it reads what would be in it
-from its standard input.
+systemd, supervisor and Compose each alter values: they strip quotes, cut at `#` or expand `$`. A service
+therefore gets all variables in one, as Base64-encoded JSON. If that one is unset, standard input is read.
 """
 
 from __future__ import annotations
@@ -20,28 +17,27 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-#: The variable that has all of the app's.
 VARIABLE: Final = "CLUSTERKIT_ENVIRONMENT"
 #: The module name in service commands. It is the same in every release, so that rollbacks work.
 COMMAND: Final = "clusterkit.runtime.base.environment"
 
 
 def packed(variables: Mapping[str, str]) -> str:
-    """Return ``variables`` as the value of the one variable; an empty text when there are none."""
+    """Encode `variables` as the value of `CLUSTERKIT_ENVIRONMENT`; an empty string if there are none."""
     text = json.dumps(dict(sorted(variables.items())))
     return base64.b64encode(text.encode()).decode() if variables else ""
 
 
 def unpacked(text: str | bytes) -> dict[str, str]:
-    """Return the variables that were ``packed``."""
+    """Decode the result of `packed`."""
     variables: dict[str, str] = json.loads(base64.b64decode(text)) if text else {}
     return variables
 
 
 def main() -> None:
-    """Become the program on the command line."""
+    """Replace this process with the program named on the command line."""
     environment = dict(os.environb)
     text = environment.pop(VARIABLE.encode(), b"") or sys.stdin.buffer.read()
-    # As UTF-8 whatever the locale: os.environ would encode in that.
+    # Always UTF-8; os.environ would use the locale's encoding.
     environment |= {name.encode(): value.encode() for name, value in unpacked(text).items()}
-    os.execve(sys.argv[1], sys.argv[1:], environment)  # noqa: S606 - becomes it
+    os.execve(sys.argv[1], sys.argv[1:], environment)  # noqa: S606

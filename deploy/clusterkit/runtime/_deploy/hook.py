@@ -1,10 +1,9 @@
-"""Runs a hook of a release: commands of the app, as one of its worker nodes would run them.
+"""Run the commands of a release hook in a worker node's environment, and print their results as JSON.
 
     echo ORDER | python -I -m clusterkit.runtime.base.hook
 
-An order is a text of letters and digits: it comes through Ansible, which fills in what looks like a template.
-It comes through the standard input: everybody on a host can read command lines. What is printed, as JSON, is
-what became of each command, without the secrets of the order.
+ORDER is a `HookOrder` in Base64, so that Ansible does not expand templates in it. It is read from standard
+input because every user of a host can read command lines. Secrets are redacted from the output.
 """
 
 from __future__ import annotations
@@ -28,36 +27,36 @@ from clusterkit.runtime._util.redaction import passwords_in, redacted
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-#: The folder in site-packages that an app has which is no package.
+#: The folder in site-packages that holds an app that is not a package.
 APP_FOLDER: Final = "app-source"
-#: Exit code of a command that took too long; that of timeout(1).
+#: The exit code of a command that timed out, as in timeout(1).
 TIMED_OUT: Final = 124
-#: Seconds for a command to end by itself when its time is over.
+#: Seconds between SIGTERM and SIGKILL.
 _GRACE: Final = 10
-#: Characters of a command's output that are kept, the last ones.
-_KEPT: Final = 100_000
+#: Only this many trailing characters of a command's output are kept.
+_MAX_OUTPUT: Final = 100_000
 
 
 @dataclass(frozen=True)
 class HookOrder:
-    """Commands for a shell, and all that they get; ``secrets`` names the variables that are secret."""
+    """The shell commands of a hook and their environment. `secrets` names the variables to redact."""
 
     commands: list[str]
     time_limit: int
-    """Seconds for each command."""
+    """Seconds per command."""
     cluster_file: str = field(repr=False)
     """Content of the cluster file, with passwords."""
     variables: dict[str, str] = field(repr=False)
     secrets: list[str]
 
     def packed(self) -> str:
-        """Return it as the text that this module's program reads."""
+        """Encode the order for this module's standard input."""
         return base64.b64encode(json.dumps(asdict(self)).encode()).decode()
 
 
 @dataclass(frozen=True)
 class CommandResult:
-    """What became of a command: its exit code, and what it printed."""
+    """The exit code and the output of one hook command."""
 
     command: str
     code: int
@@ -65,49 +64,49 @@ class CommandResult:
 
 
 def run(order: HookOrder) -> list[CommandResult]:
-    """Run the commands until one fails; return what became of those that ran."""
+    """Run the commands until one fails, and return the results of those that ran."""
     secrets = [order.variables[name] for name in order.secrets]
     secrets += passwords_in(order.cluster_file)
     results: list[CommandResult] = []
-    with tempfile.TemporaryDirectory() as folder, _alone():
+    with tempfile.TemporaryDirectory() as folder, _locked():
         cluster_file = Path(folder) / "cluster.json"
         cluster_file.write_text(order.cluster_file, encoding="utf-8")
-        # Unbuffered, or a Python program that is ended for taking too long has said nothing.
-        given = {"PYTHONUNBUFFERED": "1", **order.variables, "CLUSTERKIT_CONFIG": str(cluster_file)}
-        given["CLUSTERKIT_APP_FOLDER"] = str(_app_folder())
-        # As UTF-8 whatever the locale: os.environ would encode in that.
-        environment = os.environb | {name.encode(): value.encode() for name, value in given.items()}
+        # Unbuffered, or a Python program that is killed on timeout would lose its output.
+        variables = {"PYTHONUNBUFFERED": "1", **order.variables, "CLUSTERKIT_CONFIG": str(cluster_file)}
+        variables["CLUSTERKIT_APP_FOLDER"] = str(_app_folder())
+        # Always UTF-8; os.environ would use the locale's encoding.
+        environment = os.environb | {name.encode(): value.encode() for name, value in variables.items()}
         environment[b"PATH"] = os.fsencode(Path(sys.executable).parent) + b":" + environment[b"PATH"]
         for command in order.commands:
             code, output = run_command(command, environment, order.time_limit)
-            results.append(CommandResult(command, code, redacted(output, secrets)[-_KEPT:]))
+            results.append(CommandResult(command, code, redacted(output, secrets)[-_MAX_OUTPUT:]))
             if code:
                 break
     return results
 
 
 def _app_folder() -> Path:
-    """Return where the app's files are: its own folder, or that of all packages."""
+    """Return the folder with the app's files: `APP_FOLDER` if it exists, else site-packages."""
     packages = Path(sysconfig.get_path("purelib"))
     own = packages / APP_FOLDER
     return own if own.is_dir() else packages
 
 
 @contextlib.contextmanager
-def _alone() -> Iterator[None]:
-    """Wait for the commands of a deployment that was killed: they go on, and two migrations would collide."""
-    place = os.open(".", os.O_RDONLY)
+def _locked() -> Iterator[None]:
+    """Wait for hooks left running by a killed deployment, so that two migrations never overlap."""
+    directory = os.open(".", os.O_RDONLY)
     try:
-        fcntl.flock(place, fcntl.LOCK_EX)
+        fcntl.flock(directory, fcntl.LOCK_EX)
         yield
     finally:
-        os.close(place)
+        os.close(directory)
 
 
 def run_command(
     command: str, environment: dict[bytes, bytes], time_limit: int, folder: Path | None = None
 ) -> tuple[int, str]:
-    """Run a shell command for ``time_limit`` seconds at most; return its exit code and what it printed."""
+    """Run a shell command for at most `time_limit` seconds, and return its exit code and output."""
     process = subprocess.Popen(
         ["/bin/sh", "-c", command],
         cwd=folder,
@@ -120,16 +119,16 @@ def run_command(
     try:
         output, _ = process.communicate(timeout=time_limit)
     except subprocess.TimeoutExpired:
-        output = _end(process)
-        return TIMED_OUT, f"{output.decode(errors='replace')}\nended: it took more than {time_limit} s"
-    except KeyboardInterrupt:  # it has a session of its own, and has not heard that
-        _end(process)
+        output = _terminate(process)
+        return TIMED_OUT, f"{output.decode(errors='replace')}\nkilled: it took more than {time_limit} s"
+    except KeyboardInterrupt:  # the command runs in its own session, so Ctrl-C did not reach it
+        _terminate(process)
         raise
     return process.returncode, output.decode(errors="replace")
 
 
-def _end(process: subprocess.Popen[bytes]) -> bytes:
-    """End a command with all that it has started; return what it printed."""
+def _terminate(process: subprocess.Popen[bytes]) -> bytes:
+    """Terminate a command's process group and return its output."""
     os.killpg(process.pid, signal.SIGTERM)
     with contextlib.suppress(subprocess.TimeoutExpired):
         return process.communicate(timeout=_GRACE)[0]
@@ -138,6 +137,6 @@ def _end(process: subprocess.Popen[bytes]) -> bytes:
 
 
 def main() -> None:
-    """Run the order that comes through the standard input."""
+    """Run the `HookOrder` on standard input."""
     order = HookOrder(**json.loads(base64.b64decode(sys.stdin.buffer.read())))
     json.dump([asdict(result) for result in run(order)], sys.stdout)

@@ -1,9 +1,8 @@
-"""What a release has to offer: its task names and where they go.
+"""Import an app as a worker would, and print its manifest as JSON: task names, queues and settings.
 
-``python -m clusterkit.runtime.manifest mycompany.worker:app`` imports the app as a worker would and
-prints JSON. A second argument says where the app's outbox is, if it has one. The deployment runs it in a new
-release before anything is switched to it, so an app that cannot be imported never reaches a worker; clients
-and the release gate read the names.
+    python -m clusterkit.runtime.manifest mycompany.worker:app [OUTBOX]
+
+A deployment runs this in each new release, so an app that cannot be imported never reaches a worker.
 """
 
 from __future__ import annotations
@@ -38,25 +37,23 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
-#: Stands for the cluster's default queue.
+#: A placeholder for the cluster's default queue.
 DEFAULT = "(default)"
-#: Where the kit's own tasks are, which every app has.
+#: The module prefix of the built-in tasks.
 _KIT: Final = "clusterkit.runtime."
 _ARGUMENTS: Final = (2, 3)
 _STDOUT, _STDERR = 1, 2
 
 
 def manifest(app: Celery) -> dict[str, Any]:
-    """Return what an app has to offer and needs, with all its task modules imported.
+    """Import all task modules of `app` and return its manifest.
 
-    ``tasks`` has the queues by task name, None for the cluster's default; ``schedule`` those by entry of the
-    schedule, if it names one; ``named`` those by the setting that names them. ``urgent`` are the tasks with a
-    priority, of their own or by a route. ``memory`` is what the process has by now, in KiB: a worker's
-    processes have about that much before they run anything.
+    `tasks` maps task names to queues (None for the default queue). `schedule` and `named` map schedule
+    entries and settings to the queues they specify. `urgent` lists the tasks that have a priority. `memory`
+    is this process's resident memory in KiB, about that of an idle worker process.
 
     Raises:
-        BadInputError: it has no task of its own, nobody called `configure`, or a task is an `async def` or a
-            generator function.
+        BadInputError: The app has no tasks, was not passed to `configure`, or has an async or generator task.
     """
     app.loader.import_default_modules()
     app.finalize()
@@ -85,12 +82,12 @@ def _check(app: Celery) -> None:
     if not any(module.startswith(_KIT) for module in modules):
         raise BadInputError(
             f"the app {app.main} is not configured for a cluster",
-            next_step="add the line configure(app): docs/howto/bring-your-own-app.md",
+            next_step="call configure(app); see docs/howto/bring-your-own-app.md",
         )
     if all(module.startswith(_KIT) for module in modules):
         raise BadInputError(
             f"the app {app.main} has no task of its own",
-            next_step="name the modules with its tasks: Celery(..., include=[...]) or autodiscover_tasks()",
+            next_step="list its task modules with Celery(..., include=[...]) or autodiscover_tasks()",
         )
 
 
@@ -105,7 +102,7 @@ def _check_bodies_run(app: Celery) -> None:
         f"{name}: {kind}"
         for name, task in sorted(app.tasks.items())
         for kind, matches in kinds.items()
-        if matches(_called(task))
+        if matches(_entry_point(task))
     ]
     if found:
         raise BadInputError(
@@ -114,11 +111,11 @@ def _check_bodies_run(app: Celery) -> None:
         )
 
 
-def _called(task: Any) -> Any:
-    """Return the app's outermost function that a worker calls to run ``task``.
+def _entry_point(task: Any) -> Any:
+    """Return the outermost function of the app that a worker calls to run `task`.
 
-    Only Celery's own wrappers (`autoretry_for`, `pydantic`) are skipped. A wrapper or a `__call__` of the app
-    may run the coroutine; if it does not, the task fails in the worker (`worker.failures`).
+    Only Celery's own wrappers (`autoretry_for`, `pydantic`) are skipped. A wrapper or `__call__` in the app
+    may run the coroutine; if it does not, the task fails in the worker.
     """
     function = task.__call__ if task_has_custom(task, "__call__") else task.run
     return inspect.unwrap(
@@ -128,10 +125,7 @@ def _called(task: Any) -> Any:
 
 
 def _queue(app: Celery, name: str) -> str | None:
-    """Return the queue that the task itself names, else the one that the app's routes name, else None.
-
-    Celery takes them in this order (`celery.app.routes.Router.route`).
-    """
+    """Return the task's own queue, else its route's queue, else None: the order of `Router.route`."""
     task = app.tasks[name]
     own = {option: getattr(task, option, None) for option in ("queue", "routing_key", "exchange")}
     return queues.named(own) or queues.named(app.amqp.router.lookup_route(name, (), {}, {}, task) or {})
@@ -144,7 +138,7 @@ def _has_priority(app: Celery, name: str) -> bool:
 
 
 def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
-    """Yield the patterns in the app's `task_routes` with their routes; what is a function has none."""
+    """Yield each pattern in `task_routes` with its route. Router functions are skipped."""
     given = app.conf.task_routes or ()
     for routes in given if isinstance(given, (list, tuple)) else [given]:
         if isinstance(routes, (Mapping, list, tuple)):
@@ -152,25 +146,25 @@ def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
 
 
 def _own_settings(name: str) -> dict[str, str]:
-    """Return what the app's settings say without the kit; this process is of no other use."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    for output in (_STDOUT, _STDERR):  # the other import says it
-        os.dup2(nowhere, output)
+    """Return the app's settings without `configure`. This alters the process, so run it in a child."""
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    for output in (_STDOUT, _STDERR):  # the second import prints the same
+        os.dup2(devnull, output)
     clusterkit.runtime.configure = lambda app: app
     return overridden_settings.said(find_app(name))
 
 
-def _look(name: str) -> dict[str, Any]:
-    """Import the app called ``name``, and return its manifest with the ``settings`` that do not count.
+def _inspect_app(name: str) -> dict[str, Any]:
+    """Import the app `name` and return its manifest, plus the `settings` that the cluster overrides.
 
-    It is imported twice, first in a process that ends with what this took of memory.
+    The first of two imports runs in a child process, so that it does not count towards `memory`.
     """
     with ProcessPoolExecutor(1, get_context("fork")) as other:
         own = other.submit(_own_settings, name)
     try:
         app = find_app(name)
     except SystemExit as error:
-        raise BadInputError(f"the app {name} ends the process that imports it (exit {error.code})") from error
+        raise BadInputError(f"importing the app {name} exits the process (exit {error.code})") from error
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
         protect(app)
     found = manifest(app)
@@ -187,11 +181,11 @@ def main() -> None:
     atexit.register(gc.freeze)  # skips the collection at exit
     os.environ.setdefault("HOME", str(Path("~").expanduser()))  # services have one
     NO_LOSS["task_default_queue"] = DEFAULT  # where there is no cluster file, as in an image
-    # What the app and its programs print goes to standard error: standard output is the manifest's alone.
+    # Redirect the app's output to standard error, so that standard output is valid JSON.
     with os.fdopen(os.dup(_STDOUT), "w") as output:
         os.dup2(_STDERR, _STDOUT)
         try:
-            found = _look(sys.argv[1])
+            found = _inspect_app(sys.argv[1])
             for outbox in sys.argv[2:]:
                 database.find(outbox)
             json.dump(found, output, indent=1)

@@ -1,15 +1,16 @@
-"""Tasks that are sent if, and only if, the caller's database transaction is committed.
+"""A transactional outbox: send a task if, and only if, a database transaction commits.
 
-    with transaction.atomic():                      # Django
-        order.save()
-        outbox.add(charge.s(order.id))
+```python
+with transaction.atomic():  # Django
+    order.save()
+    outbox.add(charge.s(order.id))
 
-    with Session(engine) as session, session.begin():     # SQLAlchemy
-        session.add(order)
-        outbox.add(charge.s(order.id), session)
+with Session(engine) as session, session.begin():  # SQLAlchemy
+    session.add(order)
+    outbox.add(charge.s(order.id), session)
+```
 
-The message becomes a row of a table, in the same transaction. A relay sends it from there
-(`clusterkit.runtime.outbox.relay`).
+The message is stored as a row in the same transaction. A relay service publishes it after the commit.
 """
 
 from __future__ import annotations
@@ -29,22 +30,23 @@ __all__ = ["add"]
 
 
 def add(signature: Signature, using: Any = "default", *, key: str | None = None) -> AsyncResult:
-    """Write what ``signature.apply_async()`` would send into the transaction of ``using``; return its result.
+    """Store the messages of `signature.apply_async()` in the current transaction, and return its result.
 
-    ``using`` is a session or connection of SQLAlchemy, or the name of a database in Django's settings.
-    Tasks with the same ``key`` that go to the same queue are sent in the order in which they were added.
-    Options are the signature's: ``charge.s(5).set(countdown=60)``. A delay begins now, not when the
-    transaction ends.
+    Args:
+        signature: The task with its options, such as `charge.s(5).set(countdown=60)`. A countdown starts
+            now, not at the commit.
+        using: A SQLAlchemy session or connection, or the alias of a Django database.
+        key: Tasks with the same key and queue are published in the order in which they were added.
 
     Raises:
-        MessageTooLargeError: the broker would not take it.
-        BadInputError: ``using`` is an asynchronous session, or the task's app was not given to `configure`.
+        MessageTooLargeError: The message exceeds the broker's size limit.
+        BadInputError: `using` is an async session, or the task's app was not passed to `configure`.
     """
     with frames.captured(signature.app) as messages:
         result = signature.apply_async()
     for message in messages:
         headers = message.content.properties["application_headers"]
-        if "task" not in headers:  # the event task-sent
+        if "task" not in headers:  # a task-sent event
             continue
         complete = message.to_message(0)
         size_limits.check(complete.body, headers["task"])

@@ -1,11 +1,9 @@
-"""Runs a relay of the outbox until it is told to stop.
+"""Run an outbox relay until SIGTERM or SIGINT. Set CLUSTERKIT_CONFIG to a cluster file, such as client.json.
 
-    python -m clusterkit.runtime.outbox mycompany.database:engine
-    python -m clusterkit.runtime.outbox django
-    python -m clusterkit.runtime.outbox django:orders
-
-The first is where SQLAlchemy's engine is. Of Django's databases it is `default` unless another is named.
-`CLUSTERKIT_CONFIG` names the cluster file, such as `client.json`.
+Examples:
+  python -m clusterkit.runtime.outbox mycompany.database:engine    a SQLAlchemy engine
+  python -m clusterkit.runtime.outbox django                       Django's default database
+  python -m clusterkit.runtime.outbox django:orders                Django's database "orders"
 """
 
 from __future__ import annotations
@@ -28,31 +26,31 @@ from clusterkit.runtime.outbox.relay import Relay
 
 
 def main() -> int:
-    """Run a relay; return the exit code."""
+    """Run a relay and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m clusterkit.runtime.outbox",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("database", help="module:engine, or django")
+    parser.add_argument("database", help="MODULE:ENGINE for SQLAlchemy, or django[:ALIAS]")
     options = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="[%(asctime)s: %(levelname)s/outbox] %(message)s")
-    ended = threading.Event()
+    stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: ended.set())
+        signal.signal(number, lambda *_: stop.set())
     try:
         if not os.environ.get(CONFIG_VARIABLE):
             raise BadInputError(
-                f"{CONFIG_VARIABLE} is not set: it names the cluster",
+                f"{CONFIG_VARIABLE} is not set, so the relay cannot find its cluster",
                 next_step=f"export {CONFIG_VARIABLE}=<a cluster's client.json>",
             )
         cluster = app.conf.clusterkit_cluster_file
         if options.database.startswith("django") and "DJANGO_SETTINGS_MODULE" not in os.environ:
-            find_app(cluster.celery_app)  # a Django project's names them
+            find_app(cluster.celery_app)  # importing the app sets DJANGO_SETTINGS_MODULE
         database = find(options.database)
-        if not cluster.producer:  # which may write nothing there
-            threading.Thread(target=backlog.tell, args=(cluster, database, ended), daemon=True).start()
-        Relay(app, database, ended).run()
+        if not cluster.producer:  # a producer may not write the backlog key
+            threading.Thread(target=backlog.report, args=(cluster, database, stop), daemon=True).start()
+        Relay(app, database, stop).run()
     except ClusterkitError as error:
         return report(error)
     return 0

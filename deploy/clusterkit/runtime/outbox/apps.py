@@ -1,4 +1,4 @@
-"""The outbox as an app of Django: `clusterkit.runtime.outbox` in `INSTALLED_APPS`."""
+"""The outbox as a Django app: add `clusterkit.runtime.outbox` to `INSTALLED_APPS`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django.apps import AppConfig
 
 
 class OutboxConfig(AppConfig):
-    """Has the outbox's tables made by `manage.py migrate`."""
+    """The app whose migrations create the outbox tables."""
 
     name = "clusterkit.runtime.outbox"
     label = "clusterkit_outbox"

@@ -1,7 +1,4 @@
-"""How much waits in the outbox. Only a relay can read the app's database, so it tells the result store.
-
-`make cluster-status` reads it there.
-"""
+"""The size of the outbox. Only a relay can read the app's database, so it reports to the result store."""
 
 from __future__ import annotations
 
@@ -21,40 +18,39 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: Where the result store has it.
 KEY: Final = "clusterkit:outbox"
-#: Seconds for which it is kept: longer than a host takes to start a relay again.
-KEPT: Final = 60
-#: Seconds between two counts. Each reads the whole table.
+#: Seconds until the key expires; longer than a restart of the relay takes.
+_TTL: Final = 60
+#: Seconds between counts. Each count scans the whole table.
 _INTERVAL: Final = 10.0
 
 
 @dataclass(frozen=True)
 class Backlog:
-    """What waits: the number of tasks, and for how many seconds the oldest does."""
+    """The number of unsent tasks in the outbox, and the age of the oldest in seconds."""
 
     tasks: int
     oldest: float
 
 
 def count(using: Any) -> Backlog:
-    """Return what waits in the outbox of ``using``, a database as `database.run` takes it."""
+    """Return the backlog of the outbox in the database `using`."""
     ((tasks, first),) = run(using, f"SELECT count(*), min(added_at) FROM {MESSAGES}")
     return Backlog(tasks, round(max(time.time() - first, 0.0), 1) if tasks else 0.0)
 
 
-def tell(cluster: ClusterFile, using: Any, ended: threading.Event) -> None:
-    """Keep the result store informed of what waits in the outbox of ``using``, until ``ended``."""
+def report(cluster: ClusterFile, using: Any, stop: threading.Event) -> None:
+    """Write the backlog to the result store every 10 s, for `make cluster-status`, until `stop` is set."""
     store = store_client(cluster, retry_for=0)
-    while not ended.is_set():
+    while not stop.is_set():
         try:
-            store.set(KEY, json.dumps(asdict(count(using))), ex=KEPT)
-        except Exception as error:  # noqa: BLE001 - of the database or the store: the status says that it is missing
-            logger.warning("the status does not hear what waits in the outbox: %s", error)
-        ended.wait(_INTERVAL)
+            store.set(KEY, json.dumps(asdict(count(using))), ex=_TTL)
+        except Exception as error:  # noqa: BLE001 - any database or store error; the status shows the gap
+            logger.warning("cannot report the outbox backlog to the result store: %s", error)
+        stop.wait(_INTERVAL)
 
 
 def read(store: Any) -> Backlog | None:
-    """Return what a relay told ``store``, a client of the result store; None when none did lately."""
+    """Return the backlog from the result store, or None if no relay reported it in the last minute."""
     found = store.get(KEY)
     return Backlog(**json.loads(found)) if found else None

@@ -1,4 +1,4 @@
-"""The outbox's tables, and the few statements that use them: the same through SQLAlchemy and Django."""
+"""The outbox tables, and SQL execution through either SQLAlchemy or Django."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 __all__ = ["add_tables"]
 
-#: Messages that are to be sent. `models` has the same columns for Django.
+#: The table of unsent messages.
 MESSAGES: Final = "clusterkit_outbox"
-#: One row: which relay sends them.
+#: The table whose single row is the active relay's lease.
 RELAY: Final = "clusterkit_outbox_relay"
 
 ADD: Final = f"""
@@ -28,10 +28,10 @@ ADD: Final = f"""
 
 
 def add_tables(metadata: sqlalchemy.MetaData) -> None:
-    """Add the outbox's tables to an application's, for `create_all` or a migration of Alembic."""
+    """Add the outbox tables to an application's SQLAlchemy `metadata`, for `create_all` or Alembic."""
     from sqlalchemy import BigInteger, Column, Float, Integer, LargeBinary, Table, Text  # noqa: PLC0415
 
-    number = BigInteger().with_variant(Integer, "sqlite")  # which counts up no other type by itself
+    number = BigInteger().with_variant(Integer, "sqlite")  # SQLite auto-increments only INTEGER
     Table(
         MESSAGES,
         metadata,
@@ -45,7 +45,7 @@ def add_tables(metadata: sqlalchemy.MetaData) -> None:
         Column("head", LargeBinary, nullable=False),
         Column("body", LargeBinary, nullable=False),
         Column("added_at", Float(53), nullable=False),
-        sqlite_autoincrement=True,  # or it would give a deleted row's number to another
+        sqlite_autoincrement=True,  # never reuse the id of a deleted row
     )
     Table(
         RELAY,
@@ -56,15 +56,15 @@ def add_tables(metadata: sqlalchemy.MetaData) -> None:
     )
 
 
-def find(place: str) -> Any:
-    """Return the database at ``place``, as the inventory names it: what `run` takes.
+def find(location: str) -> Any:
+    """Resolve the inventory's `outbox` setting to a SQLAlchemy engine or a Django database alias.
 
     Raises:
-        BadInputError: there is none, or Django's project does not have the outbox.
+        BadInputError: There is no such engine, or the Django project has not installed the outbox app.
     """
-    kind, _, name = place.partition(":")
+    kind, _, name = location.partition(":")
     if kind == "django":
-        import django  # noqa: PLC0415 - a project with SQLAlchemy has none
+        import django  # noqa: PLC0415 - optional dependency
 
         django.setup()
         if not django.apps.apps.is_installed("clusterkit.runtime.outbox"):
@@ -74,32 +74,32 @@ def find(place: str) -> Any:
             )
         return name or "default"
     try:
-        found = symbol_by_name(place)
+        found = symbol_by_name(location)
     except (ImportError, AttributeError, ValueError) as error:
         raise BadInputError(
-            f"the outbox has no database at {place!r}: {error}",
-            next_step="`outbox` in the inventory is where SQLAlchemy's engine is, as module:name, or django",
+            f"the outbox has no database at {location!r}: {error}",
+            next_step="set `outbox` in the inventory to a SQLAlchemy engine (module:name) or to django",
         ) from error
     if not hasattr(found, "begin") or hasattr(found, "sync_engine"):
         raise BadInputError(
-            f"{place!r} is a {type(found).__name__}, and the outbox needs an engine",
-            next_step="name one that sqlalchemy.create_engine made",
+            f"{location!r} is a {type(found).__name__}, and the outbox needs an engine",
+            next_step="name an engine from sqlalchemy.create_engine(); async engines are not supported",
         )
     return found
 
 
 def run(using: Any, sql: str, **values: Any) -> Any:
-    """Run a statement on ``using``, and return its rows; of one that has none, how many it changed.
+    """Execute `sql` and return its rows, or the number of changed rows if it returns none.
 
-    ``using`` is a session, connection or engine of SQLAlchemy, or the name of one of Django's databases. An
-    engine, and Django outside of a transaction, commit at once.
+    `using` is a SQLAlchemy session, connection or engine, or a Django database alias. An engine commits
+    immediately, and so does Django outside a transaction.
 
     Raises:
-        BadInputError: ``using`` is asynchronous.
+        BadInputError: `using` is asynchronous.
     """
     if isinstance(using, str):
         return _through_django(using, sql, values)
-    from sqlalchemy import Engine, text  # noqa: PLC0415 - a project with Django has none
+    from sqlalchemy import Engine, text  # noqa: PLC0415 - optional dependency
 
     if isinstance(using, Engine):
         with using.begin() as connection:
@@ -108,14 +108,14 @@ def run(using: Any, sql: str, **values: Any) -> Any:
     if inspect.iscoroutine(result):
         result.close()
         raise BadInputError(
-            "the outbox cannot wait for an asynchronous session",
+            "the outbox does not support an asynchronous session",
             next_step="await session.run_sync(lambda session: outbox.add(signature, session))",
         )
     return result.all() if result.returns_rows else result.rowcount
 
 
 def _through_django(name: str, sql: str, values: dict[str, Any]) -> Any:
-    from django.db import Error, connections  # noqa: PLC0415 - a project with SQLAlchemy has none
+    from django.db import Error, connections  # noqa: PLC0415 - optional dependency
 
     connection = connections[name]
     names = re.findall(r":(\w+)", sql)
@@ -125,5 +125,5 @@ def _through_django(name: str, sql: str, values: dict[str, Any]) -> Any:
             return cursor.fetchall() if cursor.description else cursor.rowcount
     except Error:
         if not connection.in_atomic_block:
-            connection.close()  # it may be lost; the next statement gets another
+            connection.close()  # it may be broken; the next statement reconnects
         raise

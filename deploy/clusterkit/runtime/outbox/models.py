@@ -1,4 +1,4 @@
-"""The outbox's tables for Django's migrations; `database` has the same for SQLAlchemy."""
+"""The outbox tables as Django models. `database.add_tables` defines the same for SQLAlchemy."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from clusterkit.runtime.outbox.database import MESSAGES, RELAY
 
 
 class Message(models.Model):
-    """A message that is to be sent."""
+    """A task message that has not been published yet."""
 
     task_id = models.TextField()
     task = models.TextField()
-    ordering_key = models.TextField(null=True)  # noqa: DJ001 - without one there is no order
+    ordering_key = models.TextField(null=True)  # noqa: DJ001 - NULL means unordered
     exchange = models.TextField()
     routing_key = models.TextField()
     priority = models.IntegerField()
@@ -20,9 +20,7 @@ class Message(models.Model):
     body = models.BinaryField()
     added_at = models.FloatField()
 
-    class Meta:
-        """Where they are."""
-
+    class Meta:  # noqa: D106
         db_table = MESSAGES
 
     def __str__(self) -> str:
@@ -30,15 +28,13 @@ class Message(models.Model):
 
 
 class Relay(models.Model):
-    """Which relay sends them."""
+    """The lease that makes one relay active."""
 
     id = models.IntegerField(primary_key=True)
     holder = models.TextField()
     counter = models.BigIntegerField()
 
-    class Meta:
-        """Where that is."""
-
+    class Meta:  # noqa: D106
         db_table = RELAY
 
     def __str__(self) -> str:

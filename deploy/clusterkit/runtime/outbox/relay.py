@@ -1,8 +1,8 @@
-"""Sends what is in the outbox, and deletes each row when the broker has confirmed its message.
+"""Publish the outbox's rows, and delete each row when the broker has confirmed its message.
 
-Of several relays one works. It counts up a number in the database; another takes over when the number has
-stood still for a while by its own clock, so nobody compares the clocks of two hosts. Whatever ends a relay
-between a confirm and the deletion, the message is sent again, with the same id.
+One relay is active and keeps incrementing a counter in the database. A standby takes over when the counter
+has not changed for 15 s by its own clock, so host clocks need not agree. If a relay dies between a confirm
+and the delete, the message is published again with the same task id.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: Rows that are read at a time.
+#: Rows per query.
 BATCH: Final = 500
-#: Seconds between two looks at an empty outbox.
+#: Seconds between polls of an empty outbox.
 INTERVAL: Final = 0.5
-#: Seconds until the next try when the broker or the database does not answer.
-_PAUSE: Final = 2.0
-#: Seconds without a confirm after which the rest is sent again.
+#: Seconds before a retry after a broker or database error.
+_RETRY_DELAY: Final = 2.0
+#: Seconds without a confirm after which the unconfirmed messages are resent.
 _TIMEOUT: Final = 8.0
-#: Seconds after which a working relay counts up its number. It may be late by the time above.
-_BEAT: Final = 3.0
-#: Seconds for which the number stands still until another relay takes over.
-_TAKE_OVER: Final = 15.0
-#: Seconds for which a queue that refuses messages, or a message that cannot be sent, is left out.
-_LEFT_OUT: Final = 10.0
+#: Seconds between renewals of the lease. A renewal can be late by `_TIMEOUT`.
+_RENEW_INTERVAL: Final = 3.0
+#: Seconds without a renewal after which a standby relay takes over.
+_LEASE_TIMEOUT: Final = 15.0
+#: Seconds to skip a queue that refuses messages, or a message that cannot be sent.
+_SKIP_SECONDS: Final = 10.0
 
 
 class Row(NamedTuple):
@@ -62,13 +62,13 @@ class Row(NamedTuple):
     added_at: float
 
     def message(self) -> Message:
-        """Return it as it is sent now. A refusal of the broker counts at once: others are waiting."""
+        """Return the message to publish. A refusal is not retried, so that other rows are not delayed."""
         where = target(self.exchange, self._routing_key(), mandatory=True)
         head, body = bytes(self.head), bytes(self.body)
         return Message(self.id, self.task_id, where, head, body, self.priority, give_up_at=time.monotonic())
 
     def _routing_key(self) -> str:
-        """Leave out of a delay what has passed: a delay queue counts from when it gets the message."""
+        """Return the routing key with the time spent in the outbox subtracted from its delay."""
         delay = DELAY.match(self.routing_key)
         if not delay:
             return self.routing_key
@@ -76,25 +76,25 @@ class Row(NamedTuple):
         return str(calculate_routing_key(max(math.ceil(seconds), 1), self.routing_key))
 
 
-class Turn:
-    """Lets one of several relays work."""
+class Lease:
+    """A lease in the database that makes one of several relays active."""
 
     def __init__(self, using: Any) -> None:
         self._using = using
         self._name = uuid()
-        self._is_ours = False
-        #: Holder and counter, as last seen, and since when by the monotonic clock.
+        self._held = False
+        #: The holder and counter last read, and the monotonic time at which they were first read.
         self._seen: tuple[str, int] = ("", 0)
         self._seen_at = 0.0
 
-    def is_ours(self) -> bool:
-        """Tell whether this relay may send; keep its turn, or take that of one that has stopped."""
-        if self._is_ours and time.monotonic() - self._seen_at < _BEAT:
+    def hold(self) -> bool:
+        """Renew the lease, or acquire it if it is free or expired. Return whether this relay holds it."""
+        if self._held and time.monotonic() - self._seen_at < _RENEW_INTERVAL:
             return True
-        if not self._is_ours and not self._is_free():
+        if not self._held and not self._is_free():
             return False
         holder, counter = self._seen
-        self._is_ours = bool(
+        self._held = bool(
             run(
                 self._using,
                 f"UPDATE {RELAY} SET holder = :name, counter = :next"
@@ -105,73 +105,73 @@ class Turn:
                 counter=counter,
             )
         )
-        if self._is_ours:
+        if self._held:
             self._seen, self._seen_at = (self._name, counter + 1), time.monotonic()
-        if self._is_ours != (holder == self._name):
-            logger.info("this relay sends now" if self._is_ours else "another relay sends now")
-        return self._is_ours
+        if self._held != (holder == self._name):
+            logger.info("this relay is now active" if self._held else "another relay is now active")
+        return self._held
 
-    def end(self) -> None:
-        """Let another relay begin at once."""
+    def release(self) -> None:
+        """Release the lease, so that a standby relay takes over immediately."""
         run(self._using, f"UPDATE {RELAY} SET holder = '' WHERE holder = :name", name=self._name)
 
     def _is_free(self) -> bool:
         found = run(self._using, f"SELECT holder, counter FROM {RELAY}")
-        if not found:  # of several that add it, one can
+        if not found:  # if relays race, the primary key lets only one insert succeed
             run(self._using, f"INSERT INTO {RELAY} (id, holder, counter) VALUES (1, '', 0)")
             return False
         seen = tuple(found[0])
         if seen != self._seen:
             self._seen, self._seen_at = seen, time.monotonic()
-        return seen[0] in {"", self._name} or time.monotonic() - self._seen_at > _TAKE_OVER
+        return seen[0] in {"", self._name} or time.monotonic() - self._seen_at > _LEASE_TIMEOUT
 
 
 class Relay:
-    """Sends what is in the outbox of ``using``, a database as `database.run` takes it, until ``ended``."""
+    """Publishes the outbox of the database `using` until `stop` is set."""
 
-    def __init__(self, app: Celery, using: Any, ended: threading.Event) -> None:
-        self._app, self._using, self._ended = app, using, ended
-        self._turn = Turn(using)
+    def __init__(self, app: Celery, using: Any, stop: threading.Event) -> None:
+        self._app, self._using, self._stop = app, using, stop
+        self._lease = Lease(using)
         self._pipeline: Pipeline | None = None
-        #: Rows that were sent last, by id, and ids of those that are confirmed.
+        #: The rows last sent, by id, and the ids that are confirmed but not deleted yet.
         self._sent: dict[int, Row] = {}
         self._confirmed: list[int] = []
-        #: Until when queues and rows are left out, by the monotonic clock.
-        self._queues: dict[str, float] = {}
-        self._rows: dict[int, float] = {}
+        #: The monotonic time until which each queue or row is skipped.
+        self._skipped_queues: dict[str, float] = {}
+        self._skipped_rows: dict[int, float] = {}
 
     def run(self) -> None:
-        """Work until the end, whatever becomes of the broker and the database."""
-        while not self._ended.is_set():
+        """Relay until stopped, retrying after broker and database errors."""
+        while not self._stop.is_set():
             try:
-                if not (self._turn.is_ours() and self._send_batch()):
-                    self._ended.wait(INTERVAL)
-            except Exception as error:  # noqa: BLE001 - whatever it is, the rows wait until it is mended
-                logger.warning("the outbox waits: %s; next try in %d s", error, _PAUSE)
+                if not (self._lease.hold() and self._send_batch()):
+                    self._stop.wait(INTERVAL)
+            except Exception as error:  # noqa: BLE001 - the rows stay in the outbox
+                logger.warning("cannot relay the outbox: %s; retrying in %d s", error, _RETRY_DELAY)
                 self._disconnect()
-                self._ended.wait(_PAUSE)
+                self._stop.wait(_RETRY_DELAY)
         self._disconnect()
-        with contextlib.suppress(Exception):  # without the database nobody hears of it, and none could begin
-            self._turn.end()
+        with contextlib.suppress(Exception):  # without the database, no other relay could start either
+            self._lease.release()
 
     def _send_batch(self) -> bool:
-        """Send the oldest messages; tell whether there were any."""
-        self._delete_confirmed()  # what the database did not take at the first time
+        """Send the oldest messages, and return whether there were any."""
+        self._delete_confirmed()  # retries a delete that failed
         rows = self._oldest()
         for group in _one_of_each_key(rows):
-            if self._ended.is_set() or not self._turn.is_ours():
+            if self._stop.is_set() or not self._lease.hold():
                 break
-            self._send([row for row in group if row.routing_key not in self._queues])
+            self._send([row for row in group if row.routing_key not in self._skipped_queues])
         return bool(rows)
 
     def _oldest(self) -> list[Row]:
         now = time.monotonic()
-        self._queues = {queue: until for queue, until in self._queues.items() if until > now}
-        self._rows = {row: until for row, until in self._rows.items() if until > now}
-        queues = {f"queue{index}": queue for index, queue in enumerate(self._queues)}
+        self._skipped_queues = {queue: until for queue, until in self._skipped_queues.items() if until > now}
+        self._skipped_rows = {row: until for row, until in self._skipped_rows.items() if until > now}
+        queues = {f"queue{index}": queue for index, queue in enumerate(self._skipped_queues)}
         conditions = [
             *(f"routing_key <> :{name}" for name in queues),
-            *(f"id <> {row}" for row in self._rows),
+            *(f"id <> {row}" for row in self._skipped_rows),
         ]
         where = f"WHERE {' AND '.join(conditions)}" if conditions else ""
         columns = ", ".join(Row._fields)
@@ -185,7 +185,7 @@ class Relay:
         except (ChannelError, NotAllowedError) as error:
             self._disconnect()
             with self._app.connection_for_write() as connection:
-                connecting.connect(connection, _TIMEOUT)  # raises if it is us whom the broker refuses
+                connecting.connect(connection, _TIMEOUT)  # raises if the login is refused, not the message
             left = [row for row in rows if row.id not in self._confirmed]
             self._delete_confirmed()
             self._find_refused(left, error)
@@ -200,14 +200,14 @@ class Relay:
             self._pipeline.send(row.message())
         while self._pipeline.unconfirmed:
             self._pipeline.poll(INTERVAL)
-            if not self._turn.is_ours():
+            if not self._lease.hold():
                 self._disconnect()
                 return
 
     def _find_refused(self, rows: list[Row], error: Exception) -> None:
-        """Leave out the row for which the broker closed the channel, and send the others."""
+        """Bisect `rows` to skip the one for which the broker closed the channel, and send the others."""
         if len(rows) == 1:
-            self._rows[rows[0].id] = time.monotonic() + _LEFT_OUT
+            self._skipped_rows[rows[0].id] = time.monotonic() + _SKIP_SECONDS
             logger.error("task %s[%s] cannot be sent: %s", rows[0].task, rows[0].task_id, error)
             return
         middle = len(rows) // 2
@@ -225,30 +225,28 @@ class Relay:
             run(self._using, f"DELETE FROM {MESSAGES} WHERE id IN ({ids})")
             self._confirmed.clear()
 
-    # -- what the pipeline tells
-
     def confirmed(self, message: Message) -> None:
-        """The broker has it."""
+        """Mark a confirmed message for deletion. Called by the pipeline."""
         self._confirmed.append(message.number)
 
     def refused(self, message: Message, reason: str) -> None:
-        """No queue takes it, or its queue is full: what is for the same queue waits as well."""
+        """Skip the queue of a message that was unroutable or hit a full queue. Called by the pipeline."""
         row = self._sent[message.number]
-        if row.routing_key not in self._queues:
-            logger.error("task %s[%s] has to wait: %s", row.task, row.task_id, reason)
-        self._queues[row.routing_key] = time.monotonic() + _LEFT_OUT
+        if row.routing_key not in self._skipped_queues:
+            logger.error("task %s[%s] was refused and stays in the outbox: %s", row.task, row.task_id, reason)
+        self._skipped_queues[row.routing_key] = time.monotonic() + _SKIP_SECONDS
 
 
 def _one_of_each_key(rows: list[Row]) -> Iterator[list[Row]]:
-    """Yield ``rows`` in groups: of those that have to be in order, a group has the next one."""
+    """Split `rows` into successive groups with at most one row per ordering key and queue."""
     while rows:
         group: list[Row] = []
         later: list[Row] = []
         taken = set()
         for row in rows:
-            place = (row.ordering_key, row.routing_key)
-            (later if place in taken else group).append(row)
+            key = (row.ordering_key, row.routing_key)
+            (later if key in taken else group).append(row)
             if row.ordering_key is not None:
-                taken.add(place)
+                taken.add(key)
         yield group
         rows = later

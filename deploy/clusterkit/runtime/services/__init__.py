@@ -1,1 +1,1 @@
-"""Entry points of the scheduler, exporter and dead-letter notifier."""
+"""Entry points of the scheduler, the metrics exporter and the dead-letter notifier."""

@@ -1,7 +1,4 @@
-"""The schedule that django-celery-beat keeps in the app's database, with the lock that redbeat has.
-
-Without one each scheduler would send every task.
-"""
+"""django-celery-beat's scheduler with RedBeat's lock, so that only one of several schedulers sends tasks."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ _log = get_logger("celery.beat")
 
 
 class DatabaseScheduler(Unlocked):
-    """Of several schedulers the one with the lock sends tasks. Redbeat asks for the lock when beat starts."""
+    """A scheduler that sends tasks only while it holds the lock, which RedBeat acquires when beat starts."""
 
     lock: Any = None
 
@@ -36,12 +33,11 @@ class DatabaseScheduler(Unlocked):
         self.lock_key = app.redbeat_conf.lock_key
         self.lock_timeout = app.redbeat_conf.lock_timeout
         super().__init__(app, **options)
-        # What ran is written down before the next look, not after three minutes: whoever takes over would run
-        # it again.
+        # Save after every task, not every three minutes, or a standby that takes over would repeat tasks.
         self.sync_every_tasks = 1
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Send what is due; return the seconds until the next look."""
+        """Send the tasks that are due, and return the seconds until the next tick."""
         now = datetime.now(UTC)
         set_back = now < self._clock_check.last
         if self._clock_check.is_due(now) and (self._reset_future_times(now) or set_back):
@@ -52,10 +48,10 @@ class DatabaseScheduler(Unlocked):
         return seconds
 
     def _reset_future_times(self, now: datetime) -> int:
-        """Make entries whose last run is in the future count as just run; return how many there were.
+        """Set last-run times that are in the future to `now`, and return how many there were.
 
-        An entry that never ran counts from its last change. If it has a last run anyway, a program has set
-        that to postpone it.
+        An entry that never ran is timed from its last change. If it has a last-run time anyway, a program
+        set that to postpone it, and it is kept.
         """
         if not getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True):
             now = now.replace(tzinfo=None)
@@ -65,14 +61,14 @@ class DatabaseScheduler(Unlocked):
             new = rows.filter(last_run_at=None, date_changed__gt=changed_now + CLOCK_TOLERANCE)
             count: int = ran.update(last_run_at=now) + new.update(date_changed=changed_now)
         except (DatabaseError, InterfaceError) as error:
-            _log.warning("beat: cannot check for last runs in the future; next try in a minute: %s", error)
+            _log.warning("beat: cannot check for last runs in the future; retrying in a minute: %s", error)
             return 0
         if count:
             _log.warning("beat: the last run of %d entries is in the future; they count as just run", count)
         return count
 
     def close(self) -> None:
-        """Write down what ran, and let another scheduler take over."""
+        """Save the last-run times and release the lock."""
         super().close()
         if self.lock and self.lock.owned():
             self.lock.release()

@@ -1,9 +1,8 @@
-"""Tells those who wait for a task that its message has become a dead letter.
+"""Notify the callers of a task when its message is dead-lettered. One notifier runs on each worker host.
 
-RabbitMQ puts each dead letter into a second queue as well, the notices. One process on each worker host takes
-them (`clusterkit.runtime._worker.notifier_launcher` sees to that). It stores how the task ended and calls its error
-callbacks, and its chord fails; only then it acknowledges. So a notice outlives any host, and may come twice:
-the result store remembers of each task how many of its deaths are settled (docs/decisions/0024).
+RabbitMQ copies each dead-lettered message to a notification queue. The notifier stores the task's failure,
+calls its errbacks and fails its chord, and only then acknowledges. A notification therefore survives a lost
+host but may arrive twice, so the result store records which have been handled.
 """
 
 from __future__ import annotations
@@ -45,36 +44,35 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: Notices that are told at once, each by a thread: one may wait for a queue that is full.
-_AT_ONCE: Final = 4
-#: Notices taken in advance.
-_PREFETCH: Final = 5 * _AT_ONCE
-#: Seconds until the broker gives what a lost host held to another.
+#: Notifications are handled in threads, because one may block on a full queue.
+_THREADS: Final = 4
+_PREFETCH: Final = 5 * _THREADS
+#: The AMQP heartbeat in seconds. It bounds how long a lost host keeps its notifications.
 _HEARTBEAT: Final = 10
-#: Seconds that reading waits, while there is something to acknowledge soon and while there is not.
+#: Read timeouts in seconds, with and without notifications in progress.
 _BUSY, _IDLE = 0.01, 1.0
-#: Seconds until a lost connection is made anew.
-_PAUSE: Final = 2.0
-#: Seconds that the end waits for what is being told.
-_LAST: Final = 5.0
-#: Bytes of a body that is decoded as a whole; of a larger one only its end, which says who is to be told.
-_WHOLE: Final = 2**20
-#: How the third part of a body begins, as Celery writes it.
+#: Seconds before reconnecting.
+_RETRY_DELAY: Final = 2.0
+#: Seconds that shutdown waits for notifications in progress.
+_SHUTDOWN_TIMEOUT: Final = 5.0
+#: Of a body with more bytes than this, only the third part is decoded: the callbacks, chain and chord.
+_MAX_DECODED: Final = 2**20
+#: How Celery starts the third part of a protocol 2 body.
 _THIRD_PART: Final = b'{"callbacks": '
-#: Of a task's message, what its request has of it when it has ended.
-_KEPT: Final = (
+#: The message fields that are copied to the request.
+_REQUEST_FIELDS: Final = (
     *("root_id", "parent_id", "group", "taskset", "group_index", "retries", "ignore_result"),
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
     *("argsrepr", "kwargsrepr", counters.SENT, publish_ids.FIRST_SENT),
 )
-#: Which argument of an executor's task says where its outcome is told (`runtime._builtin.calls`).
+#: The index of the `channel` argument of the executor task (`_builtin.calls`).
 _CHANNEL: Final = 2
-#: What an error callback can ask of the request.
-_OF_ERRBACKS: Final = (
+#: The request fields that an errback can read.
+_ERRBACK_FIELDS: Final = (
     *("id", "task", "root_id", "parent_id", "group", "args", "kwargs", "errbacks", "retries"),
 )
-#: The broker's words for why a message died, and what a caller is told.
-_WHY: Final = {
+#: RabbitMQ's dead-letter reason -> the text that the caller gets.
+_REASONS: Final = {
     "rejected": "rejected by the worker",
     "delivery_limit": (
         "delivery limit reached: each time the task raised Reject(requeue=True), exceeded its time limit,"
@@ -86,20 +84,20 @@ _WHY: Final = {
 
 
 @dataclass(frozen=True)
-class Notice:
-    """A task whose message died; ``times`` is how often it did, replays included."""
+class Notification:
+    """A dead-lettered task. `times` counts how often it was dead-lettered, including after replays."""
 
     request: Context
     queue: str
     reason: str
     times: int
     fingerprint: str
-    """By what the worker's own reason is found."""
+    """The key of the rejection record that the worker stored."""
     death: settled.Death
 
     @classmethod
-    def of(cls, message: amqp.Message) -> Notice | None:
-        """Read a dead letter, whatever is wrong with it; None if it names no task's id."""
+    def of(cls, message: amqp.Message) -> Notification | None:
+        """Parse a dead-lettered message, however malformed. Return None if it has no valid task id."""
         headers = message.headers or {}
         payload = _payload(bytes(message.body or b""), headers.get("compression"))
         args, kwargs, fields = _parts(payload)
@@ -107,7 +105,7 @@ class Notice:
         if validation.FIELDS["id"](fields.get("id")):
             return None
         death = x_death.last_death(headers)
-        kept = {name: fields[name] for name in _KEPT if _is_right(name, fields.get(name))}
+        kept = {name: fields[name] for name in _REQUEST_FIELDS if _is_valid(name, fields.get(name))}
         queue = str(death.get("queue") or "")
         request = Context(
             kept,
@@ -118,7 +116,7 @@ class Notice:
             kwargs=kwargs,
             delivery_info={"routing_key": queue},
         )
-        letter = kombu.message.Message(
+        wrapped = kombu.message.Message(
             message.body,
             content_type=message.properties.get("content_type"),
             content_encoding=message.properties.get("content_encoding"),
@@ -130,34 +128,34 @@ class Notice:
             queue,
             str(death.get("reason") or ""),
             x_death.times(headers),
-            rejections.fingerprint(letter),
+            rejections.fingerprint(wrapped),
             settled.Death(request.id, x_death.identity(request.id, headers), x_death.times(headers)),
         )
 
     @property
     def state(self) -> str:
-        """The state its task ends in."""
+        """The task's final state: REVOKED if the message expired, else FAILURE."""
         return str(states.REVOKED if self.reason == "expired" else states.FAILURE)
 
-    def error(self, note: rejections.Rejection | None) -> Exception:
-        """Return what a caller gets; ``note`` is what the worker said that rejected it."""
-        why = _WHY.get(self.reason, self.reason or "for a reason that is not known")
-        if note:
-            why = f"{why} {logical(note.node)}: {note.kind}: {note.detail}"
+    def error(self, rejection: rejections.Rejection | None) -> Exception:
+        """Return the exception for the caller, with the worker's reason if there is a `rejection`."""
+        why = _REASONS.get(self.reason, self.reason or "for an unknown reason")
+        if rejection:
+            why = f"{why} {logical(rejection.node)}: {rejection.kind}: {rejection.detail}"
         text = f"{why} (its message is a dead letter of queue {self.queue})"
         return TaskRevokedError(text) if self.reason == "expired" else DeadLetterError(text)
 
 
-def _is_right(name: str, value: Any) -> bool:
+def _is_valid(name: str, value: Any) -> bool:
     return value is not None and not validation.FIELDS[name](value)
 
 
 def _payload(body: bytes, compression: Any) -> Any:
-    """Return the body; arguments that a worker cannot read are None, for others could not either."""
+    """Decode a message body. Arguments that are too large or undecodable are replaced with None."""
     if compression:
         with contextlib.suppress(Exception):
             body = decompress(body, compression)
-    if len(body) <= _WHOLE:
+    if len(body) <= _MAX_DECODED:
         with contextlib.suppress(Exception):
             return kombu_json.loads(body)
     with contextlib.suppress(Exception):
@@ -166,7 +164,7 @@ def _payload(body: bytes, compression: Any) -> Any:
 
 
 def _parts(payload: Any) -> tuple[Any, Any, dict[str, Any]]:
-    """Return arguments, keywords and what else the body says, of either message protocol."""
+    """Return the args, kwargs and other fields of a protocol 1 or protocol 2 body."""
     if isinstance(payload, list) and len(payload) == validation.BODY_PARTS:
         args, kwargs, embed = payload
         return args, kwargs, embed if isinstance(embed, dict) else {}
@@ -176,32 +174,32 @@ def _parts(payload: Any) -> tuple[Any, Any, dict[str, Any]]:
 
 
 class Backend(results.Backend):
-    """The kit's result backend, for a process without the app's code."""
+    """The result backend for a process that does not have the app's code."""
 
     def call_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
-        """Have a worker call the errbacks of ``request``, in the queue that its task was in."""
+        """Send a task that calls the errbacks of `request` to the failed task's queue."""
         del traceback
-        fields = {name: getattr(request, name, None) for name in _OF_ERRBACKS}
+        fields = {name: getattr(request, name, None) for name in _ERRBACK_FIELDS}
         app.send_task(
             ERRBACKS,
             ({**fields, "delivery_info": {}}, self.prepare_exception(exc)),
-            queue=_place.queue,
+            queue=_current.queue,
             parent_id=request.id,
             root_id=request.root_id or request.id,
         )
 
     def result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
-        """Mark every result that is stored here, those of a chord and a chain, too: for a replay."""
-        return {**super().result_meta(*args, **options), settled.MARK: _place.times}
+        """Mark each stored result, also of a chord or chain, so that a replay can recognize it."""
+        return {**super().result_meta(*args, **options), settled.MARK: _current.times}
 
-    def end(self, notice: Notice, error: Exception) -> bool:
-        """Store how the task of ``notice`` ended, and tell it; False if it had ended, or was replayed."""
-        request, state = notice.request, notice.state
+    def store_failure(self, notification: Notification, error: Exception) -> bool:
+        """Store and publish the task's failure. Return False if it had finished or was replayed."""
+        request, state = notification.request, notification.state
         meta = self.result_meta(self.encode_result(error, state), state, None, request)
         value = self.encode({**meta, "task_id": request.id})
-        if not settled.end(self.client, notice.death, value, self.expires):
+        if not settled.end(self.client, notification.death, value, self.expires):
             return False
-        # Once more, in the same words: what is told shall be safe with a replica, as any result.
+        # Write the same value again to wait for a replica, as for any other result.
         self.ensure(
             self.write_and_publish, (self.get_key_for_task(request.id), value, None, channel_of(request))
         )
@@ -209,68 +207,66 @@ class Backend(results.Backend):
 
 
 def channel_of(request: Context) -> str | None:
-    """Return where an executor listens for the outcome of its calls; None: it is no executor's."""
+    """Return the channel on which a `ClusterExecutor` awaits the task, or None for any other task."""
     args = request.args
     if request.task != CALL or not isinstance(args, list) or len(args) <= _CHANNEL:
         return None
     return args[_CHANNEL] if isinstance(args[_CHANNEL], str) else None
 
 
-class _Place(threading.local):
-    """The notice that a thread is at: where the message died, and how often it has."""
+class _Current(threading.local):
+    """The source queue and dead-letter count of the notification that this thread is handling."""
 
     queue = ""
     times = 1
 
 
-_place = _Place()
+_current = _Current()
 
 
-class Teller:
-    """Does all that a notice asks for, as long as that takes; used by several threads.
-
-    ``node`` is the worker node that Flower is told of.
-    """
+class Notifier:
+    """Handles notifications, from several threads. Events name `node` as their worker."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._lock = threading.Lock()
         self._events: Any = None
 
-    def tell(self, message: amqp.Message) -> None:
-        """Tell those who wait for the task of a dead letter, and count it."""
-        self._tell(message)
+    def notify(self, message: amqp.Message) -> None:
+        """Notify the callers of a dead-lettered task, and increment the dead-letter counter."""
+        self._notify(message)
         death = x_death.last_death(message.headers or {})
         app.backend.client.incrby(f"{counters.DIED}{death.get('queue')}:{death.get('reason')}", 1)
 
-    def _tell(self, message: amqp.Message) -> None:
-        notice = Notice.of(message)
-        if notice is None:
+    def _notify(self, message: amqp.Message) -> None:
+        notification = Notification.of(message)
+        if notification is None:
             return
-        request, backend = notice.request, app.backend
+        request, backend = notification.request, app.backend
         request.hostname = self._node
-        _place.queue, _place.times = notice.queue, notice.times
-        if settled.is_settled(backend.client, notice.death):
+        _current.queue, _current.times = notification.queue, notification.times
+        if settled.is_settled(backend.client, notification.death):
             return
-        note = None
-        if notice.reason == "rejected":
-            note = rejections.read(backend.client, [notice.fingerprint]).get(notice.fingerprint)
-        error = notice.error(note)
-        if note and note.ran:
-            pass  # the worker has told of its failure; a task that ignores results has none that says so
-        elif (request.ignore_result and request.task != CALL) or backend.end(notice, error):
+        rejection = None
+        if notification.reason == "rejected":
+            fingerprint = notification.fingerprint
+            rejection = rejections.read(backend.client, [fingerprint]).get(fingerprint)
+        error = notification.error(rejection)
+        if rejection and rejection.ran:
+            pass  # the worker already reported the failure, even if the task ignores its result
+        elif (request.ignore_result and request.task != CALL) or backend.store_failure(notification, error):
             if request.chord:
-                backend.on_chord_part_return(request, notice.state, error)
-            internals.fail_chain(backend, request.chain, error, state=notice.state)
+                backend.on_chord_part_return(request, notification.state, error)
+            internals.fail_chain(backend, request.chain, error, state=notification.state)
             if request.errbacks:
                 internals.call_errbacks(backend, request, error)
-            self._send_event(notice, error)
+            self._send_event(notification, error)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
-        settled.settle(backend.client, notice.death)
+        settled.settle(backend.client, notification.death)
 
-    def _send_event(self, notice: Notice, error: Exception) -> None:
-        """Tell Flower; nobody waits for that, and it may be lost."""
-        request = notice.request
+    def _send_event(self, notification: Notification, error: Exception) -> None:
+        """Send a task event for Flower, without a confirm."""
+        request = notification.request
         about = {"uuid": request.id, "name": request.task}
         with self._lock, contextlib.suppress(OSError, AMQPError, OperationalError):
             if self._events is None:
@@ -279,7 +275,7 @@ class Teller:
                     connection, hostname=self._node, buffer_while_offline=False
                 )
             try:
-                if notice.state == states.REVOKED:
+                if notification.state == states.REVOKED:
                     self._events.send("task-revoked", terminated=False, signum=None, expired=True, **about)
                 else:
                     self._events.send("task-failed", exception=repr(error), traceback="", **about)
@@ -289,27 +285,27 @@ class Teller:
 
 
 @dataclass(frozen=True, eq=False)
-class Held:
-    """A notice that is being told."""
+class InProgress:
+    """A notification that is being handled and is not acknowledged yet."""
 
     message: amqp.Message
     future: Future[None]
     is_only_copy: bool
-    """Whether its letter may not be among the dead letters: their queue was gone when it came."""
+    """Whether the dead-letter queue was missing, so that this may be the message's only copy."""
 
 
-class Notices:
-    """Takes notices from the broker and has them told; ``ended`` is set when the process shall end."""
+class Consumer:
+    """Consumes the notification queue and passes each message to `notifier`, until `stop` is set."""
 
-    def __init__(self, teller: Teller, ended: threading.Event) -> None:
-        self._teller, self._ended = teller, ended
-        self._threads = ThreadPoolExecutor(_AT_ONCE)
+    def __init__(self, notifier: Notifier, stop: threading.Event) -> None:
+        self._notifier, self._stop = notifier, stop
+        self._threads = ThreadPoolExecutor(_THREADS)
         self._arrived: list[amqp.Message] = []
-        self._held: list[Held] = []
+        self._held: list[InProgress] = []
 
     def run(self) -> None:
-        """Work until the end, whatever becomes of the connection."""
-        while not self._ended.is_set():
+        """Consume until stopped, reconnecting after connection errors."""
+        while not self._stop.is_set():
             connection = app.connection_for_read(heartbeat=_HEARTBEAT)
             try:
                 connection.ensure_connection(
@@ -317,14 +313,14 @@ class Notices:
                 )
                 self._serve(connection)
             except (OSError, AMQPError, OperationalError) as error:
-                logger.warning("no notices of dead letters: %r; next try in %d s", error, _PAUSE)
-                self._ended.wait(_PAUSE)
+                logger.warning("cannot consume dead letters: %r; retrying in %d s", error, _RETRY_DELAY)
+                self._stop.wait(_RETRY_DELAY)
             finally:
                 connection.collect()
                 self._forget()
 
     def _forget(self) -> None:
-        """Forget what was not acknowledged: it comes again, here or elsewhere."""
+        """Drop unacknowledged notifications; the broker redelivers them."""
         for held in self._held:
             held.future.cancel()
         self._held.clear()
@@ -333,44 +329,44 @@ class Notices:
     def _serve(self, connection: Connection) -> None:
         channel: Any = connection.channel()
         channel.auto_decode = False
-        channel.basic_qos(0, _PREFETCH, False)  # noqa: FBT003 - a_global, by place alone
+        channel.basic_qos(0, _PREFETCH, False)  # noqa: FBT003 - a_global is positional
         channel.basic_consume(x_death.NOTICES, callback=self._arrived.append)
-        while not self._ended.is_set():
+        while not self._stop.is_set():
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=_BUSY if self._held else _IDLE)
             connection.heartbeat_check()
-            self._begin(connection)
+            self._dispatch(connection)
             self._settle(channel)
-        wait((held.future for held in self._held), _LAST)
+        wait((held.future for held in self._held), _SHUTDOWN_TIMEOUT)
         self._settle(channel)
 
-    def _begin(self, connection: Connection) -> None:
-        """Have those told that have arrived."""
+    def _dispatch(self, connection: Connection) -> None:
+        """Submit the notifications that have arrived to the thread pool."""
         arrived = self._arrived.copy()
         if not arrived:
             return
         self._arrived.clear()
-        is_gone = not _is_there(connection)
-        if is_gone:
-            logger.error("the queue %s is gone: make cluster-up declares it", x_death.DEAD_LETTERS)
+        is_missing = not _dead_letter_queue_exists(connection)
+        if is_missing:
+            logger.error("the queue %s is missing: make cluster-up declares it", x_death.DEAD_LETTERS)
         self._held += [
-            Held(message, self._threads.submit(self._teller.tell, message), is_gone) for message in arrived
+            InProgress(message, self._threads.submit(self._notifier.notify, message), is_missing)
+            for message in arrived
         ]
 
     def _settle(self, channel: Any) -> None:
-        """Acknowledge what was told."""
+        """Acknowledge the notifications that have been handled."""
         for held in [one for one in self._held if one.future.done()]:
             self._held.remove(held)
             if held.future.exception():
-                logger.error("nobody could be told of a dead letter", exc_info=held.future.exception())
-            if held.is_only_copy:  # it waits in the broker until the queue is there, and goes to it
+                logger.error("cannot notify the caller of a dead letter", exc_info=held.future.exception())
+            if held.is_only_copy:  # the broker keeps it until the dead-letter queue exists again
                 channel.basic_reject(held.message.delivery_tag, requeue=False)
             else:
                 channel.basic_ack(held.message.delivery_tag)
 
 
-def _is_there(connection: Connection) -> bool:
-    """Whether there is a queue of dead letters."""
+def _dead_letter_queue_exists(connection: Connection) -> bool:
     channel = connection.channel()
     try:
         channel.queue_declare(x_death.DEAD_LETTERS, passive=True)
@@ -380,32 +376,32 @@ def _is_there(connection: Connection) -> bool:
     return True
 
 
-def _wait_for_end(ended: threading.Event) -> None:
-    """Wait for the end of the main process, whose socket is stdin."""
+def _exit_with_worker(stop: threading.Event) -> None:
+    """Stop when the worker's main process exits, which closes the socket on standard input."""
     with contextlib.suppress(OSError):
         while os.read(0, 1):
             pass
-    ended.set()
-    threading.Event().wait(2 * _LAST)
+    stop.set()
+    threading.Event().wait(2 * _SHUTDOWN_TIMEOUT)
     os._exit(0)
 
 
 def main(node: str) -> None:
-    """Tell callers of dead letters until the main process has ended that this belongs to."""
+    """Run the notifier until the main process of the worker `node` exits."""
     logging.basicConfig(
         level=logging.INFO, format="[%(asctime)s: %(levelname)s/notices] %(message)s", stream=sys.stderr
     )
     logging.getLogger("celery").setLevel(logging.WARNING)
     registry.apply(registry.Role.DEAD_LETTER_READER)
     app.conf.result_backend = app.conf.result_backend.replace(results.__name__, __name__, 1)
-    ended = threading.Event()
-    threading.Thread(target=_wait_for_end, args=(ended,), daemon=True).start()
-    Notices(Teller(node), ended).run()
-    os._exit(0)  # threads may wait for a store or a broker that is away
+    stop = threading.Event()
+    threading.Thread(target=_exit_with_worker, args=(stop,), daemon=True).start()
+    Consumer(Notifier(node), stop).run()
+    os._exit(0)  # threads may be blocked on an unreachable store or broker
 
 
 if __name__ == "__main__":
-    # The backend's class is imported by its name: all of it shall be in one module.
+    # Celery imports the backend class by name. Run that copy of the module, so that both share their state.
     from clusterkit.runtime.services.deadletter_notifier import main as work
 
     work(sys.argv[1])

@@ -1,6 +1,6 @@
-"""Serves the cluster's metrics to Prometheus: ``python -m clusterkit.runtime.exporter OPTIONS.json``.
+"""Serve the cluster's metrics to Prometheus: `python -m clusterkit.runtime.exporter OPTIONS.json`.
 
-It runs beside Flower, with Flower's identity, and like it without the app's code.
+The exporter runs next to Flower, uses Flower's credentials, and does not import the app.
 """
 
 from __future__ import annotations
@@ -38,15 +38,14 @@ if TYPE_CHECKING:
 
     import redis
 
-#: Seconds that the result store, the broker and other servers may take to answer, one after the other.
-_ANSWER: Final = 2.0
-#: Seconds between two looks at the certificates, and while one was never seen.
-_LOOK: Final = 300.0
-_SOON: Final = 5.0
+#: Seconds to wait for each request to the result store, the broker or another server.
+_TIMEOUT: Final = 2.0
+#: Seconds between certificate checks, and between retries while a certificate has never been read.
+_CHECK_INTERVAL, _RETRY_INTERVAL = 300.0, 5.0
 
 
 class Broker:
-    """RabbitMQ's HTTP API at ``url``, which has user and password in it and ends in `/api/`."""
+    """A client of RabbitMQ's HTTP API. `url` includes user and password, and ends in `/api/`."""
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
@@ -54,31 +53,27 @@ class Broker:
         self._login = _login(parts.username or "", parts.password or "")
 
     def queues(self) -> list[dict[str, Any]]:
-        """Return all queues.
-
-        Raises:
-            OSError, HTTPException: it does not answer, or with an error.
-        """
-        return self._ask("queues/%2F")
+        """Return all queues. Raise `OSError` or `HTTPException` if the request fails."""
+        return self._get("queues/%2F")
 
     def nodes(self) -> list[dict[str, Any]]:
-        """Return the brokers, and what they have left; it raises what `queues` does."""
-        return self._ask("nodes?columns=name,running,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit")
+        """Return the broker nodes with their alarms, disk space and memory. Raise as `queues` does."""
+        return self._get("nodes?columns=name,running,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit")
 
     def query(self, path: str) -> Any:
-        """Return the JSON body of ``path``, also of a health check that fails; None if there is none."""
+        """Return the JSON body of `path`, even of a failing health check, or None if the request fails."""
         try:
-            return self._ask(path, HTTPStatus.SERVICE_UNAVAILABLE)
+            return self._get(path, HTTPStatus.SERVICE_UNAVAILABLE)
         except (OSError, HTTPException, ValueError):
             return None
 
-    def _ask(self, what: str, *accepted: HTTPStatus) -> list[dict[str, Any]]:
-        with contextlib.closing(HTTPConnection(self._host, self._port, timeout=_ANSWER)) as connection:
-            connection.request("GET", self._path + what, headers={"Authorization": self._login})
-            answer = connection.getresponse()
-            if answer.status not in (HTTPStatus.OK, *accepted):
-                raise HTTPException(f"{answer.status} {answer.reason}")
-            found: list[dict[str, Any]] = json.load(answer)
+    def _get(self, path: str, *accepted: HTTPStatus) -> list[dict[str, Any]]:
+        with contextlib.closing(HTTPConnection(self._host, self._port, timeout=_TIMEOUT)) as connection:
+            connection.request("GET", self._path + path, headers={"Authorization": self._login})
+            response = connection.getresponse()
+            if response.status not in (HTTPStatus.OK, *accepted):
+                raise HTTPException(f"{response.status} {response.reason}")
+            found: list[dict[str, Any]] = json.load(response)
         return found
 
 
@@ -87,35 +82,42 @@ def _login(user: str, password: str) -> str:
 
 
 class Certificates:
-    """When the certificates end that the cluster's servers show; asked by a thread of its own."""
+    """The expiry times of the servers' TLS certificates, refreshed by a background thread."""
 
     def __init__(self, store: redis.Redis) -> None:
         self._store = store
-        self.ends: dict[tuple[str, str], float] = {}
+        self.expiries: dict[tuple[str, str], float] = {}
 
     def run(self, ca_file: str) -> None:
-        """Look again and again."""
+        """Check the certificates periodically, forever. An unreachable server keeps its last value."""
         while True:
             try:
                 servers = json.loads(self._store.get(EXPECTED) or "{}").get("servers", [])
             except RedisError:
                 servers = []
-            ends = {(host, name): end_of(address, port, ca_file) for host, name, address, port in servers}
-            known = {server: self.ends.get(server) if end is None else end for server, end in ends.items()}
-            self.ends = {server: end for server, end in known.items() if end is not None}
-            time.sleep(_LOOK if servers and len(self.ends) == len(ends) else _SOON)
+            expiries = {
+                (host, name): expiry_of(address, port, ca_file) for host, name, address, port in servers
+            }
+            known = {
+                server: self.expiries.get(server) if expiry is None else expiry
+                for server, expiry in expiries.items()
+            }
+            self.expiries = {server: expiry for server, expiry in known.items() if expiry is not None}
+            time.sleep(
+                _CHECK_INTERVAL if servers and len(self.expiries) == len(expiries) else _RETRY_INTERVAL
+            )
 
 
-def end_of(address: str, port: int, ca_file: str) -> float | None:
-    """Return when a server's certificate ends, in seconds since 1970; None: it does not answer.
+def expiry_of(address: str, port: int, ca_file: str) -> float | None:
+    """Return the Unix time at which a server's certificate expires, or None if the server is unreachable.
 
-    It is 0 when it has ended, or is not by an authority in ``ca_file``.
+    Return 0 if the certificate has expired or was not issued by a CA in `ca_file`.
     """
     context = ssl.create_default_context(cafile=ca_file)
-    context.check_hostname = False  # whose it is does not matter here
+    context.check_hostname = False  # only the expiry matters here
     try:
         with (
-            socket.create_connection((address, port), _ANSWER) as plain,
+            socket.create_connection((address, port), _TIMEOUT) as plain,
             context.wrap_socket(plain) as encrypted,
         ):
             return ssl.cert_time_to_seconds(str((encrypted.getpeercert() or {})["notAfter"]))
@@ -133,14 +135,14 @@ class _Handler(WSGIRequestHandler):
     timeout = 15
 
     def log_message(self, *_: Any) -> None:
-        """Say nothing of requests."""
+        """Suppress the access log."""
 
 
-def guarded(app: Any, users: dict[str, str]) -> Callable[..., Iterable[bytes]]:
-    """Return the WSGI application ``app`` for ``users`` alone, name -> password."""
+def with_basic_auth(app: Any, users: dict[str, str]) -> Callable[..., Iterable[bytes]]:
+    """Wrap the WSGI application `app` in HTTP Basic authentication. `users` maps names to passwords."""
     logins = [_login(*user).encode() for user in users.items()]
 
-    def answer(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+    def authenticate(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         given = environ.get("HTTP_AUTHORIZATION", "").encode("latin-1")
         if any(hmac.compare_digest(given, login) for login in logins):
             served: Iterable[bytes] = app(environ, start_response)
@@ -148,18 +150,15 @@ def guarded(app: Any, users: dict[str, str]) -> Callable[..., Iterable[bytes]]:
         start_response("401 Unauthorized", [("WWW-Authenticate", 'Basic realm="metrics"')])
         return [b""]
 
-    return answer
+    return authenticate
 
 
 def main() -> None:
-    """Serve until the process is ended.
-
-    ``options`` has ``address`` and ``port`` to listen on, ``users`` (name -> password) and ``broker_api``.
-    """
+    """Serve forever. The options file has `address`, `port`, `users` (name -> password) and `broker_api`."""
     options = json.loads(Path(sys.argv[1]).read_text(encoding="utf-8"))
     logging.basicConfig(format="[%(asctime)s: %(levelname)s] %(message)s", stream=sys.stderr)
     cluster = ClusterFile.load(os.environ[CONFIG_VARIABLE])
-    store = store_client(cluster, retry_for=0, timeout=_ANSWER)
+    store = store_client(cluster, retry_for=0, timeout=_TIMEOUT)
     certificates = Certificates(store)
     if cluster.ca_file:
         threading.Thread(target=certificates.run, args=(cluster.ca_file,), daemon=True).start()
@@ -167,6 +166,6 @@ def main() -> None:
     broker = Broker(options["broker_api"])
     collector: Any = Metrics(store, broker, (*cluster.queues, DEAD_LETTERS), certificates)
     registry.register(collector)
-    app = guarded(make_wsgi_app(registry), options["users"])
+    app = with_basic_auth(make_wsgi_app(registry), options["users"])
     _Server.address_family = socket.AF_INET6 if ":" in options["address"] else socket.AF_INET
     make_server(options["address"], options["port"], app, _Server, _Handler).serve_forever()

@@ -1,8 +1,7 @@
-"""The scheduler: redbeat, which keeps the schedule and a lock in the result store, with times counted in UTC.
+"""The scheduler: RedBeat, which keeps the schedule and a lock in the result store, with two fixes.
 
-Redbeat 2.4 adds the time until the next run to a local time, and stores local times without saying which of
-the two hours of an autumn night is meant: schedules go silent, or run all the time. And it stores every
-schedule as a plain interval or crontab, whatever its class decides.
+RedBeat 2.4 computes and stores local times, so at a daylight saving change entries stop running or run
+continuously; this module uses UTC. RedBeat also stores custom schedules as plain intervals or crontabs.
 """
 
 from __future__ import annotations
@@ -31,21 +30,21 @@ if TYPE_CHECKING:
 
 _log = get_logger("celery.beat")
 
-#: An entry's option: seconds after which a run that was missed is left out.
+#: A schedule entry option: skip a run that is more than this many seconds late.
 STARTING_DEADLINE: Final = "starting_deadline"
-#: The scheduler looks every 5 s. With less than twice that, a run that is a little late would be left out.
+#: Twice the 5 s between ticks. A shorter deadline would skip runs that are on time.
 _SHORTEST_DEADLINE: Final = 10
-#: Stored for a schedule that only the app has: whoever knows no more than the store never runs it.
+#: Stored in place of a custom schedule, so that a scheduler without its code never runs it.
 _NEVER: Final = timedelta(days=36_500)
 
 
 def last_run_in_future(store: Any, now: datetime) -> list[str]:
-    """Return the entries whose last run a scheduler has recorded as over `CLOCK_TOLERANCE` after ``now``.
+    """Return the names of entries whose recorded last run is more than `CLOCK_TOLERANCE` after `now`.
 
-    A program may postpone an entry of its own with such a time; that one has no run count, and is left out.
+    An entry that a program created with such a time, to postpone it, has no run count and is omitted.
 
     Raises:
-        redis.exceptions.RedisError: ``store`` does not answer.
+        redis.exceptions.RedisError: `store` did not respond.
     """
     keys = [bytes_to_str(key) for key in store.zrangebyscore(DUE, 0, "+inf")]
     if not keys:
@@ -55,33 +54,33 @@ def last_run_in_future(store: Any, now: datetime) -> list[str]:
         for key in keys:
             commands.hget(key, "meta")
         statics, *stored = commands.execute()
-    of_the_app = {bytes_to_str(name) for name in statics}
+    static_names = {bytes_to_str(name) for name in statics}
     found = []
     for key, text in zip(keys, stored, strict=True):
         name, meta = key.removeprefix(PREFIX), RedBeatSchedulerEntry.decode_meta(text)
-        by_scheduler = name in of_the_app or "total_run_count" in meta
+        by_scheduler = name in static_names or "total_run_count" in meta
         if by_scheduler and (meta["last_run_at"] or BEGIN) > now + CLOCK_TOLERANCE:
             found.append(name)
     return found
 
 
 class Entry(EntryClock, RedBeatSchedulerEntry):
-    """An entry of the schedule. Its times are in UTC."""
+    """A schedule entry whose times are in UTC."""
 
     @classmethod
     def from_key(cls, key: str, app: Celery) -> Self:
-        """Return the entry that is stored as ``key``; a schedule that cannot be stored is the app's."""
+        """Load the entry stored at `key`, taking a custom schedule from the app's `beat_schedule`."""
         entry: Self = super().from_key(key, app=app)
         given = dict(app.conf.beat_schedule.get(entry.name, {})).get("schedule")
         if isinstance(given, BaseSchedule):
             given.app = app
-            if _is_only_in_the_app(given):
+            if _is_custom(given):
                 entry.schedule = given
         return entry
 
     def save(self) -> Self:
         """Store the entry."""
-        if not _is_only_in_the_app(self.schedule):
+        if not _is_custom(self.schedule):
             super().save()
             return self
         type(self)(**dict(self, schedule=schedule(_NEVER))).save()
@@ -89,36 +88,36 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
         return self
 
     def default_now(self) -> datetime:
-        """Return the present time."""
+        """Return the current time in UTC."""
         now: datetime = maybe_make_aware(super().default_now())
         return now.astimezone(UTC)
 
     @property
     def due_at(self) -> datetime | None:
-        """When the scheduler has to look at the entry next; None for never."""
+        """The time at which the scheduler must next check the entry, or None for never."""
         if self.last_run_at is None:
             return self.default_now()
-        if _is_only_in_the_app(self.schedule):
-            return BEGIN  # each time: nobody but its `is_due` knows
+        if _is_custom(self.schedule):
+            return BEGIN  # check on every tick: only its `is_due` knows
         remaining = self.schedule.remaining_estimate(self.last_run_at)
         # Not "now" for an overdue entry: a standby scheduler with a wrong clock stores this time, too.
         return None if remaining is None else max(self.default_now() + remaining, BEGIN)
 
     def is_due(self) -> schedstate:
-        """Return whether to run it now, and the seconds until the next look."""
+        """Return whether the entry is due now, and the seconds until the next check."""
         if not self.enabled:
             return super().is_due()
         try:
             # Celery's own scheduler gives the time of the last run in the app's time zone.
             state = self.schedule.is_due((self.last_run_at or BEGIN).astimezone(self.schedule.tz))
             return self._unless_too_late(state) if state[0] and self.last_run_at else state
-        except Exception:  # noqa: BLE001 - it is the app's code; the others' turn comes all the same
-            _log.exception("beat: cannot tell when %r is due", self.name)
+        except Exception:  # noqa: BLE001 - a bug in one custom schedule must not stop the others
+            _log.exception("beat: cannot determine when %r is due", self.name)
             return schedstate(is_due=False, next=None)
 
     def _unless_too_late(self, state: schedstate) -> schedstate:
         deadline = self.options.get(STARTING_DEADLINE)
-        if deadline is None or _is_only_in_the_app(self.schedule):
+        if deadline is None or _is_custom(self.schedule):
             return state
         deadline = timedelta(seconds=max(deadline, _SHORTEST_DEADLINE))
         now = self.default_now()
@@ -127,13 +126,13 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
             late = (now - self.last_run_at) % self.schedule.run_every
             too_late, wait = late > deadline, self.schedule.run_every - late
         else:
-            wait = self.schedule.remaining_estimate(now - deadline)  # for the next, not for one that is past
+            wait = self.schedule.remaining_estimate(now - deadline)  # positive if no run is recent enough
             too_late = wait is None or wait > timedelta(0)
         return schedstate(is_due=False, next=wait and wait.total_seconds()) if too_late else state
 
 
 class Scheduler(RedBeatScheduler):
-    """Redbeat with the kit's entries."""
+    """RedBeat's scheduler with UTC entries and recovery from clock jumps."""
 
     Entry = Entry
 
@@ -143,7 +142,7 @@ class Scheduler(RedBeatScheduler):
         super().__init__(app, **options)
 
     def tick(self, *args: Any, **options: Any) -> float:
-        """Send what is due; return the seconds until the next look."""
+        """Send the tasks that are due, and return the seconds until the next tick."""
         now = maybe_make_aware(self.app.now()).astimezone(UTC)
         if self._clock_check.is_due(now):
             for name in last_run_in_future(get_redis(self.app), now):
@@ -155,14 +154,14 @@ class Scheduler(RedBeatScheduler):
         return seconds
 
     def reserve(self, entry: RedBeatSchedulerEntry) -> RedBeatSchedulerEntry:
-        """Note that ``entry`` runs now; return it with the options of its task alone."""
+        """Record that `entry` runs now, and return it without the `starting_deadline` option."""
         reserved = super().reserve(entry)
         reserved.options = {name: value for name, value in entry.options.items() if name != STARTING_DEADLINE}
         return reserved
 
 
 def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
-    """Return the scheduler of ``app``: that of django-celery-beat where a Django project has it installed."""
+    """Return django-celery-beat's scheduler if the Django project has it installed, else RedBeat's."""
     django = sys.modules.get("django.apps")
     if django and django.apps.ready and django.apps.is_installed("django_celery_beat"):
         from clusterkit.runtime.services.database_scheduler import DatabaseScheduler  # noqa: PLC0415 - few have Django
@@ -171,8 +170,8 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
     return Scheduler(app, **options)
 
 
-def _is_only_in_the_app(given: Any) -> bool:
-    """True when redbeat would store something else: a class, a clock or a time zone of its own is lost."""
+def _is_custom(given: Any) -> bool:
+    """Return whether a schedule has its own class, clock or time zone, which RedBeat cannot store."""
     kind = type(given)
     return (
         kind not in {schedule, crontab, rrule}

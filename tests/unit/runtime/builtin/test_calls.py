@@ -1,4 +1,4 @@
-"""What a worker calls for a ``ClusterExecutor``, and what it does not."""
+"""Which functions a worker calls for `ClusterExecutor`, and how it reports their outcomes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Thing:
 @pytest.mark.parametrize(
     "function", [lambda: 1, functools.partial(print), Thing().method], ids=["lambda", "partial", "method"]
 )
-def test_what_no_worker_can_import_is_refused(function: Any) -> None:
+def test_refuses_a_function_that_workers_cannot_import(function: Any) -> None:
     with pytest.raises(NotCallableError):
         calls.reference(function)
 
@@ -82,7 +82,7 @@ def test_public_functions_of_opted_in_modules_are_allowed() -> None:
         "celery.app.base:Celery",
     ],
 )
-def test_nothing_else_is_called_whatever_a_message_says(function: str) -> None:
+def test_refuses_any_other_name_in_a_message(function: str) -> None:
     default_app.loader.import_default_modules()
     with pytest.raises((NotCallableError, ImportError)):
         calls.resolve(default_app, function)
@@ -105,7 +105,7 @@ def test_nothing_is_called_until_the_app_opts_in_a_module() -> None:
         calls.resolve(app, "subprocess:Popen.kill")
 
 
-def test_a_value_that_json_cannot_carry_fails_its_own_call_alone() -> None:
+def test_an_unserializable_value_fails_only_its_own_call() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["builtins"]
     outcome = calls._run(app, "builtins:iter", [["ab"]], stop=False)
@@ -115,14 +115,14 @@ def test_a_value_that_json_cannot_carry_fails_its_own_call_alone() -> None:
     assert "not JSON-serializable" in text
 
 
-def test_a_value_that_is_too_large_fails_its_own_call_alone() -> None:
+def test_an_oversized_value_fails_only_its_own_call() -> None:
     outcome = {"values": ["x" * LARGEST_MESSAGE, "small"], "errors": {}}
-    told = json.loads(calls._encoded(outcome))
-    assert told["values"] == [None, "small"]
-    assert told["errors"]["0"]["exc_type"] == "ResultTooLargeError"
+    published = json.loads(calls._encoded(outcome))
+    assert published["values"] == [None, "small"]
+    assert published["errors"]["0"]["exc_type"] == "ResultTooLargeError"
 
 
-def test_after_a_failed_call_of_a_map_none_is_begun() -> None:
+def test_map_stops_at_the_first_failed_call() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["builtins"]
     every = calls._run(app, "builtins:divmod", [[1, 1], [1, 0], [2, 1]], stop=False)
@@ -130,7 +130,7 @@ def test_after_a_failed_call_of_a_map_none_is_begun() -> None:
     assert calls._run(app, "builtins:divmod", [[1, 0], [2, 1]], stop=True)["values"] == [None]
 
 
-def test_a_run_that_the_worker_ends_has_no_outcome_and_one_that_exits_by_itself_has() -> None:
+def test_termination_propagates_but_sys_exit_is_an_outcome() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["sys"]
     with pytest.raises(SystemExit):
@@ -139,7 +139,7 @@ def test_a_run_that_the_worker_ends_has_no_outcome_and_one_that_exits_by_itself_
 
 
 @pytest.mark.parametrize("error", [Ignore, Reject, Retry])
-def test_what_a_task_tells_its_worker_is_an_error_of_a_call(
+def test_celery_control_exceptions_are_errors_of_the_call(
     error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def raising() -> None:
@@ -161,7 +161,7 @@ CALLS: list[tuple[Any, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("given", "form"), CALLS, ids=["list", "text", "keywords", "arguments", "common"])
-def test_calls_come_as_a_list_or_as_json_and_what_they_have_in_common_once(
+def test_accepts_a_list_or_json_and_shared_arguments(
     given: Any, form: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def pair(x: Any, y: Any) -> list[Any]:
@@ -176,9 +176,7 @@ def test_calls_come_as_a_list_or_as_json_and_what_they_have_in_common_once(
 
 
 @pytest.mark.parametrize("form", [{"flat": True}, {"flat": False}], ids=["flat", "tuples"])
-def test_calls_go_on_after_one_that_failed_whatever_it_raised(
-    form: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_later_calls_run_after_any_exception(form: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     def picky(number: int) -> int:
         if number == 2:
             raise StopIteration
@@ -209,18 +207,18 @@ def test_a_worker_reads_the_values_that_celery_would_have_read() -> None:
     assert json.loads(message[0][1]) == json.loads(json.dumps([[values], {}, {}]))[0][0]
 
 
-class Told:
-    """What a worker tells of a message; ``claimed``: whether the sender has not cancelled it."""
+class FakeStore:
+    """Records published outcomes. `claimed` is false if the sender cancelled the call."""
 
     def __init__(self, claimed: bool) -> None:
         self.claimed = claimed
-        self.told: list[dict[str, Any]] = []
+        self.published: list[dict[str, Any]] = []
 
     def claim(self, *_: Any) -> bool:
         return self.claimed
 
     def tell(self, request: Any, result: str, channel: str) -> None:
-        self.told.append(json.loads(result))
+        self.published.append(json.loads(result))
 
 
 @pytest.mark.parametrize(
@@ -230,28 +228,28 @@ class Told:
         (True, calls.MAX_DELIVERIES, "BrokenExecutor", "delivered 10 times"),
     ],
 )
-def test_what_is_not_run_is_told_all_the_same(
+def test_reports_an_outcome_for_calls_that_do_not_run(
     claimed: bool, deliveries: int, error: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = configure(Celery("unit", set_as_current=False))
-    store = Told(claimed)
+    store = FakeStore(claimed)
     task = app.tasks[calls.CALL]
     monkeypatch.setattr(type(task), "backend", store)
     task.push_request(id="id", hostname="node", **{"x-delivery-count": deliveries})
     task.run("m:f", "[[1]]", "channel", claim=True)
-    assert store.told[0]["error"]["exc_type"] == error
-    assert words in store.told[0]["error"]["exc_message"][0]
+    assert store.published[0]["error"]["exc_type"] == error
+    assert words in store.published[0]["error"]["exc_message"][0]
 
 
 @pytest.mark.parametrize("items", [[object()], [1, {2}], [(1, 2), (1, object())], [[1, {(1, 2): 3}]]])
-def test_arguments_that_json_cannot_carry_are_refused(items: list[Any]) -> None:
+def test_refuses_unserializable_arguments(items: list[Any]) -> None:
     with pytest.raises(BadInputError, match="JSON"):
         calls.check_json(items)
     with pytest.raises(BadInputError, match="JSON"):
         list(calls.chunks(items))
 
 
-def test_calls_that_are_too_much_for_a_message_go_in_several() -> None:
+def test_splits_calls_that_exceed_one_message() -> None:
     items = ["x" * 1_000] * 3_000 + ["y" * 2 * calls.CHUNK_SIZE, "z"]
     found = list(calls.chunks(items))
     assert [item for text, _ in found for item in json.loads(text)] == items
@@ -259,7 +257,7 @@ def test_calls_that_are_too_much_for_a_message_go_in_several() -> None:
     assert len(found) < 15
 
 
-def test_a_call_that_is_too_much_for_any_message_is_refused() -> None:
+def test_refuses_a_call_that_exceeds_the_message_limit() -> None:
     with pytest.raises(BadInputError, match=r"15\.0 MiB of JSON; the limit is 15"):
         list(calls.chunks(["x" * calls.CALL_SIZE]))
     with pytest.raises(BadInputError, match="MiB"):

@@ -1,4 +1,4 @@
-"""A cluster for comparison runs Celery as it comes; everybody else what the kit sets."""
+"""`celery_settings: stock` restores Celery's defaults; other clusters get the kit's settings."""
 
 from __future__ import annotations
 

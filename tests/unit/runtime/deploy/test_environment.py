@@ -1,4 +1,4 @@
-"""A program gets the app's variables as they were written, whatever is in them."""
+"""A program gets the app's environment variables byte for byte."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ def environment_of(*command: str, given: dict[str, str], typed: str = "") -> dic
 
 
 @pytest.mark.parametrize("locale", ["C.UTF-8", "POSIX"])
-def test_what_arrives_is_what_was_written(locale: str) -> None:
+def test_variables_arrive_unchanged(locale: str) -> None:
     found = environment_of(
         *BECOME, given={VARIABLE: packed(values()), "LC_ALL": locale, "NASTY_1": "of the manager"}
     )
     assert found == {"LC_ALL": locale, **values()}
 
 
-def test_no_service_manager_finds_anything_to_read_otherwise() -> None:
+def test_the_packed_value_has_no_special_characters() -> None:
     assert packed(values()).strip("=").replace("+", "").replace("/", "").isalnum()
 
 
-def test_it_may_come_through_standard_input() -> None:
+def test_reads_the_variables_from_standard_input() -> None:
     assert (
         environment_of(*BECOME, given={}, typed=packed({"TOKEN": "x y"})).items() >= {"TOKEN": "x y"}.items()
     )

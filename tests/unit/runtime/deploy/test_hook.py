@@ -1,4 +1,4 @@
-"""Commands of a hook get what a worker node has, and what they print tells no secret."""
+"""Hook commands run in a worker node's environment, and their output is redacted."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEY = "-----BEGIN KEY-----\nMIIEvQIBADANBg\n}\n"
 def run(
     *commands: str, directory: Path, python: Path = Path(sys.executable), **order: Any
 ) -> list[CommandResult]:
-    """Run commands as the roles do, with nothing of the environment of the tests."""
+    """Run commands as the roles do, without the tests' own environment."""
     given = HookOrder(
         **{
             "commands": list(commands),
@@ -67,7 +67,7 @@ def test_commands_find_the_apps_files(tmp_path: Path) -> None:
     assert run(command, directory=tmp_path, python=python)[0].output == f"{packages}/app-source\n"
 
 
-def test_the_first_command_that_fails_is_the_last(tmp_path: Path) -> None:
+def test_stops_at_the_first_failing_command(tmp_path: Path) -> None:
     results = run("echo one", "echo two >&2; exit 3", "echo three", directory=tmp_path)
     assert [(result.code, result.output) for result in results] == [(0, "one\n"), (3, "two\n")]
 
@@ -84,7 +84,7 @@ def test_the_first_command_that_fails_is_the_last(tmp_path: Path) -> None:
     ],
     ids=["as it is", "as Python quotes it", "as JSON has it", "password of a URL", "line", "of the cluster"],
 )
-def test_no_secret_is_in_what_is_printed(tmp_path: Path, secret: str, command: str) -> None:
+def test_redacts_secrets_from_the_output(tmp_path: Path, secret: str, command: str) -> None:
     (result,) = run(command, directory=tmp_path, variables={"SECRET": secret}, secrets=["SECRET"])
     assert "***" in result.output
     for part in (
@@ -99,13 +99,13 @@ def test_no_secret_is_in_what_is_printed(tmp_path: Path, secret: str, command: s
         assert not part or part not in result.output
 
 
-def test_a_command_that_takes_too_long_is_ended_with_all_that_it_started(tmp_path: Path) -> None:
+def test_kills_the_process_group_of_a_command_that_times_out(tmp_path: Path) -> None:
     (result, *others) = run(
         "echo begun; sleep 1000 & echo $! > child; wait", "echo more", directory=tmp_path, time_limit=1
     )
     assert not others
     assert result.code == TIMED_OUT
-    assert result.output == "begun\n\nended: it took more than 1 s"
+    assert result.output == "begun\n\nkilled: it took more than 1 s"
     child = (tmp_path / "child").read_text().strip()
     with contextlib.suppress(psutil.NoSuchProcess):
         assert psutil.Process(int(child)).status() == psutil.STATUS_ZOMBIE

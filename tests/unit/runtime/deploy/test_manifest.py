@@ -1,4 +1,4 @@
-"""What a release offers: where its tasks go, as Celery would send them, and which settings do not count."""
+"""A release's manifest: the queue of each task, and the settings that the cluster overrides."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def tasks(app: Celery) -> dict[str, str | None]:
     found: dict[str, str | None] = manifest(app)["tasks"]
     return {
         name: found[name] for name in ("a", "b", "routed.a", "routed.b", "keyed")
-    }  # and those that all apps share
+    }  # plus the shared tasks
 
 
 def test_a_task_has_the_queue_that_it_names_or_that_a_route_names(app: Celery) -> None:
@@ -65,12 +65,12 @@ def test_a_task_has_the_queue_that_it_names_or_that_a_route_names(app: Celery) -
     assert manifest(app)["named"] == {"task_routes routed.*": "by-route", "task_routes keyed": "by-key"}
 
 
-def test_a_default_queue_that_the_app_sets_last_counts(app: Celery) -> None:
+def test_uses_a_default_queue_set_after_configure(app: Celery) -> None:
     app.conf.task_default_queue = "last"
     assert tasks(app)["a"] == "last"
 
 
-def test_tasks_with_a_priority_of_their_own_or_by_a_route_are_named(app: Celery) -> None:
+def test_lists_tasks_with_their_own_or_a_routed_priority(app: Celery) -> None:
     app.conf.task_routes = {"a": {"priority": 9}}
     app.task(name="soon", priority=9)(work)
     app.task(name="late", priority=0)(work)
@@ -87,7 +87,7 @@ def test_entries_of_the_schedule_may_name_a_queue(app: Celery) -> None:
 
 
 #: An app that says much; what it prints is no part of its manifest.
-TALKS = """
+NOISY_APP = """
 import os
 import subprocess
 
@@ -111,8 +111,10 @@ def work():
 """
 
 
-def look(folder: Path, code: str, *outbox: str, stock: bool = False) -> subprocess.CompletedProcess[str]:
-    """Run the command as the deployment does, for an app of this code."""
+def run_manifest(
+    folder: Path, code: str, *outbox: str, stock: bool = False
+) -> subprocess.CompletedProcess[str]:
+    """Run the manifest command on an app whose source is `code`."""
     (folder / "talks.py").write_text(code)
     file = ClusterFile(
         cluster="unit",
@@ -134,10 +136,8 @@ def look(folder: Path, code: str, *outbox: str, stock: bool = False) -> subproce
 
 
 @pytest.mark.parametrize("stock", [False, True])
-def test_what_an_app_prints_while_it_is_imported_is_no_part_of_its_manifest(
-    tmp_path: Path, stock: bool
-) -> None:
-    done = look(tmp_path, TALKS, stock=stock)
+def test_output_during_import_stays_out_of_the_manifest(tmp_path: Path, stock: bool) -> None:
+    done = run_manifest(tmp_path, NOISY_APP, stock=stock)
     assert json.loads(done.stdout)["tasks"]["talks.work"] is None
     assert sorted(done.stderr.splitlines()) == ["loading", "the licence"]
 
@@ -150,20 +150,20 @@ def test_what_an_app_prints_while_it_is_imported_is_no_part_of_its_manifest(
         ("django", "the Django project has no outbox"),
     ],
 )
-def test_an_outbox_that_is_not_there_is_told(tmp_path: Path, outbox: str, problem: str) -> None:
+def test_reports_a_missing_outbox(tmp_path: Path, outbox: str, problem: str) -> None:
     (tmp_path / "plain.py").write_text("SECRET_KEY = 'unused'")
     named = "import os; os.environ['DJANGO_SETTINGS_MODULE'] = 'plain'\n"
-    done = look(tmp_path, named + TALKS, outbox)
+    done = run_manifest(tmp_path, named + NOISY_APP, outbox)
     assert done.returncode == 2
     assert problem in done.stderr
 
 
-def test_settings_that_do_not_count_are_told_and_no_password(tmp_path: Path) -> None:
-    done = look(tmp_path, TALKS)
+def test_lists_overridden_settings_without_passwords(tmp_path: Path) -> None:
+    done = run_manifest(tmp_path, NOISY_APP)
     found = json.loads(done.stdout)
     assert found["named"] == {"task_default_queue": "mine"}
-    said = {name: said for name, (said, _) in found["settings"].items()}
-    assert said == {
+    values = {name: value for name, (value, _) in found["settings"].items()}
+    assert values == {
         "result_backend": "db+postgresql://...",
         "task_default_queue": "mine",
         "task_serializer": "pickle",
@@ -173,20 +173,20 @@ def test_settings_that_do_not_count_are_told_and_no_password(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("was", "becomes", "said"),
+    ("was", "becomes", "message"),
     [
         ("@app.task", "", "has no task of its own"),
         ("configure(app)", "", "is not configured for a cluster"),
-        ("configure(app)", "raise SystemExit", "ends the process that imports it"),
+        ("configure(app)", "raise SystemExit", "exits the process"),
     ],
     ids=["no task", "no configure", "an exit"],
 )
 def test_an_app_that_no_worker_could_run_is_refused(
-    tmp_path: Path, was: str, becomes: str, said: str
+    tmp_path: Path, was: str, becomes: str, message: str
 ) -> None:
-    done = look(tmp_path, TALKS.replace(was, becomes))
+    done = run_manifest(tmp_path, NOISY_APP.replace(was, becomes))
     assert (done.returncode, done.stdout) == (2, "")
-    assert said in done.stderr
+    assert message in done.stderr
 
 
 async def fetch(_: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""An empty outbox in a file of SQLite."""
+"""An empty outbox in a SQLite file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is written into the caller's transaction: the messages that apply_async would send, or nothing."""
+"""`outbox.add` stores the messages of `apply_async` in the caller's transaction."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @pytest.fixture
 def app() -> Celery:
-    """An app without a broker: who tries to send something gets an error."""
+    """An app without a broker, so that any publish raises."""
     app = protect(Celery("unit", broker="amqp://127.0.0.1:1", set_as_current=False))
     app.conf.update(
         task_queues=queues(["celery"], declare=False),
@@ -40,7 +40,7 @@ def app() -> Celery:
 
     @app.task(name="unit.take", shared=False)
     def take(x: Any = None, y: Any = None) -> None:
-        """Take what comes."""
+        """Accept any arguments."""
 
     return app
 
@@ -55,7 +55,7 @@ def rows(engine: Engine) -> list[Row]:
 def test_a_row_is_the_message_that_apply_async_sends(
     app: Celery, engine: Engine, options: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time, "time", lambda: 1.5e9)  # a message says when it was sent
+    monkeypatch.setattr(time, "time", lambda: 1.5e9)  # messages carry a timestamp
     take = app.tasks["unit.take"].s(1, y="text").set(task_id="one", **options)
     with frames.captured(app) as expected:
         take.apply_async()
@@ -67,7 +67,7 @@ def test_a_row_is_the_message_that_apply_async_sends(
     assert found.priority == wanted.priority
 
 
-def test_what_is_rolled_back_was_never_added(app: Celery, engine: Engine) -> None:
+def test_a_rollback_discards_the_message(app: Celery, engine: Engine) -> None:
     with Session(engine) as session:
         outbox.add(app.tasks["unit.take"].s(1), session)
         session.rollback()
@@ -81,7 +81,7 @@ def test_the_first_messages_of_chains_and_groups_are_added(app: Celery, engine: 
         outbox.add(chain(take.si(1), take.si(2), app=app), connection)
         outbox.add(group([take.si(3), chain(take.si(4), take.si(5), app=app)], app=app), connection)
     assert [row.task for row in rows(engine)] == ["unit.take"] * 3
-    with pytest.raises(PublishTimeoutError):  # and after that the app sends again by itself
+    with pytest.raises(PublishTimeoutError):  # afterwards the app publishes directly again
         take.delay(6)
 
 
@@ -95,7 +95,7 @@ def test_a_delay_counts_from_the_call(app: Celery, engine: Engine) -> None:
 
 
 def seconds(row: Row) -> int:
-    """How long the delay queues would hold the message if it was sent now."""
+    """Return the delay that the message would have if it were sent now."""
     delay = DELAY.search(row.message().target.decode("latin-1"))
     assert delay
     return int(delay[0].replace(".", ""), 2)
@@ -113,7 +113,7 @@ def test_an_app_without_the_kits_settings_is_refused(engine: Engine) -> None:
         outbox.add(signature("unit.take", app=other), connection)
 
 
-def test_an_asynchronous_session_is_told_how(app: Celery) -> None:
+def test_an_async_session_is_refused_with_advice(app: Celery) -> None:
     class Session:
         async def execute(self, *_: Any) -> None: ...
 

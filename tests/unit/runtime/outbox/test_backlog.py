@@ -1,4 +1,4 @@
-"""What a relay says of the outbox to those that cannot read it."""
+"""The outbox backlog that a relay reports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from clusterkit.runtime.outbox.backlog import Backlog
 from clusterkit.runtime.outbox.database import ADD, run
 
 
-def test_it_is_the_number_of_tasks_and_the_age_of_the_oldest(engine: Engine) -> None:
+def test_counts_the_tasks_and_the_age_of_the_oldest(engine: Engine) -> None:
     assert backlog.count(engine) == Backlog(0, 0)
     for age in (5, 90, 30):
         message = dict.fromkeys(("task_id", "task", "ordering_key", "exchange", "routing_key"), "")

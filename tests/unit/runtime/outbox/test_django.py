@@ -1,4 +1,4 @@
-"""The outbox in a project with Django, in a process of its own: Django is configured once in each."""
+"""The outbox in a Django project. It runs in a subprocess, because Django is configured once per process."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ print([bytes(message.body)[:3] for message in messages])
 """
 
 
-def test_django_makes_the_tables_and_keeps_what_is_committed(tmp_path: Path) -> None:
+def test_django_creates_the_tables_and_keeps_committed_messages(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT], cwd=tmp_path, capture_output=True, text=True, check=False
     )

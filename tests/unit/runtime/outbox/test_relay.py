@@ -1,28 +1,28 @@
-"""Whose turn it is to send, and what is sent together."""
+"""The relay's lease, and the order in which it sends messages."""
 
 from __future__ import annotations
 
 from sqlalchemy import Engine
 
-from clusterkit.runtime.outbox.relay import Row, Turn, _one_of_each_key
+from clusterkit.runtime.outbox.relay import Lease, Row, _one_of_each_key
 
 
-def test_one_relay_sends_until_it_ends_or_stands_still(engine: Engine) -> None:
-    first, second, third = (Turn(engine) for _ in range(3))
-    assert not first.is_ours()  # adds the row
-    assert first.is_ours()
-    assert not second.is_ours()
-    first.end()
-    assert second.is_ours()
-    assert not third.is_ours()
-    third._seen_at -= 60  # a minute in which the second has not counted up
-    assert third.is_ours()
+def test_one_relay_holds_the_lease_until_it_is_released_or_expires(engine: Engine) -> None:
+    first, second, third = (Lease(engine) for _ in range(3))
+    assert not first.hold()  # adds the row
+    assert first.hold()
+    assert not second.hold()
+    first.release()
+    assert second.hold()
+    assert not third.hold()
+    third._seen_at -= 60  # the second relay has not renewed for a minute
+    assert third.hold()
     second._seen_at -= 60
-    assert not second.is_ours()
-    assert third.is_ours()
+    assert not second.hold()
+    assert third.hold()
 
 
-def test_messages_of_a_key_and_queue_go_one_after_the_other() -> None:
+def test_messages_with_the_same_key_and_queue_are_sent_in_sequence() -> None:
     places = [
         ("a", "cpu"),
         (None, "cpu"),

@@ -1,4 +1,4 @@
-"""The service that has the metrics: who may read them, and what it asks of others."""
+"""The metrics exporter: authentication, and its requests to brokers and TLS servers."""
 
 from __future__ import annotations
 
@@ -15,43 +15,44 @@ import pytest
 from ports import free_ports
 
 from clusterkit.ops.state import pki
-from clusterkit.runtime.services.exporter import Broker, end_of, guarded
+from clusterkit.runtime.services.exporter import Broker, expiry_of, with_basic_auth
 
 
-def test_only_who_has_the_password_gets_an_answer() -> None:
-    said: list[str] = []
+def test_requires_basic_authentication() -> None:
+    statuses: list[str] = []
 
     def app(_: Any, start_response: Any) -> list[bytes]:
         start_response("200 OK", [])
-        return [b"figures"]
+        return [b"metrics"]
 
-    def ask(login: str) -> bytes:
+    def get(login: str) -> bytes:
         header = {"HTTP_AUTHORIZATION": f"Basic {base64.b64encode(login.encode()).decode()}"} if login else {}
-        return b"".join(guarded(app, {"prometheus": "a:b"})(header, lambda status, _: said.append(status)))
+        protected = with_basic_auth(app, {"prometheus": "a:b"})
+        return b"".join(protected(header, lambda status, _: statuses.append(status)))
 
-    assert [ask(login) for login in ("prometheus:a:b", "prometheus:", "x:a:b", "")] == [
-        b"figures",
+    assert [get(login) for login in ("prometheus:a:b", "prometheus:", "x:a:b", "")] == [
+        b"metrics",
         *[b""] * 3,
     ]
-    assert said == ["200 OK", *["401 Unauthorized"] * 3]
+    assert statuses == ["200 OK", *["401 Unauthorized"] * 3]
 
 
 class Api(BaseHTTPRequestHandler):
-    """Answers as RabbitMQ does, to one user."""
+    """A fake of RabbitMQ's HTTP API with one user."""
 
     def do_GET(self) -> None:
         allowed = self.headers["Authorization"] == f"Basic {base64.b64encode(b'flower:secret').decode()}"
         path = self.path.partition("?")[0]
-        said = {"/api/queues/%2F": b'[{"name": "io"}]', "/api/nodes": b'[{"name": "rabbit@h1"}]'}
-        self.send_response(200 if allowed and path in said else 401)
+        bodies = {"/api/queues/%2F": b'[{"name": "io"}]', "/api/nodes": b'[{"name": "rabbit@h1"}]'}
+        self.send_response(200 if allowed and path in bodies else 401)
         self.end_headers()
-        self.wfile.write(said.get(path, b""))
+        self.wfile.write(bodies.get(path, b""))
 
     def log_message(self, *_: Any) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
-def test_queues_and_brokers_come_from_the_address_that_flower_has_too() -> None:
+def test_reads_queues_and_nodes_from_the_http_api() -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), Api) as server:
         threading.Thread(target=server.serve_forever).start()
         place = f"127.0.0.1:{server.server_port}/api/"
@@ -63,7 +64,7 @@ def test_queues_and_brokers_come_from_the_address_that_flower_has_too() -> None:
         server.shutdown()
 
 
-def test_a_certificate_is_good_until_its_end_and_not_at_all_for_others(tmp_path: Path) -> None:
+def test_reports_certificate_expiry_and_zero_for_another_ca(tmp_path: Path) -> None:
     identities = {"h1": pki.Identity(("h1.test.internal",))}
     own, other = (pki.ensure(tmp_path / name, identities) for name in ("own", "other"))
     (tmp_path / "h1.pem").write_text(own.hosts["h1"].certificate + own.hosts["h1"].key)
@@ -74,8 +75,8 @@ def test_a_certificate_is_good_until_its_end_and_not_at_all_for_others(tmp_path:
         server.handle_error = lambda *_: None  # type: ignore[method-assign]
         threading.Thread(target=server.serve_forever).start()
         with contextlib.closing(server.socket):
-            found = [end_of("127.0.0.1", server.server_port, str(one.ca_path)) for one in (own, other)]
+            found = [expiry_of("127.0.0.1", server.server_port, str(one.ca_path)) for one in (own, other)]
             server.shutdown()
     assert found == [own.hosts["h1"].end.timestamp(), 0]
-    (nobodys,) = free_ports(1)
-    assert end_of("127.0.0.1", nobodys, str(own.ca_path)) is None
+    (unused,) = free_ports(1)
+    assert expiry_of("127.0.0.1", unused, str(own.ca_path)) is None

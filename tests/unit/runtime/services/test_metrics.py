@@ -27,7 +27,7 @@ Samples = dict[tuple[str, tuple[str, ...]], float]
 
 
 def report(started: int, *queues: str, ended: bool = False) -> Report:
-    """Return what a node says that began so many tasks."""
+    """Return the report of a node that has started `started` tasks."""
     counters = Counters()
     for _ in range(started):
         counters.started("shop.pay", 0.3, redelivered=False)
@@ -41,7 +41,7 @@ def samples(
     refusal: Exception | None = None,
     **expected: list[str],
 ) -> Samples:
-    """Return what Prometheus reads, by name and the values of labels."""
+    """Return the scraped samples, by metric name and label values."""
     monkeypatch.setattr(counts, "read", lambda _: reports)
     nodes = {f"{name}@h1": queues for name, queues in expected.items()}
     store: Any = SimpleNamespace(
@@ -59,7 +59,7 @@ def samples(
 
     store.info = tell
     registry = CollectorRegistry()
-    ends = SimpleNamespace(ends={("h1", "amqp"): 1.8e9})
+    ends = SimpleNamespace(expiries={("h1", "amqp"): 1.8e9})
     alarmed = {
         "name": "rabbit@h1",
         "running": True,
@@ -80,16 +80,16 @@ def samples(
     }
 
 
-def test_a_node_and_the_one_that_replaces_it_are_counted_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_and_its_replacement_have_separate_counters(monkeypatch: pytest.MonkeyPatch) -> None:
     found = samples(monkeypatch, {"cpu@h1": report(5, ended=True), "cpu.b@h1": report(2, "cpu")}, cpu=["cpu"])
     started = "clusterkit_tasks_started_total"
     assert found[started, ("cpu@h1", "cpu@h1", "shop.pay")] == 5
     assert found[started, ("cpu@h1", "cpu.b@h1", "shop.pay")] == 2
     assert found["clusterkit_node_up", ("cpu@h1",)] == found["clusterkit_node_consuming", ("cpu@h1",)] == 1
-    assert ("clusterkit_worker_slots", ("cpu@h1", "cpu@h1")) not in found, "it has ended"
+    assert ("clusterkit_worker_slots", ("cpu@h1", "cpu@h1")) not in found, "the node has exited"
 
 
-def test_a_node_that_is_silent_or_consumes_too_little_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_a_node_that_is_down_or_misses_a_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     found = samples(monkeypatch, {"io@h1": report(0, "io")}, cpu=["cpu"], io=["io", "mail"])
     assert found["clusterkit_node_up", ("cpu@h1",)] == 0
     assert found["clusterkit_node_up", ("io@h1",)] == 1
@@ -104,14 +104,14 @@ def test_buckets_add_up_to_the_count(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found[f"{name}_sum", labels] == pytest.approx(0.9)
 
 
-def test_a_task_that_never_ran_has_counters_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_task_that_never_ran_has_no_histograms(monkeypatch: pytest.MonkeyPatch) -> None:
     idle = Report("prefork", "r1", 4, 0, ("io",), ended=False, tasks={"shop.pay": counts.Counts()})
     found = samples(monkeypatch, {"io@h1": idle})
     of_task = {name for (name, labels), value in found.items() if "shop.pay" in labels and value == 0}
     assert of_task == {name for name in METRICS if name.startswith("clusterkit_tasks_")}
 
 
-def test_without_the_broker_the_others_figures_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exports_the_other_metrics_when_the_broker_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     def queues() -> Any:
         raise ConnectionRefusedError
 
@@ -122,7 +122,7 @@ def test_without_the_broker_the_others_figures_are_there(monkeypatch: pytest.Mon
     assert found["clusterkit_certificate_expiry_timestamp_seconds", ("h1", "amqp")] == 1.8e9
 
 
-def test_a_broker_that_is_down_or_short_of_something_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_broker_down_or_in_alarm(monkeypatch: pytest.MonkeyPatch) -> None:
     found = samples(monkeypatch, {})
     up = {broker: found["clusterkit_broker_up", (broker,)] for broker in ("rabbit@h1", "rabbit@h2")}
     assert up == {"rabbit@h1": 1, "rabbit@h2": 0}
@@ -139,7 +139,7 @@ def test_members_that_are_down_count_only_on_brokers_that_run(monkeypatch: pytes
     assert down == {("rabbit@h1",): 1}
 
 
-def test_what_is_left_is_told_of_hosts_and_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_free_capacity_of_hosts_and_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     room = host_capacity.room()
     nodes = {name: replace(report(0), host={**room, "of_a_later_version": 1}) for name in ("io@h1", "cpu@h1")}
     found = samples(monkeypatch, {**nodes, "cpu@h2": report(0)})
@@ -151,22 +151,22 @@ def test_what_is_left_is_told_of_hosts_and_servers(monkeypatch: pytest.MonkeyPat
     assert found["clusterkit_store_replicas_missing", ()] == 1
 
 
-def test_a_store_that_does_not_say_what_it_has_left_says_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exports_the_other_metrics_when_info_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
     found = samples(monkeypatch, {"io@h1": report(1)}, refusal=NoPermissionError("INFO"))
     assert found["clusterkit_source_up", ("results",)] == 1
     assert ("clusterkit_worker_slots", ("io@h1", "io@h1")) in found
     assert ("clusterkit_store_memory_bytes", ()) not in found
 
 
-def test_what_a_newer_worker_node_says_besides_is_left_out() -> None:
+def test_ignores_unknown_fields_from_a_newer_worker() -> None:
     known = report(1, "io")
-    said = {**asdict(known), "later": 1}
-    of_task = said["tasks"]["shop.pay"]
+    newer = {**asdict(known), "later": 1}
+    of_task = newer["tasks"]["shop.pay"]
     of_task["later"] = of_task["ran"]["later"] = 1
-    assert Report.from_json(said) == known
+    assert Report.from_json(newer) == known
 
 
-def test_only_the_cluster_s_queues_are_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_only_the_clusters_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     figures = {"messages_ready": 2, "messages_delayed": 1, "message_stats": {"ack": 5}}
     there = [{"name": name, **figures} for name in ("io", "celeryev.x")]
     found = samples(monkeypatch, {}, lambda: there)
@@ -178,7 +178,7 @@ def test_only_the_cluster_s_queues_are_told_of(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("name", METRICS)
-def test_names_are_as_prometheus_wants_them(name: str) -> None:
+def test_names_follow_prometheus_conventions(name: str) -> None:
     metric = METRICS[name]
     assert name.startswith("clusterkit_")
     assert name.endswith("_total") == (metric.kind == "counter")

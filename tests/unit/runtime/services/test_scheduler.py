@@ -1,4 +1,4 @@
-"""The scheduler with a real store, and a clock that the test moves on."""
+"""The scheduler, with a real result store and a fake clock."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def answers(socket: Path) -> bool:
 
 
 class App(Celery):
-    """An app whose clock stands until it is moved; its tasks run where they are sent, and note when."""
+    """An app with a fake clock. Its tasks run eagerly and record the time."""
 
     time: datetime
     ran: dict[str, list[datetime]]
@@ -67,23 +67,27 @@ def app(server: str) -> App:
     made.ran = defaultdict(list)
     protect(made)
 
-    @made.task(name="note", shared=False)
-    def note(name: str) -> None:
+    @made.task(name="record", shared=False)
+    def record(name: str) -> None:
         made.ran[name].append(made.time)
 
     return made
 
 
 def plan(app: App, **schedules: Any) -> None:
-    """Give the app a schedule; what is no dictionary is an entry's time alone."""
+    """Set the app's schedule. A value that is not a dict is the entry's `schedule`."""
     app.conf.beat_schedule = {
-        name: {"task": "note", "args": [name], **(given if isinstance(given, dict) else {"schedule": given})}
+        name: {
+            "task": "record",
+            "args": [name],
+            **(given if isinstance(given, dict) else {"schedule": given}),
+        }
         for name, given in schedules.items()
     }
 
 
 def run(app: App, until: datetime, kind: type[RedBeatScheduler] = Scheduler) -> None:
-    """Start a scheduler, let it run until then, and stop it."""
+    """Run a new scheduler until the given time."""
     scheduler = kind(app=app, max_interval=300)
     acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
     while app.time < until:
@@ -107,7 +111,7 @@ def gaps(times: list[datetime]) -> set[int]:
         ("UTC", datetime(2026, 10, 24, 20, 5, tzinfo=UTC), "2026-10-25 02:30 +0000"),
     ],
 )
-def test_in_the_night_in_which_clocks_change_nothing_is_left_out_and_nothing_runs_twice(
+def test_a_daylight_saving_change_skips_and_repeats_nothing(
     app: App, zone: str, evening: datetime, daily: str
 ) -> None:
     app.conf.timezone = zone
@@ -121,19 +125,19 @@ def test_in_the_night_in_which_clocks_change_nothing_is_left_out_and_nothing_run
     assert [f"{time.astimezone(app.timezone):%Y-%m-%d %H:%M %z}" for time in app.ran["daily"]] == [daily]
 
 
-def test_what_redbeat_stored_itself_goes_on(app: App) -> None:
+def test_entries_stored_by_stock_redbeat_keep_running(app: App) -> None:
     app.time = datetime(2026, 10, 24, 23, 50, tzinfo=UTC)
     plan(app, quarters=crontab("*/15"))
     run(app, app.time + 40 * MINUTE, RedBeatScheduler)
     args = ["added"]
-    RedBeatSchedulerEntry("added", "note", schedule(600, app=app), args=args, app=app).save()
+    RedBeatSchedulerEntry("added", "record", schedule(600, app=app), args=args, app=app).save()
     run(app, app.time + 3 * HOUR)
     assert gaps(app.ran["quarters"]) == {900}
     assert gaps(app.ran["added"]) == {600}
 
 
 class Never(schedule):
-    """An interval that thinks better of it."""
+    """An interval subclass that is never due."""
 
     asked = 0
 
@@ -144,7 +148,7 @@ class Never(schedule):
 
 
 class EachHalfHour(BaseSchedule):
-    """A schedule that has nothing but what Celery's own scheduler asks for."""
+    """A schedule with only the methods that Celery's own scheduler calls."""
 
     def is_due(self, last_run_at: datetime) -> schedstate:
         wait = (last_run_at + HOUR / 2 - self.now()).total_seconds()
@@ -152,33 +156,33 @@ class EachHalfHour(BaseSchedule):
 
 
 class Broken(BaseSchedule):
-    """A schedule with a mistake."""
+    """A schedule that raises."""
 
     def is_due(self, last_run_at: datetime) -> schedstate:
         raise NotImplementedError
 
 
-def test_an_apps_own_schedules_decide_themselves(app: App) -> None:
+def test_custom_schedules_decide_when_they_are_due(app: App) -> None:
     app.time = datetime(2026, 6, 1, 12, 5, tzinfo=UTC)
     never = Never(60)
     elsewhere = crontab("0", "*/6")
     elsewhere.tz = UTC
     plan(app, broken=Broken(), never=never, half=EachHalfHour(), elsewhere=elsewhere, usual=600)
-    for _ in range(2):  # the second finds them in the store
+    for _ in range(2):  # the second scheduler loads them from the store
         run(app, app.time + 6 * HOUR)
     assert never.asked > 70
     assert "never" not in app.ran
     assert gaps(app.ran["half"]) == {1800}
     assert [time.hour for time in app.ran["elsewhere"]] == [18, 0]
     assert gaps(app.ran["usual"]) == {600}
-    # A scheduler of an older version, which waits to take over, has only what is stored.
+    # A standby scheduler of an older version sees only the stored schedule.
     plan(app, usual=600)
     app.ran.clear()
     stored = RedBeatSchedulerEntry.from_key("clusterkit:redbeat:half", app=app)
     assert not stored.is_due().is_due
 
 
-def test_after_an_outage_each_entry_runs_once_or_as_late_as_it_may(app: App) -> None:
+def test_after_an_outage_each_entry_runs_once_unless_past_its_deadline(app: App) -> None:
     def late(when: Any, seconds: float) -> dict[str, Any]:
         return {"schedule": when, "options": {"starting_deadline": seconds}}
 
@@ -231,7 +235,7 @@ EVERY_MINUTE = {"interval": 60, "crontab": crontab()}
 def test_the_schedule_recovers_after_the_clock_was_a_day_ahead(app: App, then: str) -> None:
     app.time = datetime(2026, 6, 1, 12, 0, 30, tzinfo=UTC)
     plan(app, **EVERY_MINUTE, own=EachHalfHour(), daily=crontab("30", "14"))
-    RedBeatSchedulerEntry("added", "note", schedule(60, app=app), args=["added"], app=app).save()
+    RedBeatSchedulerEntry("added", "record", schedule(60, app=app), args=["added"], app=app).save()
     scheduler, standby = started(app), Scheduler(app=app, max_interval=5)
     run_with(scheduler, app, MINUTE)
     app.time += DAY
@@ -268,7 +272,9 @@ def test_a_standby_whose_clock_is_ahead_does_not_postpone_the_schedule(app: App)
 def test_a_small_clock_correction_repeats_nothing_and_a_postponed_entry_stays_postponed(app: App) -> None:
     app.time = datetime(2026, 6, 1, 11, 59, 50, tzinfo=UTC)
     plan(app, hourly=crontab("0"))
-    postponed = RedBeatSchedulerEntry("postponed", "note", schedule(60, app=app), args=["postponed"], app=app)
+    postponed = RedBeatSchedulerEntry(
+        "postponed", "record", schedule(60, app=app), args=["postponed"], app=app
+    )
     postponed.save().reschedule(app.time + DAY)
     scheduler = started(app)
     run_with(scheduler, app, MINUTE / 3)

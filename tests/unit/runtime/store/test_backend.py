@@ -350,7 +350,7 @@ def test_a_relay_tells_what_waits_in_its_outbox(store: Store) -> None:
     metadata = MetaData()
     add_tables(metadata)
     metadata.create_all(engine)
-    relay = threading.Thread(target=backlog.tell, args=(store.file("scheduler"), engine, ended))
+    relay = threading.Thread(target=backlog.report, args=(store.file("scheduler"), engine, ended))
     relay.start()
     operator = store.app("operator").backend.client
     wait_until("the relay has told", lambda: backlog.read(operator) == backlog.Backlog(0, 0))

@@ -1,4 +1,4 @@
-"""Makes the tables."""
+"""The initial migration of the outbox."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    """Makes the tables of version 1."""
+    """Create the message table and the relay lease table."""
 
     initial = True
     dependencies: list[Any] = []

@@ -1,1 +1,1 @@
-"""Django's migrations of the outbox."""
+"""Django migrations of the outbox."""
