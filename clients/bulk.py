@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Submit a task for each of many numbers, confirmed by the broker, and say how fast it went.
+"""Submit one task per number with publisher confirms, and print the rate.
 
 Examples:
   bulk.py --count 100000
@@ -9,7 +9,7 @@ Examples:
 
 from __future__ import annotations
 
-import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
+import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import time
 
@@ -21,19 +21,19 @@ from clusterkit.runtime.bulk import WINDOW, submit_many
 
 
 def main() -> None:
-    """Submit them; with --wait get every result, too."""
+    """Submit the tasks and, with --wait, fetch every result."""
     parser = script.argument_parser(__doc__)
-    parser.add_argument("task", nargs="?", default="tasks.probes.echo", help="a task of one number")
-    parser.add_argument("--count", type=int, default=10_000, metavar="N", help="numbers 0 to N-1")
-    parser.add_argument("--window", type=int, default=WINDOW, help=f"unconfirmed at once (default {WINDOW})")
-    parser.add_argument("--queue", help="another queue than the task's own")
+    parser.add_argument("task", nargs="?", default="tasks.probes.echo", help="task that takes one number")
+    parser.add_argument("--count", type=int, default=10_000, metavar="N", help="submit 0 to N-1")
+    parser.add_argument("--window", type=int, default=WINDOW, help=f"max. unconfirmed (default {WINDOW})")
+    parser.add_argument("--queue", help="override the task's queue")
     parser.add_argument("--wait", action="store_true", help="wait for all results")
     options = parser.parse_args()
     app = client.connect(cluster=options.cluster)
     queue = options.queue or client.queue_of(app, options.task)
     with Progress(console=Console(stderr=True)) as bar:
         shown = bar.add_task("submitting", total=options.count)
-        began = time.monotonic()
+        started = time.monotonic()
         submission = submit_many(
             options.task,
             range(options.count),
@@ -43,14 +43,14 @@ def main() -> None:
             ignore_result=not options.wait,
             on_progress=lambda confirmed, _: bar.update(shown, completed=confirmed),
         )
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started
     print(
         f"{submission.confirmed} confirmed in {seconds:.2f} s: {submission.confirmed / seconds:,.0f} a second"
     )
     if options.wait:
         for result in submission:
             client.wait(result)
-        print(f"all done after {time.monotonic() - began:.2f} s")
+        print(f"all done after {time.monotonic() - started:.2f} s")
 
 
 if __name__ == "__main__":

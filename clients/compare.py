@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Run the same work under a plain loop, threads, processes, Parallel Python and Celery's pools, and compare.
+"""Benchmark one workload in a plain loop, threads, processes, Parallel Python and Celery's pools.
 
-It is `make compare` with options; --help lists them.
+This runs `clusterkit compare`; --help lists the options.
 
 Examples:
   compare.py --work cpu --only multiprocessing,prefork
@@ -10,7 +10,7 @@ Examples:
 
 from __future__ import annotations
 
-import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
+import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import os
 import sys
@@ -18,4 +18,4 @@ from pathlib import Path
 
 if __name__ == "__main__":
     command = Path(sys.executable).with_name("clusterkit")
-    os.execv(command, [str(command), "compare", *sys.argv[1:]])  # noqa: S606 - becomes the command
+    os.execv(command, [str(command), "compare", *sys.argv[1:]])  # noqa: S606

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Crawl one site politely from the cluster, and list what it has.
+"""Crawl one website from the cluster and list its pages.
 
 Examples:
   crawl.py https://example.org
@@ -9,7 +9,7 @@ Examples:
 
 from __future__ import annotations
 
-import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
+import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import json
 from typing import Any
@@ -25,11 +25,11 @@ from tasks.crawl import crawl
 def main() -> None:
     """Submit one crawl and print its summary."""
     parser = script.argument_parser(__doc__)
-    parser.add_argument("url", metavar="URL", help="where to begin")
-    parser.add_argument("--depth", type=int, default=2, help="links away from there (default 2)")
-    parser.add_argument("--max-pages", type=int, default=50, metavar="N", help="read no more (default 50)")
-    parser.add_argument("--delay", type=float, default=1.0, metavar="SECONDS", help="between requests (1)")
-    parser.add_argument("--allow-private", action="store_true", help="allow addresses of private networks")
+    parser.add_argument("url", metavar="URL", help="start page")
+    parser.add_argument("--depth", type=int, default=2, help="levels of links to follow (default 2)")
+    parser.add_argument("--max-pages", type=int, default=50, metavar="N", help="page limit (default 50)")
+    parser.add_argument("--delay", type=float, default=1.0, metavar="SECONDS", help="per request (default 1)")
+    parser.add_argument("--allow-private", action="store_true", help="allow private network addresses")
     parser.add_argument("--json", action="store_true", help="print everything as JSON")
     options = parser.parse_args()
     client.connect(app, options.cluster)
@@ -40,7 +40,7 @@ def main() -> None:
 
 
 def show(summary: dict[str, Any]) -> None:
-    """Print pages as a table; errors and skipped addresses in short."""
+    """Print the pages as a table, followed by errors and counts of skipped URLs."""
     # The site's text must not be read as rich's markup, nor reach the terminal as control codes.
     table = Table("status", "bytes", "links", "title", Column("url", overflow="fold"))
     for page in summary["pages"]:
@@ -56,7 +56,7 @@ def show(summary: dict[str, Any]) -> None:
 
 
 def plain(value: object) -> str:
-    """Drop what is not printable."""
+    """Return `value` as text without unprintable characters."""
     return "".join(character for character in str(value) if character.isprintable())
 
 

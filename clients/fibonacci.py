@@ -8,7 +8,7 @@ Examples:
 
 from __future__ import annotations
 
-import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
+import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import time
 
@@ -23,13 +23,13 @@ WIDE = 40
 
 
 def main() -> None:
-    """Submit all, then print each value, when it was there, and which worker node computed it."""
+    """Submit the tasks, then print each value, its latency and the worker node that computed it."""
     parser = script.argument_parser(__doc__)
     parser.add_argument("numbers", metavar="N", type=int, nargs="+", help="0 to 20000")
-    parser.add_argument("--full", action="store_true", help=f"print all digits of more than {WIDE}")
+    parser.add_argument("--full", action="store_true", help=f"do not shorten numbers over {WIDE} digits")
     options = parser.parse_args()
     client.connect(app, options.cluster)
-    table = Table("n", "fibonacci(n)", "there after", "worker node")
+    table = Table("n", "fibonacci(n)", "ready after", "worker node")
     started = time.monotonic()
     for n, result in [(n, fibonacci.apply_async((n,))) for n in options.numbers]:
         value = client.wait(result)
@@ -40,7 +40,7 @@ def main() -> None:
 
 
 def shorten(digits: str) -> str:
-    """Keep the ends of a long number."""
+    """Abbreviate a long number to its first and last digits."""
     return digits if len(digits) <= WIDE else f"{digits[:12]}…{digits[-12:]} ({len(digits)} digits)"
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draw the Mandelbrot set on the cluster, a tile per task.
+"""Draw the Mandelbrot set on the cluster, one tile per task.
 
 Examples:
   mandelbrot.py --out picture.png
@@ -9,7 +9,7 @@ Examples:
 
 from __future__ import annotations
 
-import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
+import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import math
 import shlex
@@ -28,9 +28,9 @@ from tasks.compute import PIXEL_MAX, mandelbrot_tile, plan_tiles, tile_pixels
 
 
 def main() -> None:
-    """Submit the tiles as a group, wait, and put the picture together."""
+    """Submit the tiles as a group, wait, and assemble the image."""
     parser = script.argument_parser(__doc__)
-    parser.add_argument("--out", required=True, type=Path, help="the picture; its ending says the format")
+    parser.add_argument("--out", required=True, type=Path, help="image file; its suffix sets the format")
     for name, default in {"width": 1200, "height": 900, "iterations": 500, "tile": 100}.items():
         parser.add_argument(f"--{name}", type=int, default=default, metavar="N", help=f"default {default}")
     parser.add_argument("--view", type=float, nargs=3, default=(-0.65, 0, 3.2), metavar=("RE", "IM", "SPAN"))
@@ -38,13 +38,13 @@ def main() -> None:
     options = parser.parse_args()
     out, width, height = options.out, options.width, options.height
     if out.suffix.lower() not in Image.registered_extensions() or not out.parent.is_dir():
-        raise BadInputError(f"{out}: not the name of a picture in a folder that exists")
+        raise BadInputError(f"{out}: expected an image file name, such as x.png, in an existing folder")
     plan = plan_tiles(width, height, options.tile, options.view, options.iterations)
     client.connect(app, options.cluster)
     if options.resume:
         result = client.restore(app, options.resume)
         if len(result) != len(plan):
-            raise BadInputError(f"group {options.resume} has {len(result)} tiles, these options {len(plan)}")
+            raise BadInputError(f"group {options.resume} has {len(result)} tiles, not {len(plan)}")
     else:
         result = group(mandelbrot_tile.s(**arguments) for arguments in plan.values()).apply_async()
         result.save()
@@ -65,7 +65,7 @@ def main() -> None:
 
 
 def colour(value: int) -> bytes:
-    """Give a pixel value its colour: black inside, outside waves from night blue over cream to amber."""
+    """Return the RGB bytes of a pixel value: black inside the set, bands of blue, cream and amber outside."""
     turn = 1.6 * (value / PIXEL_MAX) ** 0.35
     waves = (0.5 - 0.5 * math.cos(math.tau * (turn - shift)) for shift in (0.1, 0.05, -0.05))
     return bytes(round(255 * wave) for wave in waves) if value else b"\0\0\0"

@@ -10,7 +10,7 @@ Examples:
 
 from __future__ import annotations
 
-import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
+import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import json
 import sys
@@ -22,15 +22,15 @@ def main() -> None:
     """Submit the task; print its id, or with --wait its result as JSON (the id goes to stderr)."""
     parser = script.argument_parser(__doc__)
     parser.add_argument("task", nargs="?", help="the task's name")
-    parser.add_argument("args", nargs="?", default="[]", help="JSON: a list, or an object of keywords")
+    parser.add_argument("args", nargs="?", default="[]", help="JSON: a list of args or an object of kwargs")
     parser.add_argument("--list", action="store_true", help="list the tasks and their queues")
-    parser.add_argument("--wait", action="store_true", help="wait for the result; the exit code follows it")
-    parser.add_argument("--timeout", type=float, metavar="SECONDS", help="wait no longer than this")
-    parser.add_argument("--queue", help="another queue than the task's own")
-    parser.add_argument("--countdown", type=int, metavar="SECONDS", help="run no earlier than in this time")
+    parser.add_argument("--wait", action="store_true", help="wait for the result; exit 9 if the task fails")
+    parser.add_argument("--timeout", type=float, metavar="SECONDS", help="maximum time to wait")
+    parser.add_argument("--queue", help="override the task's queue")
+    parser.add_argument("--countdown", type=int, metavar="SECONDS", help="delay the task by this long")
     options = parser.parse_args()
     if not (options.task or options.list):
-        parser.error("name a task, or --list")
+        parser.error("pass a task name or --list")
     args, kwargs = script.read_arguments(options.args)
     app = client.connect(cluster=options.cluster)
     if options.list:

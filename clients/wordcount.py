@@ -1,17 +1,17 @@
 #!/usr/bin/env python3
-"""Count the words of text files on the cluster: chords that count pieces and add the counts up.
+"""Count the words of text files on the cluster, using chords.
 
-A word is a run of A to Z, in lower case. Folders are searched for files, links to files included.
+A word is a run of A to Z, in lower case. Folders are searched recursively.
 
 Examples:
   wordcount.py README.md --top 20
   wordcount.py /usr/share/common-licenses --all      like sort | uniq -c
-  wordcount.py letters/ notes.txt --json
+  wordcount.py chapters/ preface.txt --json
 """
 
 from __future__ import annotations
 
-import _venv  # noqa: F401  # isort: skip - runs this in the checkout's .venv
+import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import json
 import shlex
@@ -36,16 +36,16 @@ if TYPE_CHECKING:
 
 
 def main() -> None:
-    """Submit one chord per MiB of text, wait, add their counts up, print them."""
+    """Submit one chord per MiB of text, wait, merge the counts and print them."""
     parser = script.argument_parser(__doc__)
     parser.add_argument("paths", nargs="*", metavar="PATH", type=Path, help="files, folders: at most 256 MiB")
     parser.add_argument("--top", type=int, default=15, metavar="N", help="print this many words (default 15)")
-    parser.add_argument("--all", action="store_true", help="print every word as 'count word', by alphabet")
+    parser.add_argument("--all", action="store_true", help="print every word as 'count word', sorted")
     parser.add_argument("--json", action="store_true", help="print every word as JSON, most frequent first")
     parser.add_argument("--resume", metavar="GROUP_ID", help="fetch the counts of an interrupted run")
     options = parser.parse_args()
     if not (options.paths or options.resume):
-        parser.error("name a file or a folder")
+        parser.error("pass a file or a folder")
     files = find_files(options.paths)
     client.connect(app, options.cluster)
     result = client.restore(app, options.resume) if options.resume else submit(files)
@@ -68,7 +68,7 @@ def submit(files: list[Path]) -> GroupResult:
 
 
 def show(counts: dict[str, int], options: argparse.Namespace) -> None:
-    """Print the counts in the form asked for."""
+    """Print the counts in the requested format."""
     if options.json:
         print(json.dumps(counts))
     elif options.all:

@@ -1,1 +1,1 @@
-"""The default Celery app: what a cluster runs until it is given another one."""
+"""The example Celery app, which a cluster runs by default."""

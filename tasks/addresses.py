@@ -1,23 +1,22 @@
-"""Which network addresses a task may connect to on a stranger's behalf."""
+"""Protect against server-side request forgery (SSRF) by resolving host names to public addresses only."""
 
 from __future__ import annotations
 
 import ipaddress
 import socket
 
-# The part of IPv6 given out to the public (IANA, RFC 4291). What lies outside includes addresses
-# that carry an IPv4 address in disguise (::ffff:a.b.c.d, NAT64's 64:ff9b::), which are no way round.
+# Global unicast (RFC 4291). Excludes ranges that could embed a private IPv4 address: ::ffff:0:0/96, NAT64.
 PUBLIC_IPV6 = ipaddress.IPv6Network("2000::/3")
-# 6to4 (RFC 7526 retires it) carries one too, within 2000::/3.
+# 6to4 (deprecated by RFC 7526) lies inside 2000::/3 but also embeds an IPv4 address.
 SIX_TO_FOUR = ipaddress.IPv6Network("2002::/16")
 
 
 class AddressRefusedError(Exception):
-    """The host has no address that may be connected to; says which it has and why not."""
+    """The host resolves only to addresses that are not public."""
 
 
 def is_public(address: str) -> bool:
-    """Tell whether ``address`` is anybody's to reach: not private, loopback, link-local, multicast."""
+    """Return whether `address` is public: not private, loopback, link-local or multicast."""
     ip = ipaddress.ip_address(address)
     if ip.is_multicast or not ip.is_global:
         return False
@@ -25,16 +24,14 @@ def is_public(address: str) -> bool:
 
 
 def resolve(host: str, port: int, *, allow_private: bool = False) -> list[str]:
-    """Return the addresses of ``host`` that may be connected to, in the resolver's order.
+    """Return the allowed addresses of `host`, in the resolver's order.
 
-    The caller must connect to one of these and not to the name: a name can mean another address a
-    moment later (DNS rebinding).
-
-    Raises ``AddressRefusedError`` when there is none, ``OSError`` when the name does not resolve.
+    Connect to one of these, not to the name, which could resolve differently next time (DNS rebinding).
+    Raise `AddressRefusedError` if no address is allowed, or `OSError` if the name does not resolve.
     """
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except UnicodeError as error:  # a label longer than the DNS has
+    except UnicodeError as error:  # a label exceeds the DNS length limit
         message = f"{host[:100]}: not a host name: {error}"
         raise OSError(message) from None
     addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))

@@ -1,4 +1,4 @@
-"""The default Celery app. Copy it: the last line is all that makes an app a cluster's app."""
+"""The example Celery app. Only its last line, `configure(app)`, is required to run an app on a cluster."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ from clusterkit.runtime import configure
 
 app = Celery("tasks", include=["tasks.compute", "tasks.crawl", "tasks.probes", "tasks.text"])
 
-# The cluster's inventory declares these queues and says which worker nodes read them. Whatever is not
-# named here goes to its default queue.
+# The inventory declares these queues and assigns worker nodes to them. Other tasks use its default queue.
 app.conf.task_routes = {
     "tasks.compute.*": {"queue": "cpu"},
     "tasks.text.count_words": {"queue": "cpu"},
     "tasks.crawl.*": {"queue": "io"},
 }
 
-# Read by the scheduler. Nothing here expires: what expires in its queue ends in the dead letters.
+# No entry sets `expires`, because an expired message is dead-lettered.
 app.conf.beat_schedule = {
     "echo-every-minute": {
         "task": "tasks.probes.echo",

@@ -1,4 +1,4 @@
-"""Bounds on what a task accepts, checked before it runs."""
+"""Validation of task arguments."""
 
 from __future__ import annotations
 
@@ -17,13 +17,10 @@ R = TypeVar("R")
 
 
 def checked(function: Callable[P, R]) -> Callable[P, R]:
-    """Check every argument against its annotation, then call ``function``.
+    """Decorate `function` to validate its arguments strictly against their annotations: `"5"` is not an int.
 
-    Celery's own ``pydantic=True`` looks at arguments that are models only; this looks at plain
-    ones, such as ``n: Annotated[int, Field(ge=0)]``. Types are strict: ``"5"`` is no integer.
-
-    A ``ValueError`` names the task, the argument, the rule and the value. It is a plain
-    ``ValueError`` because pydantic's error cannot be rebuilt from JSON by whoever reads the result.
+    Celery's `pydantic=True` validates only models; this also covers `Annotated[int, Field(ge=0)]`. Failures
+    raise a plain `ValueError`, because a client cannot rebuild pydantic's error from a JSON result.
     """
     signature = inspect.signature(function)
     validated = validate_call(config=ConfigDict(strict=True))(function)
@@ -39,19 +36,19 @@ def checked(function: Callable[P, R]) -> Callable[P, R]:
             # By name, so that the message says "n" and not "argument 0".
             return validated(**arguments)  # type: ignore[call-arg]
         except ValidationError as error:
-            raise ValueError(f"{function.__name__}: {_sentence(error)}") from None
+            raise ValueError(f"{function.__name__}: {_describe(error)}") from None
 
     # Celery checks the argument count at submission time and reads it from here.
     wrapper.__signature__ = signature  # type: ignore[attr-defined]
     return wrapper
 
 
-def _sentence(error: ValidationError) -> str:
-    """Say in one line what is wrong with which argument; at most three are listed."""
+def _describe(error: ValidationError) -> str:
+    """Summarize up to three validation errors on one line."""
     faults = error.errors(include_url=False)
-    told = [
+    listed = [
         f"{'.'.join(str(part) for part in fault['loc'])}: {fault['msg']}, not {reprlib.repr(fault['input'])}"
         for fault in faults[:3]
     ]
-    more = [f"and {len(faults) - 3} more"] if len(faults) > len(told) else []
-    return "; ".join(told + more)
+    more = [f"and {len(faults) - 3} more"] if len(faults) > len(listed) else []
+    return "; ".join(listed + more)

@@ -1,4 +1,4 @@
-"""Work for processors: numbers, primes, pi by chance, and pieces of a Mandelbrot picture."""
+"""CPU-bound example tasks: Fibonacci numbers, primes, a Monte Carlo estimate of pi, and Mandelbrot tiles."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MAX_NUMBERS = 200
 # "Strong pseudoprimes to twelve prime bases", 2015: exact below 3.18e23).
 MAX_PRIME = 2**64 - 1
 WITNESSES = (2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31, 37)
-# The sieve holds one byte per number and needs the primes up to the root of `stop`.
+# The sieve uses one byte per number and needs the primes up to the square root of `stop`.
 MAX_SIEVE_STOP = 10**12
 MAX_SIEVE_SPAN = 10**7
 # About 7 s a task (measured: 7.6 million samples a second).
@@ -36,7 +36,7 @@ MAX_TILE_SIDE = 512
 MAX_TILES = 20_000
 # About 17 s a task (measured: 11 million steps a second).
 MAX_TILE_WORK = 200_000_000
-# Far enough out that the fraction of the last step is smooth to the eye (escape radius 16).
+# The squared escape radius (16), large enough for smooth shading.
 ESCAPE = 256.0
 PIXEL_MAX = 65_535
 
@@ -48,27 +48,27 @@ Coordinate = Annotated[float, Field(ge=-10, le=10, allow_inf_nan=False)]
 @app.task
 @checked
 def fibonacci(n: FibonacciIndex) -> int:
-    """Return Fibonacci number ``n`` (0 to 20 000); the first, number 0, is 0."""
+    """Return Fibonacci number `n` (0 to 20,000), where `fibonacci(0)` is 0."""
     return _fibonacci(n)
 
 
 @app.task
 @checked
 def fibonacci_many(numbers: Annotated[list[FibonacciIndex], Field(max_length=MAX_NUMBERS)]) -> list[int]:
-    """Return the Fibonacci number of each of ``numbers`` (up to 200), in their order."""
+    """Return the Fibonacci number of each of up to 200 `numbers`, in order."""
     return [_fibonacci(n) for n in numbers]
 
 
 @app.task
 @checked
 def is_prime(n: Annotated[int, Field(ge=0, le=MAX_PRIME)]) -> bool:
-    """Say whether ``n`` (below 2**64) is a prime: exact, not probable."""
+    """Return whether `n` (below 2**64) is prime. The test is deterministic."""
     if n < 2:  # noqa: PLR2004 - the definition
         return False
     for prime in WITNESSES:
         if n % prime == 0:
             return n == prime
-    return all(_survives(n, witness) for witness in WITNESSES)
+    return all(_passes_miller_rabin(n, witness) for witness in WITNESSES)
 
 
 @app.task
@@ -77,9 +77,9 @@ def count_primes(
     start: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)],
     stop: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)],
 ) -> int:
-    """Count the primes p with ``start`` <= p < ``stop``; ``stop`` up to 10**12, 10**7 numbers at most."""
+    """Count the primes in `range(start, stop)`, which may span 10**7 numbers and end at 10**12."""
     if stop - start > MAX_SIEVE_SPAN:
-        message = f"count_primes: {stop - start} numbers asked for, at most {MAX_SIEVE_SPAN} in one task"
+        message = f"count_primes: the range has {stop - start} numbers, at most {MAX_SIEVE_SPAN} in one task"
         raise ValueError(message)
     start = max(start, 2)
     if stop <= start:
@@ -93,11 +93,11 @@ def monte_carlo_pi(
     samples: Annotated[int, Field(ge=1, le=MAX_SAMPLES)],
     seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0,
 ) -> dict[str, float]:
-    """Throw ``samples`` darts at a square and estimate pi; the same ``seed`` gives the same answer.
+    """Estimate pi from `samples` random points. The same `seed` gives the same result.
 
-    Returns ``inside`` and ``samples`` too, so that many tasks can be added up exactly.
+    The result includes the counts `inside` and `samples`, so that several results can be combined exactly.
     """
-    dart = random.Random(seed).random  # noqa: S311 - no secret is made of it
+    dart = random.Random(seed).random  # noqa: S311 - not for cryptography
     inside = sum(1 for _ in range(samples) if dart() ** 2 + dart() ** 2 <= 1.0)
     return {"inside": inside, "samples": samples, "pi": 4 * inside / samples}
 
@@ -132,11 +132,10 @@ def mandelbrot_tile(
 def plan_tiles(
     width: int, height: int, tile: int, view: Sequence[float], iterations: int
 ) -> dict[tuple[int, int], dict[str, Any]]:
-    """Cut a picture into tiles: upper left pixel (x, y) -> arguments of ``mandelbrot_tile``.
+    """Split an image into tiles: map each tile's top left pixel (x, y) to arguments of `mandelbrot_tile`.
 
-    ``view`` is the picture's centre (real, imaginary) and the width it spans.
-
-    Raises ``BadInputError`` at sizes that give no picture, or more than 20 000 tiles.
+    `view` is the image's centre (real, imaginary) and its width in the complex plane. Raise `BadInputError`
+    if a size is invalid or there would be more than 20,000 tiles.
     """
     if not (1 <= tile <= MAX_TILE_SIDE and width >= 1 and height >= 1):
         message = f"a tile is 1 to {MAX_TILE_SIDE} pixels wide, a picture at least 1 x 1"
@@ -163,7 +162,7 @@ def plan_tiles(
 
 
 def tile_pixels(tile: dict[str, int | str]) -> array[int]:
-    """Unpack a tile: row by row, 0 inside the set, else 1 (left at once) to 65 535 (nearly stayed)."""
+    """Decode a tile's pixels, row by row: 0 is inside the set; 1 escapes first and 65,535 last."""
     values = array("H", zlib.decompress(base64.b64decode(str(tile["pixels"]))))
     if sys.byteorder == "little":
         values.byteswap()
@@ -171,7 +170,7 @@ def tile_pixels(tile: dict[str, int | str]) -> array[int]:
 
 
 def _too_much_work(width: int, height: int, iterations: int) -> str:
-    """Say what is wrong with a tile that would keep a worker too long; nothing if it would not."""
+    """Return an error message if a tile would take too long, else an empty string."""
     if (work := width * height * iterations) <= MAX_TILE_WORK:
         return ""
     return (
@@ -187,7 +186,7 @@ def _fibonacci(n: int) -> int:
     return current
 
 
-def _survives(n: int, witness: int) -> bool:
+def _passes_miller_rabin(n: int, witness: int) -> bool:
     """Run one round of Miller-Rabin on an odd ``n``; False proves that it is composite."""
     twos = ((n - 1) & (1 - n)).bit_length() - 1
     power = pow(witness, (n - 1) >> twos, n)
@@ -201,7 +200,7 @@ def _survives(n: int, witness: int) -> bool:
 
 
 def _sieve(start: int, stop: int) -> bytearray:
-    """Mark with 1 the primes of ``start`` (2 or more) to ``stop`` - 1, by Eratosthenes."""
+    """Return one byte per number in `range(start, stop)`, 1 for a prime. `start` must be at least 2."""
     root = math.isqrt(stop - 1)
     small = bytearray([1]) * (root + 1)
     marks = bytearray([1]) * (stop - start)
@@ -215,7 +214,7 @@ def _sieve(start: int, stop: int) -> bytearray:
 
 
 def _shade(real: float, imaginary: float, iterations: int) -> int:
-    """Give one pixel's value: how long its point stays, smoothed between whole iterations."""
+    """Return a pixel's value: its escape time, interpolated between iterations."""
     if _surely_inside(real, imaginary):
         return 0
     x = y = x2 = y2 = 0.0
@@ -231,7 +230,7 @@ def _shade(real: float, imaginary: float, iterations: int) -> int:
 
 
 def _surely_inside(real: float, imaginary: float) -> bool:
-    """Recognise the main heart and the large disc, which would cost every iteration."""
+    """Return whether a point is in the main cardioid or the period-2 bulb, which never escape."""
     square = imaginary * imaginary
     q = (real - 0.25) ** 2 + square
     return q * (q + real - 0.25) <= square / 4 or (real + 1) ** 2 + square <= 1 / 16

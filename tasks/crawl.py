@@ -1,4 +1,4 @@
-"""A polite crawler of one site: it keeps to robots.txt, to one host, to limits, and takes its time."""
+"""A polite web crawler: it obeys robots.txt, stays on one host, and limits its rate and size."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from pydantic import Field
 from tasks.addresses import AddressRefusedError
 from tasks.app import app
 from tasks.checks import checked
-from tasks.fetch import AGENT, FAILURES, Answer, Fetcher, OutOfTimeError, SkipError
+from tasks.fetch import AGENT, FAILURES, Fetcher, OutOfTimeError, Response, SkipError
 
 # RFC 9309: a crawler reads at least 500 KiB of robots.txt and follows at least five redirects.
 ROBOTS_BYTES = 500 * 1024
 MAX_REDIRECTS = 5
-# These keep the answer to about 1 MB and bound the memory of a crawl.
+# These keep the result to about 1 MB and bound the memory of a crawl.
 MAX_PAGES = 300
 MAX_URL = 1000
 MAX_TEXT = 200
@@ -33,7 +33,7 @@ HTML_TYPES = ("text/html", "application/xhtml+xml")
 
 @dataclass
 class Summary:
-    """What a crawl found. ``skipped`` lists the first 200; ``skipped_reasons`` counts all."""
+    """The result of a crawl. `skipped` lists the first 200 URLs; `skipped_reasons` counts all of them."""
 
     start: str
     pages: list[dict[str, Any]] = field(default_factory=list)
@@ -44,19 +44,19 @@ class Summary:
     stopped: str = "nothing left to read"
 
     def skip(self, url: str, skip: SkipError) -> None:
-        """Note that ``url`` is not read, and why."""
+        """Record that `url` was skipped, and why."""
         self.skipped_reasons[skip.reason] = self.skipped_reasons.get(skip.reason, 0) + 1
         if len(self.skipped) < MAX_LISTED:
             self.skipped.append({"url": url[:MAX_TEXT], "reason": str(skip)[:MAX_TEXT]})
 
     def fail(self, url: httpx.URL, error: str) -> None:
-        """Note that reading ``url`` failed."""
+        """Record that fetching `url` failed."""
         self.errors.append({"url": str(url), "error": error[:MAX_TEXT]})
 
 
 @app.task
 @checked
-def crawl(  # noqa: PLR0913 - each is a limit that somebody wants to set
+def crawl(  # noqa: PLR0913
     url: Annotated[str, Field(min_length=1, max_length=MAX_URL)],
     *,
     depth: Annotated[int, Field(ge=0, le=10)] = 2,
@@ -67,17 +67,16 @@ def crawl(  # noqa: PLR0913 - each is a limit that somebody wants to set
     delay: Annotated[float, Field(ge=0.1, le=60)] = 1.0,
     allow_private: bool = False,
 ) -> dict[str, Any]:
-    """Read the site of ``url`` from there on, up to ``depth`` links away.
+    """Crawl the site of `url`, following links up to `depth` levels, and return a `Summary` as a dict.
 
-    Seconds: ``timeout`` for one request, ``delay`` between two (more if robots.txt says so),
-    ``max_seconds`` in all. ``max_pages`` counts every request for a page, redirects and errors too.
-    Returns a ``Summary`` as JSON; what cannot be read is an entry in it. An address that no crawl can
-    begin at (no such host, or a private one without ``allow_private``) is a ``ValueError``.
+    All times are in seconds: `timeout` per request, `delay` between requests (robots.txt can raise it),
+    `max_seconds` in total. `max_pages` also counts redirects and errors. A page that fails is listed in the
+    summary. Raise `ValueError` if `url` does not resolve, or is private and `allow_private` is not set.
     """
     fetcher = Fetcher(timeout=timeout, delay=delay, max_seconds=max_seconds, allow_private=allow_private)
     with fetcher:
         try:
-            job = _Crawl(_address(httpx.URL(url)), fetcher, depth, max_pages, max_page_bytes)
+            job = _Crawl(_normalize(httpx.URL(url)), fetcher, depth, max_pages, max_page_bytes)
             job.check_address(job.site)
         except (httpx.InvalidURL, ValueError, OSError, SkipError) as error:
             message = f"crawl: {url!r} cannot be crawled: {error}"
@@ -86,7 +85,7 @@ def crawl(  # noqa: PLR0913 - each is a limit that somebody wants to set
 
 
 class _Crawl:
-    """One crawl: what is waiting, what was seen, what was found."""
+    """The state of one crawl."""
 
     def __init__(
         self, start: httpx.URL, fetcher: Fetcher, depth: int, max_pages: int, max_page_bytes: int
@@ -100,7 +99,7 @@ class _Crawl:
         self.robots: dict[tuple[str, str, int], _Rules] = {}
 
     def run(self) -> Summary:
-        """Read until nothing is left or a limit is reached."""
+        """Fetch pages until none is left or a limit is reached."""
         requests = 0
         while self.waiting:
             if requests >= self.max_pages:
@@ -115,67 +114,67 @@ class _Crawl:
         return self.summary
 
     def check_address(self, url: httpx.URL) -> None:
-        """Raise ``SkipError`` if ``url`` leads to an address that must not be connected to."""
+        """Raise `SkipError` if `url` resolves only to private addresses."""
         try:
             self.fetcher.addresses(url.raw_host.decode("ascii"), _port(url))
         except AddressRefusedError as refusal:
             raise SkipError("private address", f": {refusal}") from None
 
     def _visit(self, url: httpx.URL, depth: int) -> bool:
-        """Read one page and queue what it leads to; False if it was not even asked for."""
-        asked = False
+        """Fetch one page and queue its links. Return False if no request was made."""
+        requested = False
         try:
             self.check_address(url)
             self._check_robots(url)
-            asked = True
-            answer = self.fetcher.get(url, self.max_page_bytes, HTML_TYPES)
+            requested = True
+            response = self.fetcher.get(url, self.max_page_bytes, HTML_TYPES)
         except SkipError as skip:
             self.summary.skip(str(url), skip)
-            return asked
+            return requested
         except FAILURES as error:
             self.summary.fail(url, f"{type(error).__name__}: {error}")
             return True
-        if answer.location is None:
-            self._read_page(answer, depth)
+        if response.location is None:
+            self._read_page(response, depth)
         else:
-            self._redirect(answer, answer.location, depth)
+            self._redirect(response, response.location, depth)
         return True
 
-    def _redirect(self, answer: Answer, location: str, depth: int) -> None:
+    def _redirect(self, response: Response, location: str, depth: int) -> None:
         self.summary.redirects.append(
-            {"url": str(answer.url), "status": answer.status, "to": location[:MAX_URL]}
+            {"url": str(response.url), "status": response.status, "to": location[:MAX_URL]}
         )
-        # example.org leads to www.example.org: until the first page, the site may turn out another.
+        # Before the first page, a redirect may change the site, as from example.org to www.example.org.
         moving = not self.summary.pages and len(self.summary.redirects) <= MAX_REDIRECTS
-        self._enqueue(answer.url, location, depth, moving=moving)
+        self._enqueue(response.url, location, depth, moving=moving)
 
-    def _read_page(self, answer: Answer, depth: int) -> None:
-        reader = _Reader(answer.text)
+    def _read_page(self, response: Response, depth: int) -> None:
+        reader = _Reader(response.text)
         self.summary.pages.append(
             {
-                "url": str(answer.url),
-                "status": answer.status,
+                "url": str(response.url),
+                "status": response.status,
                 "title": " ".join(reader.title.split())[:MAX_TEXT] or None,
-                "bytes": len(answer.body),
+                "bytes": len(response.body),
                 "links": len(reader.links),
             }
         )
-        if depth >= self.depth or answer.status >= httpx.codes.BAD_REQUEST:
+        if depth >= self.depth or response.status >= httpx.codes.BAD_REQUEST:
             return
         for link in reader.links:
-            self._enqueue(answer.url, link, depth + 1, base=reader.base)
+            self._enqueue(response.url, link, depth + 1, base=reader.base)
 
     def _enqueue(
         self, page: httpx.URL, link: str, depth: int, *, base: str = "", moving: bool = False
     ) -> None:
         try:
-            url = _address(page.join(base).join(link.strip()))
+            url = _normalize(page.join(base).join(link.strip()))
             if moving:
                 self.site = url
             if str(url) in self.seen:
                 return
             self.seen.add(str(url))
-            self._check_room(url)
+            self._check_queueable(url)
         except (httpx.InvalidURL, ValueError) as error:
             self.summary.skip(link, SkipError("not an address", f": {error}"))
         except SkipError as skip:
@@ -183,7 +182,7 @@ class _Crawl:
         else:
             self.waiting.append((url, depth))
 
-    def _check_room(self, url: httpx.URL) -> None:
+    def _check_queueable(self, url: httpx.URL) -> None:
         if not _same_site(url, self.site):
             raise SkipError("other host")
         if len(self.waiting) >= MAX_WAITING:
@@ -199,14 +198,14 @@ class _Crawl:
             raise SkipError("robots.txt")
 
     def _read_robots(self, url: httpx.URL) -> _Rules:
-        """Read the rules as RFC 9309 has it: 4xx allows everything; 5xx or no answer, nothing."""
+        """Fetch robots.txt. Per RFC 9309, a 4xx allows everything; a 5xx or no response allows nothing."""
         rules, problem = _Rules(), ""
         try:
-            answer = self._follow(url)
-            if httpx.codes.is_success(answer.status):
-                rules.parse(answer.text.removeprefix("\ufeff").splitlines())
-            elif httpx.codes.is_server_error(answer.status):
-                problem = f"status {answer.status}"
+            response = self._follow(url)
+            if httpx.codes.is_success(response.status):
+                rules.parse(response.text.removeprefix("\ufeff").splitlines())
+            elif httpx.codes.is_server_error(response.status):
+                problem = f"status {response.status}"
         except (*FAILURES, httpx.InvalidURL, ValueError, SkipError) as error:
             problem = f"{type(error).__name__}: {error}"
         if problem:
@@ -215,32 +214,32 @@ class _Crawl:
         rules.allow_all = not problem and not rules.mtime()
         return rules
 
-    def _follow(self, url: httpx.URL) -> Answer:
-        answer = self.fetcher.get(url, ROBOTS_BYTES)
+    def _follow(self, url: httpx.URL) -> Response:
+        response = self.fetcher.get(url, ROBOTS_BYTES)
         for _ in range(MAX_REDIRECTS):
-            if answer.location is None:
+            if response.location is None:
                 break
-            target = _address(answer.url.join(answer.location))
+            target = _normalize(response.url.join(response.location))
             self.check_address(target)
-            answer = self.fetcher.get(target, ROBOTS_BYTES)
-        return answer
+            response = self.fetcher.get(target, ROBOTS_BYTES)
+        return response
 
 
 class _Rules(RobotFileParser):
-    """The robots.txt of one origin; it has these attributes, if undocumented."""
+    """Declares two undocumented attributes of `RobotFileParser` for the type checker."""
 
     allow_all: bool
     disallow_all: bool
 
 
 class _Reader(HTMLParser):
-    """Collects a page's title, its links in order, and what they are relative to."""
+    """Collects a page's title, links and base URL."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
         self.title, self.base, self.in_title = "", "", False
         self.links: list[str] = []
-        # Some malformed declarations ("<![x") fail an assertion in html.parser: what was read counts.
+        # Malformed declarations such as "<![x" fail an assertion in html.parser. Keep what was parsed.
         with contextlib.suppress(AssertionError):
             self.feed(text)
             self.close()
@@ -262,8 +261,8 @@ class _Reader(HTMLParser):
             self.title += data
 
 
-def _address(url: httpx.URL) -> httpx.URL:
-    """Return ``url`` without its fragment or an empty query; refuse what no crawler should ask for."""
+def _normalize(url: httpx.URL) -> httpx.URL:
+    """Return `url` without a fragment or an empty query, or raise `SkipError` if it cannot be crawled."""
     if url.scheme not in DEFAULT_PORTS:
         raise SkipError("not http or https")
     if not url.host:
@@ -274,7 +273,7 @@ def _address(url: httpx.URL) -> httpx.URL:
         raise SkipError("no such port")
     if len(str(url)) > MAX_URL:
         raise SkipError("address too long")
-    # "http://host" and, which Python 3.14 leaves as it is, "http://host/?" are the same page as "http://host/".
+    # "http://host" and "http://host/?" (which Python 3.14 preserves) are the same page as "http://host/".
     path = url.raw_path if url.query else url.raw_path.removesuffix(b"?")
     return url.copy_with(fragment=None, raw_path=path)
 
@@ -284,6 +283,6 @@ def _port(url: httpx.URL) -> int:
 
 
 def _same_site(one: httpx.URL, other: httpx.URL) -> bool:
-    """Compare host and port; http and https on their own ports are the same site."""
+    """Compare host and port. HTTP and HTTPS on their default ports count as the same site."""
     same_port = _port(one) == _port(other) or (one.port is None and other.port is None)
     return one.host == other.host and same_port

@@ -1,8 +1,7 @@
-"""Fetches a stranger's pages for a task: from checked addresses, within bounds of size and time.
+"""Fetch untrusted URLs from validated addresses, within size and time limits.
 
-It stands on httpx's engine (httpcore) instead of its client, because the engine lets the check sit
-where the connection is made, and the deadline where the bytes arrive. No proxy is taken from the
-environment: it would make the connection in place of the checked one.
+This uses httpcore rather than httpx's client, to validate the address on connect and enforce the deadline on
+every read. Proxy environment variables are ignored, because a proxy would bypass the address check.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ FAILURES = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolE
 
 
 class SkipError(Exception):
-    """An address is not read; ``reason`` is one of a few, ``detail`` adds to it."""
+    """A URL is skipped. `reason` is one of a few fixed strings, and `detail` is appended to it."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}{detail}")
@@ -33,12 +32,12 @@ class SkipError(Exception):
 
 
 class OutOfTimeError(Exception):
-    """The time for the whole crawl is over."""
+    """The crawl has reached its time limit."""
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What came back; ``location`` is where a redirect leads, and then the body is not read."""
+class Response:
+    """An HTTP response. For a redirect, `location` is the target and `body` is empty."""
 
     url: httpx.URL
     status: int
@@ -48,18 +47,18 @@ class Answer:
 
     @property
     def text(self) -> str:
-        """The body as text; what does not fit the encoding is replaced."""
+        """The decoded body, with invalid bytes replaced."""
         try:
             return self.body.decode(self.encoding, "replace")
-        except (LookupError, UnicodeError):  # unknown, or "idna", which replaces nothing
+        except (LookupError, UnicodeError):  # an unknown encoding, or "idna", which rejects "replace"
             return self.body.decode("utf-8", "replace")
 
 
 class Fetcher:
-    """Makes one crawl's requests, one at a time, with a pause before each but the first.
+    """Makes the requests of one crawl, one at a time.
 
-    Seconds: ``timeout`` for each request in all, ``max_seconds`` from now for all of them;
-    ``delay`` between the beginnings of two, and it may be raised on the way.
+    In seconds, `timeout` limits each request, `max_seconds` limits all of them, and `delay` is the minimum
+    time between the starts of two requests.
     """
 
     def __init__(self, *, timeout: float, delay: float, max_seconds: float, allow_private: bool) -> None:
@@ -80,28 +79,25 @@ class Fetcher:
         self.connections.close()
 
     def addresses(self, host: str, port: int) -> list[str]:
-        """Return where ``host`` may be connected to; the name is looked up once in a crawl.
-
-        Raises ``AddressRefusedError`` or ``OSError`` as ``resolve`` does.
-        """
+        """Return the allowed addresses of `host`, resolving it once per crawl. Raise as `resolve` does."""
         if (host, port) not in self.resolved:
             self.resolved[host, port] = resolve(host, port, allow_private=self.allow_private)
         return self.resolved[host, port]
 
     def time_left(self) -> float:
-        """Seconds the present request may still take."""
+        """Return the seconds left for the current request."""
         return self.give_up_at - time.monotonic()
 
-    def get(self, url: httpx.URL, max_bytes: int, types: tuple[str, ...] = ()) -> Answer:
-        """Fetch ``url``, at most ``max_bytes`` of one of ``types``; redirects are not followed.
+    def get(self, url: httpx.URL, max_bytes: int, types: tuple[str, ...] = ()) -> Response:
+        """Fetch `url` without following redirects.
 
-        Raises ``SkipError`` for what is not to be read, ``AddressRefusedError``, one of
-        ``FAILURES`` for what cannot be, ``OutOfTimeError`` when the crawl has to end.
+        Raise `SkipError` if the body exceeds `max_bytes` or is not one of the content `types`,
+        `OutOfTimeError` at the crawl's time limit, and `AddressRefusedError` or one of `FAILURES` otherwise.
         """
         self._pause()
         self.give_up_at = min(time.monotonic() + self.timeout, self.end)
         target = httpcore.URL(scheme=url.raw_scheme, host=url.raw_host, port=url.port, target=url.raw_path)
-        # Compressed, a small answer could unpack to any size.
+        # Refuse compression: a small response could expand to any size.
         headers: dict[bytes | str, bytes | str] = {
             "Host": url.netloc.decode("ascii"),
             "User-Agent": AGENT,
@@ -110,22 +106,22 @@ class Fetcher:
         with self.connections.stream("GET", target, headers=headers) as response:
             head = httpx.Response(response.status, headers=response.headers)
             if head.has_redirect_location:
-                return Answer(url, head.status_code, head.headers["Location"], b"", "utf-8")
+                return Response(url, head.status_code, head.headers["Location"], b"", "utf-8")
             _check_head(head, types)
             body = _limited(response.iter_stream(), max_bytes)
-        return Answer(url, head.status_code, None, body, head.charset_encoding or "utf-8")
+        return Response(url, head.status_code, None, body, head.charset_encoding or "utf-8")
 
     def _pause(self) -> None:
         now = time.monotonic()
-        begin = now if self.last_request is None else max(now, self.last_request + self.delay)
-        if begin >= self.end:
+        start = now if self.last_request is None else max(now, self.last_request + self.delay)
+        if start >= self.end:
             raise OutOfTimeError
-        time.sleep(begin - now)
-        self.last_request = begin
+        time.sleep(start - now)
+        self.last_request = start
 
 
 class _CheckedNetwork(httpcore.NetworkBackend):
-    """Connects to a checked address of a host, never to whatever its name means by then."""
+    """Connects to validated addresses only, without resolving the host name again."""
 
     def __init__(self, addresses: Callable[[str, int], list[str]], time_left: Callable[[], float]) -> None:
         self.addresses, self.time_left = addresses, time_left
@@ -135,11 +131,11 @@ class _CheckedNetwork(httpcore.NetworkBackend):
         self,
         host: str,
         port: int,
-        timeout: float | None = None,  # noqa: ARG002 - the deadline is the request's, not a step's
+        timeout: float | None = None,  # noqa: ARG002 - the deadline covers the whole request
         local_address: str | None = None,
         socket_options: Iterable[Any] | None = None,
     ) -> httpcore.NetworkStream:
-        """Try the addresses in turn; raises what the last one raised."""
+        """Try each address in turn, and raise the last error if all fail."""
         failure: Exception = httpcore.ConnectError(f"{host} has no address")
         for address in self.addresses(host, port):
             try:
@@ -153,7 +149,7 @@ class _CheckedNetwork(httpcore.NetworkBackend):
 
 
 class _TimedStream(httpcore.NetworkStream):
-    """A connection on which every step ends by the request's deadline, however slowly bytes drip."""
+    """A connection that enforces the request's deadline, however slowly the server sends."""
 
     def __init__(self, stream: httpcore.NetworkStream, time_left: Callable[[], float]) -> None:
         self.stream, self.time_left = stream, time_left

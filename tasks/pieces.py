@@ -1,4 +1,4 @@
-"""Cuts files into pieces of bounded size for word counting: the part that runs where the files are."""
+"""The client side of the word count: split files into pieces of bounded size."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-# A count takes at most 2.5 times the text it was counted in ("abc" -> "abc": 1, ), and a chord
-# sends all of them to its reducer in one message, compressed: 1 MiB of text keeps that under 1 MB.
+# Word counts are at most 2.5 times the size of their text, and a chord sends them all to its callback in one
+# compressed message. 1 MiB of text per chord keeps that message under 1 MB.
 PIECES_PER_CHORD = 8
-# 256 chords; more is better done in several runs, or with the files where the workers are.
+# 256 chords. For more text, use several runs or let the workers read the files.
 MAX_BYTES = 256 * 1024 * 1024
 LETTERS = string.ascii_letters.encode()
 
 
 def find_files(paths: Iterable[Path]) -> list[Path]:
-    """List the files among ``paths`` and below its folders, sorted; links to files count, to folders not.
+    """Return the files in `paths`, searching folders recursively. Only symlinks to files are followed.
 
-    Raises ``BadInputError`` when a path is missing, a folder cannot be listed, or all are over 256 MiB.
+    Raise `BadInputError` if a path is missing or unreadable, or the files exceed 256 MiB in total.
     """
     files: list[Path] = []
     with _readable():
@@ -35,25 +35,23 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
             files += below if path.is_dir() else [path]
         size = sum(file.stat().st_size for file in files)
     if size > MAX_BYTES:
-        message = f"{size} bytes in {len(files)} files: at most {MAX_BYTES} at once, name fewer"
+        message = f"{size} bytes in {len(files)} files: at most {MAX_BYTES} at once; pass fewer files"
         raise BadInputError(message)
     return files
 
 
 def bundles(files: Iterable[Path]) -> Iterator[list[str]]:
-    """Read files one after the other and yield the pieces of one chord at a time."""
+    """Read `files` in order, and yield the pieces for one chord at a time."""
     pieces = chunks(_opened(files))
     while bundle := list(itertools.islice(pieces, PIECES_PER_CHORD)):
         yield bundle
 
 
 def chunks(files: Iterable[BinaryIO], size: int = CHUNK_BYTES) -> Iterator[str]:
-    """Cut files, one after the other, into pieces of at most ``size`` bytes that split no word.
+    """Split `files` into pieces of at most `size` bytes, without splitting a word.
 
-    Small files share a piece; the end of a file ends a word. Bytes that are not UTF-8 become
-    U+FFFD, which like every other character outside A to Z stands between words.
-
-    Raises ``BadInputError`` at a word longer than ``size``.
+    Small files share a piece, and the end of a file ends a word. Invalid UTF-8 becomes U+FFFD, which
+    separates words. Raise `BadInputError` if a word is longer than `size`.
     """
     rest = b""
     for file in files:
@@ -63,7 +61,7 @@ def chunks(files: Iterable[BinaryIO], size: int = CHUNK_BYTES) -> Iterator[str]:
                 cut = _last_boundary(rest)
                 yield rest[:cut].decode("utf-8", "replace")
                 rest = rest[cut:]
-        # One byte more fits: what is left of a full piece is shorter than it.
+        # The separator always fits, because `rest` is shorter than `size` here.
         rest += b"\n" if rest else b""
         if len(rest) == size:
             yield rest.decode("utf-8", "replace")
@@ -86,10 +84,10 @@ def _read(file: BinaryIO, size: int) -> bytes:
 
 
 def _last_boundary(piece: bytes) -> int:
-    """Find where ``piece`` can be cut: behind its last byte that is no letter."""
+    """Return the index after the last byte of `piece` that is not a letter."""
     if cut := len(piece.rstrip(LETTERS)):
         return cut
-    message = f"a word is longer than {len(piece)} bytes: it begins {piece[:20].decode()}"
+    message = f"a word is longer than {len(piece)} bytes: it starts with {piece[:20].decode()}"
     raise BadInputError(message)
 
 

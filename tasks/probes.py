@@ -1,4 +1,4 @@
-"""Tasks to try a cluster with: answer, wait, fail, crash, use memory."""
+"""Tasks for testing a cluster: echo, sleep, fail, crash and allocate memory."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def echo(value: ShortJson = None) -> JsonValue:
 @app.task
 @checked
 def sleep(seconds: Seconds) -> float:
-    """Wait ``seconds`` (at most 3600), using no processor time; return them."""
+    """Sleep for `seconds` (at most 3600) and return that number."""
     time.sleep(seconds)
     return seconds
 
@@ -51,27 +51,25 @@ def sleep(seconds: Seconds) -> float:
 @app.task
 @checked
 def fail(message: Annotated[str, Field(max_length=1000)] = "failed on request") -> None:
-    """Fail with a ``RuntimeError`` that says ``message``; it is not retried."""
+    """Raise `RuntimeError(message)`, without a retry."""
     raise RuntimeError(message)
 
 
 @app.task
 @checked
 def crash(*, again: bool = False, force: bool = False) -> str:
-    """Kill the process that runs this with SIGKILL, as the kernel does when memory runs out.
+    """Kill this process with SIGKILL, as the out-of-memory killer would.
 
-    The broker delivers the task again; then it completes and says so. With ``again`` it kills
-    every time, until the queue's delivery limit moves it to the dead letters.
-
-    Only a prefork pool's child dies alone. In any other pool the process is the whole worker
-    node: that is refused with a ``RuntimeError`` unless ``force`` is true.
+    The broker redelivers the task, which then succeeds. With `again`, every delivery crashes until the
+    delivery limit dead-letters the message. Outside a prefork pool this would kill the whole worker node,
+    so the task raises `RuntimeError` unless `force` is true.
     """
     if crash.request.delivery_info and crash.request.delivery_info.get("redelivered") and not again:
         return "delivered again, so not killed again"
     if not (force or _in_pool_child()):
         message = (
             "crash refused: this process is a whole worker node, not a prefork pool's child; "
-            "force=true kills it all the same"
+            "pass force=true to kill it anyway"
         )
         raise RuntimeError(message)
     os.kill(os.getpid(), signal.SIGKILL)
@@ -84,9 +82,9 @@ def allocate(
     mebibytes: Annotated[int, Field(ge=1, le=MAX_MEBIBYTES)],
     seconds: Annotated[float, Field(ge=0, le=600, allow_inf_nan=False)] = 1.0,
 ) -> int:
-    """Hold ``mebibytes`` (at most 4096) of resident memory for ``seconds`` (at most 600); return them."""
+    """Hold `mebibytes` (at most 4096) of resident memory for `seconds` (at most 600); return `mebibytes`."""
     block = bytearray(mebibytes * MEBIBYTE)
-    # Untouched pages are promised, not used: write to each.
+    # A page becomes resident only when it is written to.
     pages = range(0, len(block), mmap.PAGESIZE)
     block[:: mmap.PAGESIZE] = b"\x01" * len(pages)
     time.sleep(seconds)
@@ -94,5 +92,4 @@ def allocate(
 
 
 def _in_pool_child() -> bool:
-    """Tell a prefork child from a worker node's main process."""
     return multiprocessing.current_process().name != "MainProcess"

@@ -1,7 +1,6 @@
-r"""Word count as map and reduce: pieces of text are counted apart, then the counts are added up.
+r"""Word count as map and reduce: count pieces of text separately, then merge the counts.
 
-A word is a run of the letters A to Z, counted in lower case: what
-``tr -cs 'A-Za-z' '\n' | tr A-Z a-z | sort | uniq -c`` counts, without its empty line.
+A word is a run of the letters A to Z, in lower case, as in `tr -cs 'A-Za-z' '\n' | tr A-Z a-z`.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ Counts = dict[str, Annotated[int, Field(ge=1)]]
 @checked
 def count_words(text: Annotated[str, Field(max_length=CHUNK_BYTES)]) -> dict[str, int]:
     """Count the words of one piece of text of at most 131 072 characters."""
-    # Found first, lowered then: lowering the Kelvin sign, say, would make a letter k of it.
+    # Match before lowercasing, which would turn the Kelvin sign into the letter k.
     return dict(Counter(word.lower() for word in WORD.findall(text)))
 
 
@@ -38,7 +37,7 @@ def merge_counts(
     counts: Annotated[list[Counts], Field(max_length=MAX_CHUNKS)],
     top: Annotated[int, Field(ge=1)] | None = None,
 ) -> dict[str, int]:
-    """Add up counts, most frequent word first (then by alphabet); ``top`` keeps that many words."""
+    """Sum `counts`, ordered by frequency and then alphabetically. `top` limits the number of words."""
     total: Counter[str] = Counter()
     for count in counts:
         total.update(count)

@@ -1,1 +1,1 @@
-"""What `make compare` gives to every system to do: functions, and the Celery app that runs them."""
+"""The workloads of `make compare`, and the Celery app that runs them."""

@@ -1,8 +1,7 @@
-"""The Celery app of the cluster `compare`, which runs the functions that `make compare` is about.
+"""The Celery app of the cluster `compare`, which runs the functions that `make compare` benchmarks.
 
-A function is called here only if a file in the cluster's own directory names it. `make compare` writes that
-file for a cluster on this machine's loopback; anywhere else there is none, and nothing can be called. The
-default app (tasks.app) does not have this task at all.
+It calls only functions on an allowlist in the cluster's home directory. `make compare` writes that file only
+for a cluster on loopback, so on any other cluster nothing can be called.
 """
 
 from __future__ import annotations
@@ -18,9 +17,8 @@ from celery import Celery
 from clusterkit.comparison import calls as comparison
 from clusterkit.runtime import configure
 
-#: The file, in the cluster's home: {"functions": [...], "paths": [where they are imported from]}.
+#: The allowlist: {"functions": [...], "paths": [import paths]}.
 ALLOWED_FILE: Final = "comparison.json"
-#: The name of the task.
 CALL: Final = "comparison.call"
 
 app = Celery("comparison")
@@ -28,18 +26,14 @@ app = Celery("comparison")
 
 @app.task(name=CALL)
 def call(function: str, arguments: list[Any]) -> Any:
-    """Call ``function`` (``module:function``) if `make compare` has allowed it, and return what it returns.
-
-    Raises:
-        PermissionError: it is not allowed here.
-    """
+    """Call `function` (`module:function`), or raise `PermissionError` if it is not on the allowlist."""
     _allow(function)
     return comparison.invoke(function, arguments)
 
 
 @functools.cache
 def _allow(function: str) -> None:
-    """Refuse a function that is not allowed; see to it that an allowed one can be imported."""
+    """Raise unless `function` is on the allowlist, and extend `sys.path` so that it can be imported."""
     file = Path(os.environ.get("CLUSTERKIT_HOME", os.devnull)) / ALLOWED_FILE
     allowed = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {"functions": []}
     if function not in allowed["functions"]:

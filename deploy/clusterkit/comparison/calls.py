@@ -1,6 +1,6 @@
-"""The work that `make compare` gives to every system: plain functions, and one that calls any by its name.
+"""The functions that `make compare` runs in every system.
 
-Nothing but the standard library is imported, so that what a system takes is its own and not the work's.
+Only the standard library is imported, so that the measured memory is that of the system under test.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-#: Seconds a page may take.
+#: Seconds to wait for a page.
 PAGE_TIMEOUT: Final = 30.0
-#: Pixels of a row of the Mandelbrot set, and the part of the plane it is taken from.
+#: The pixels per row of the Mandelbrot set, and the region of the complex plane.
 ROW_PIXELS: Final = 640
 LEFT, WIDTH, HEIGHT = -2.2, 3.2, 2.4
 
@@ -29,26 +29,22 @@ def count_primes(start: int, stop: int) -> int:
 
 
 def mandelbrot_row(row: int, rows: int, iterations: int) -> list[int]:
-    """Return how long each point of row ``row`` of ``rows`` stays bounded, ``iterations`` at most."""
+    """Return the escape time, up to `iterations`, of each point in row `row` of `rows`."""
     imaginary = HEIGHT / 2 - HEIGHT * row / rows
     step = WIDTH / ROW_PIXELS
-    return [_stays(LEFT + step * column, imaginary, iterations) for column in range(ROW_PIXELS)]
+    return [_escape_time(LEFT + step * column, imaginary, iterations) for column in range(ROW_PIXELS)]
 
 
 def read_page(url: str) -> dict[str, Any]:
-    """Read a page of a site; return its address, title and links, as a crawler notes them."""
-    with urllib.request.urlopen(url, timeout=PAGE_TIMEOUT) as answer:  # noqa: S310 - the comparison's own site
+    """Fetch a page and return its URL, title and links."""
+    with urllib.request.urlopen(url, timeout=PAGE_TIMEOUT) as response:  # noqa: S310 - the comparison's own site
         reader = _Reader()
-        reader.feed(answer.read().decode())
+        reader.feed(response.read().decode())
     return {"url": url, "title": reader.title, "links": reader.links}
 
 
 def resolve(name: str) -> Callable[..., Any]:
-    """Return the function that ``name`` (``module:function``) means.
-
-    Raises:
-        ImportError, AttributeError, TypeError: it cannot be imported, is not there, or cannot be called.
-    """
+    """Import the function `name` (`module:function`). Raise `TypeError` if it is not callable."""
     module, _, path = name.partition(":")
     found: Any = importlib.import_module(module)
     for attribute in path.split("."):
@@ -60,21 +56,17 @@ def resolve(name: str) -> Callable[..., Any]:
 
 
 def invoke(name: str, arguments: Sequence[Any]) -> Any:
-    """Call the function ``name`` (``module:function``): what every system is given to run."""
+    """Call the function `name` (`module:function`) with `arguments`."""
     return resolve(name)(*arguments)
 
 
 def add_paths(paths: Sequence[str]) -> None:
-    """Let what is importable from ``paths`` be imported, after everything that is importable already."""
+    """Append `paths` to `sys.path`, skipping those already present."""
     sys.path.extend(path for path in paths if path not in sys.path)
 
 
 def digest(result: Any) -> str:
-    """Return a short digest of a result as JSON, which is how a task's result travels.
-
-    Raises:
-        TypeError: the result is not JSON.
-    """
+    """Return a short hash of `result` as JSON. Raise `TypeError` if it is not serializable."""
     return sha256(json.dumps(result, sort_keys=True).encode()).hexdigest()[:16]
 
 
@@ -87,11 +79,11 @@ def _is_prime(number: int) -> bool:
     return True
 
 
-def _stays(real: float, imaginary: float, iterations: int) -> int:
+def _escape_time(real: float, imaginary: float, iterations: int) -> int:
     x = y = 0.0
     for iteration in range(iterations):
         x, y = x * x - y * y + real, 2 * x * y + imaginary
-        if x * x + y * y > 4.0:  # noqa: PLR2004 - beyond a distance of 2 it never comes back
+        if x * x + y * y > 4.0:  # noqa: PLR2004 - the squared escape radius
             return iteration
     return iterations
 

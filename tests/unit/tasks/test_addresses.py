@@ -46,7 +46,7 @@ def test_public_addresses_are_allowed(address: str) -> None:
         "2001:0:7f00:1::1",
     ],
 )
-def test_other_addresses_are_not(address: str) -> None:
+def test_non_public_addresses_are_refused(address: str) -> None:
     assert not is_public(address)
 
 
@@ -69,6 +69,6 @@ def test_private_addresses_among_public_ones_are_left_out(monkeypatch: pytest.Mo
     assert resolve("mixed.test", 80) == ["93.184.216.34"]
 
 
-def test_a_label_no_name_can_have_is_an_unknown_host() -> None:
+def test_an_overlong_label_is_an_unknown_host() -> None:
     with pytest.raises(OSError, match="not a host name"):
         resolve("a" * 64 + ".test", 80)

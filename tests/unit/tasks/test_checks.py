@@ -1,4 +1,4 @@
-"""Arguments out of bounds are refused before a task runs, in words that say which and why."""
+"""Invalid arguments are refused before a task runs, with the argument's name and the rule."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_good_arguments_pass_by_position_and_by_name() -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "kwargs", "said"),
+    ("args", "kwargs", "message"),
     [
         ((11,), {}, "scale: number: Input should be less than or equal to 10, not 11"),
         (("5",), {}, "scale: number: Input should be a valid integer, not '5'"),
@@ -40,16 +40,16 @@ def test_good_arguments_pass_by_position_and_by_name() -> None:
     ],
 )
 def test_a_bad_argument_is_named_with_its_rule_and_value(
-    args: tuple[object, ...], kwargs: dict[str, object], said: str
+    args: tuple[object, ...], kwargs: dict[str, object], message: str
 ) -> None:
     with pytest.raises(ValueError) as caught:
         scale(*args, **kwargs)  # type: ignore[arg-type]
-    assert said in str(caught.value)
+    assert message in str(caught.value)
     assert type(caught.value) is ValueError
     assert caught.value.__suppress_context__
 
 
-def test_a_long_value_is_shortened_and_many_faults_are_counted() -> None:
+def test_long_values_are_shortened_and_extra_errors_counted() -> None:
     @checked
     def add(numbers: list[int]) -> int:
         return sum(numbers)

@@ -1,4 +1,4 @@
-"""The clients explain themselves and refuse bad input before they need a cluster."""
+"""The example clients have help, and refuse bad input before they connect."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def test_help_has_examples(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_it_can_be_started_by_its_name(name: str) -> None:
+def test_script_is_executable(name: str) -> None:
     assert os.access(CLIENTS / name, os.X_OK)
     assert (CLIENTS / name).read_text().startswith("#!/usr/bin/env python3\n")
 
 
-def test_any_python_will_do_to_start_one(tmp_path: Path) -> None:
-    """The bare interpreter has none of the packages; the script goes on in the checkout's environment."""
+def test_script_switches_to_the_checkouts_venv(tmp_path: Path) -> None:
+    """The base interpreter has none of the required packages."""
     bare = Path(sys.base_prefix) / "bin" / "python3"
     done = subprocess.run(
         [bare, CLIENTS / "submit.py", "--help"], capture_output=True, text=True, cwd=tmp_path, check=False
@@ -61,7 +61,7 @@ def test_any_python_will_do_to_start_one(tmp_path: Path) -> None:
         ["wordcount.py", __file__],
     ],
 )
-def test_without_a_cluster_it_says_so(line: list[str], tmp_path: Path) -> None:
+def test_reports_a_missing_cluster(line: list[str], tmp_path: Path) -> None:
     done = run(*line, folder=tmp_path)
     assert (done.returncode, done.stdout) == (13, "")
     assert "no-such-cluster" in done.stderr
@@ -70,22 +70,22 @@ def test_without_a_cluster_it_says_so(line: list[str], tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         (["submit.py", "tasks.probes.echo", "[1"], "ARGS is not JSON"),
         (["submit.py", "tasks.probes.echo", "7"], "did you mean '[7]'?"),
-        (["submit.py"], "name a task, or --list"),
+        (["submit.py"], "pass a task name or --list"),
         (["fibonacci.py", "many"], "invalid int value"),
-        (["mandelbrot.py", "--out", "picture.txt"], "not the name of a picture"),
-        (["mandelbrot.py", "--out", "no/such/folder/x.png"], "in a folder that exists"),
+        (["mandelbrot.py", "--out", "picture.txt"], "expected an image file name"),
+        (["mandelbrot.py", "--out", "no/such/folder/x.png"], "in an existing folder"),
         (["mandelbrot.py", "--out", "x.png", "--tile", "0"], "a tile is 1 to 512"),
         (["mandelbrot.py", "--out", "x.png", "--width", "100000", "--tile", "1"], "choose larger ones"),
-        (["wordcount.py"], "name a file or a folder"),
+        (["wordcount.py"], "pass a file or a folder"),
         (["wordcount.py", "no-such-file"], "no-such-file"),
     ],
 )
-def test_bad_input_is_refused_with_the_reason(line: list[str], said: str, tmp_path: Path) -> None:
+def test_bad_input_is_refused_with_the_reason(line: list[str], message: str, tmp_path: Path) -> None:
     done = run(*line, folder=tmp_path)
     assert done.returncode == 2
-    assert said in done.stderr
+    assert message in done.stderr
     assert "Traceback" not in done.stderr

@@ -1,4 +1,4 @@
-"""The numbers are right, whatever the way they are computed."""
+"""The CPU-bound example tasks compute correct results."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_large_primes_are_recognised(n: int) -> None:
 
 
 @pytest.mark.parametrize("n", [561, 3_215_031_751, 3_825_123_056_546_413_051, 4_294_967_291 * 4_294_967_279])
-def test_numbers_that_pass_for_primes_are_not_taken_for_such(n: int) -> None:
+def test_pseudoprimes_are_composite(n: int) -> None:
     assert compute.is_prime(n) is False
 
 
@@ -80,7 +80,7 @@ def test_too_many_numbers_for_one_sieve_are_refused() -> None:
         compute.count_primes(0, 10_000_001)
 
 
-def test_pi_by_chance_is_near_and_the_same_for_the_same_seed() -> None:
+def test_monte_carlo_pi_is_close_and_reproducible() -> None:
     first = compute.monte_carlo_pi(100_000, 7)
     assert first == compute.monte_carlo_pi(100_000, seed=7)
     assert first != compute.monte_carlo_pi(100_000, seed=8)
@@ -88,7 +88,7 @@ def test_pi_by_chance_is_near_and_the_same_for_the_same_seed() -> None:
     assert first["pi"] == 4 * first["inside"] / first["samples"]
 
 
-def test_a_tile_passes_json_and_has_as_many_pixels_as_asked_for() -> None:
+def test_a_tile_survives_json_and_has_the_requested_size() -> None:
     answer = json.loads(json.dumps(tile(width=30, height=20)))
     assert len(compute.tile_pixels(answer)) == 600
     assert (answer["width"], answer["height"]) == (30, 20)
@@ -111,7 +111,7 @@ def test_known_points_are_inside_or_outside(point: tuple[float, float], inside: 
     assert (pixels[0] == 0) is inside
 
 
-def test_points_further_out_are_left_sooner() -> None:
+def test_points_further_out_escape_sooner() -> None:
     shades = [compute.tile_pixels(tile(corner=[x, 0], width=1, height=1))[0] for x in (3.0, 1.0, 0.5, 0.3)]
     assert shades == sorted(shades)
     assert shades[0] >= 1
@@ -157,7 +157,7 @@ def test_tiles_meet_where_the_whole_picture_has_the_same_pixels() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "iterations", "said"),
+    ("size", "iterations", "message"),
     [
         ((0, 10, 10), 1, "at least 1 x 1"),
         ((10, 10, 513), 1, "1 to 512"),
@@ -165,6 +165,6 @@ def test_tiles_meet_where_the_whole_picture_has_the_same_pixels() -> None:
         ((600, 600, 500), 1000, "choose smaller tiles"),
     ],
 )
-def test_a_picture_that_cannot_be_is_refused(size: tuple[int, int, int], iterations: int, said: str) -> None:
-    with pytest.raises(BadInputError, match=said):
+def test_invalid_image_sizes_are_refused(size: tuple[int, int, int], iterations: int, message: str) -> None:
+    with pytest.raises(BadInputError, match=message):
         compute.plan_tiles(*size, (0, 0, 1), iterations)

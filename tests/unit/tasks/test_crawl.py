@@ -33,7 +33,7 @@ DRIP_SECONDS = 1
 
 
 class Clock:
-    """A clock for the crawler that goes on while somebody sleeps: how busy the machine is does not count."""
+    """A fake clock that advances only during sleeps, so that machine load has no effect."""
 
     def __init__(self) -> None:
         self.now = 1_000.0
@@ -73,18 +73,18 @@ class Site:
 
     @property
     def asked(self) -> list[str]:
-        """The paths asked for, in order."""
+        """The requested paths, in order."""
         return [path for path, _, _ in self.requests]
 
     def encrypt(self, certificate: Path) -> None:
-        """Speak TLS from now on."""
+        """Enable TLS."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate)
         assert self.server
         self.server.socket = context.wrap_socket(self.server.socket, server_side=True)
 
     def html(self, path: str, *links: str, title: str = "") -> None:
-        """Put a page there that has these links."""
+        """Add a page with these links."""
         anchors = "".join(f'<a href="{link}">x</a>' for link in links)
         self.pages[path] = Page(f"<html><title>{title}</title>{anchors}</html>")
 
@@ -95,7 +95,7 @@ class Handler(BaseHTTPRequestHandler):
     site: Site
 
     def do_GET(self) -> None:
-        """Note the request and answer it."""
+        """Record the request and respond."""
         self.site.requests.append((self.path, self.headers["Host"], self.site.clock.now))
         page = self.site.pages.get(self.path, Page("no such page", 404))
         body = page.body if isinstance(page.body, bytes) else page.body.encode()
@@ -111,7 +111,7 @@ class Handler(BaseHTTPRequestHandler):
             "",
         ]
         head = "\r\n".join(lines).encode()
-        with contextlib.suppress(OSError):  # the crawler had enough
+        with contextlib.suppress(OSError):  # the crawler closed the connection
             self.send(head, slowly=page.drip == "headers")
             self.send(body, slowly=bool(page.drip))
 
@@ -132,7 +132,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> Path:
-    """Make a certificate of its own for site.test, with its key in the same file."""
+    """Create a self-signed certificate for site.test, with its key in the same file."""
     if not (openssl := shutil.which("openssl")):
         pytest.skip("makes a certificate with the command openssl, which is not installed")
     parts = [tmp_path / "key.pem", tmp_path / "certificate.pem"]
@@ -146,7 +146,7 @@ def certificate(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def names(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let every name under .test mean this machine."""
+    """Resolve every name under .test to this machine."""
     real = socket.getaddrinfo
 
     def resolve(host: str, *args: Any, **kwargs: Any) -> Any:
@@ -157,7 +157,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def clock(site: Site, monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """Have the crawler go by the site's clock."""
+    """Make the crawler use the site's clock."""
     monkeypatch.setattr(fetch, "time", site.clock)
     return site.clock
 
@@ -216,7 +216,7 @@ def test_pages_are_listed_with_title_size_and_links(site: Site) -> None:
     assert site.requests[0][1] == f"127.0.0.1:{site.port}"
 
 
-def test_it_goes_as_deep_as_asked(site: Site) -> None:
+def test_follows_links_to_the_requested_depth(site: Site) -> None:
     site.html("/", "/1")
     site.html("/1", "/2", "/")
     site.html("/2", "/3")
@@ -263,7 +263,7 @@ def test_robots_txt_is_obeyed(site: Site) -> None:
         Page("", 302, {"Location": "ftp://127.0.0.1/"}),
     ],
 )
-def test_nothing_is_read_when_robots_txt_cannot_be(site: Site, rules: Page) -> None:
+def test_fetches_nothing_when_robots_txt_is_unavailable(site: Site, rules: Page) -> None:
     site.pages["/robots.txt"] = rules
     site.html("/")
     answer = run(site)
@@ -287,7 +287,7 @@ def test_redirects_of_robots_txt_are_followed(site: Site) -> None:
 
 
 @pytest.mark.usefixtures("clock")
-def test_requests_keep_their_distance(site: Site) -> None:
+def test_waits_between_requests(site: Site) -> None:
     site.html("/", "/1", "/2")
     site.html("/1")
     site.html("/2")
@@ -306,12 +306,12 @@ def test_the_sites_own_crawl_delay_is_kept_if_longer(site: Site) -> None:
     assert second - first == pytest.approx(1)
 
 
-def test_a_crawl_delay_beyond_the_time_limit_ends_the_crawl_at_once(site: Site, clock: Clock) -> None:
+def test_a_crawl_delay_beyond_the_time_limit_stops_the_crawl(site: Site, clock: Clock) -> None:
     site.pages["/robots.txt"] = Page("User-agent: *\nCrawl-delay: 86400")
     site.html("/")
-    began = clock.now
+    started = clock.now
     assert run(site, max_seconds=30)["stopped"] == "max_seconds reached, 1 left"
-    assert clock.now == began
+    assert clock.now == started
 
 
 def test_no_more_pages_are_read_than_allowed(site: Site) -> None:
@@ -360,26 +360,26 @@ def test_a_page_over_the_size_limit_is_skipped(site: Site, length: str) -> None:
     assert reasons(site, run(site, max_page_bytes=10_000)) == {"/big": "too large: more than 10000 bytes"}
 
 
-def test_what_is_not_html_is_not_read(site: Site) -> None:
+def test_skips_content_that_is_not_html(site: Site) -> None:
     site.html("/", "/picture")
     site.pages["/picture"] = Page(b"\x89PNG", headers={"Content-Type": "image/png"})
     assert reasons(site, run(site)) == {"/picture": "not HTML: image/png"}
 
 
-def test_a_page_that_could_unpack_to_any_size_is_not_unpacked(site: Site) -> None:
+def test_skips_a_compressed_page(site: Site) -> None:
     site.html("/", "/bomb")
     site.pages["/bomb"] = Page(gzip.compress(b"0" * 10_000_000), headers={"Content-Encoding": "gzip"})
     assert reasons(site, run(site)) == {"/bomb": "compressed although asked not to be"}
 
 
 @pytest.mark.parametrize("drip", ["body", "headers"])
-def test_a_page_that_drips_in_is_given_up_in_time(site: Site, clock: Clock, drip: str) -> None:
+def test_a_slow_response_times_out(site: Site, clock: Clock, drip: str) -> None:
     site.html("/", "/slow", "/next")
     site.pages["/slow"] = Page("x" * 1000, drip=drip)
     site.html("/next")
-    began = clock.now
+    started = clock.now
     answer = run(site, timeout=30)
-    assert clock.now - began < 60
+    assert clock.now - started < 60
     assert paths(site, answer["pages"]) == ["/", "/next"]
     assert paths(site, answer["errors"]) == ["/slow"]
     assert "Timeout" in answer["errors"][0]["error"]
@@ -417,7 +417,7 @@ def test_a_redirect_is_followed_and_listed(site: Site) -> None:
     assert answer["redirects"] == [{"url": site.url + "/", "status": 302, "to": "/home"}]
 
 
-def test_redirects_in_a_circle_end(site: Site) -> None:
+def test_a_redirect_loop_terminates(site: Site) -> None:
     site.pages["/"] = Page("", 302, {"Location": "/b"})
     site.pages["/b"] = Page("", 302, {"Location": "/"})
     answer = run(site)
@@ -456,13 +456,13 @@ def test_robots_txt_is_not_fetched_from_a_private_address(
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1/", "http://localhost/", "http://[::1]/", "http://0/"])
-def test_a_private_address_cannot_be_started_from(url: str) -> None:
+def test_refuses_a_private_start_address(url: str) -> None:
     with pytest.raises(ValueError, match=r"cannot be crawled: private address: .*allow_private permits it"):
         crawling.crawl(url)
 
 
 @pytest.mark.parametrize(
-    ("url", "said"),
+    ("url", "message"),
     [
         ("ftp://example.org/", "not http or https"),
         ("example.org", "not http or https"),
@@ -473,8 +473,8 @@ def test_a_private_address_cannot_be_started_from(url: str) -> None:
         ("http://no-such-host.invalid/", "cannot be crawled"),
     ],
 )
-def test_an_address_that_is_none_is_refused(url: str, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_refuses_an_invalid_url(url: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         crawling.crawl(url)
 
 
@@ -482,14 +482,12 @@ def test_an_address_that_is_none_is_refused(url: str, said: str) -> None:
     "options",
     [{"depth": 11}, {"max_pages": 0}, {"delay": 0}, {"timeout": 61}, {"max_seconds": 1e9}, {"depht": 1}],
 )
-def test_limits_have_limits(options: dict[str, Any]) -> None:
+def test_refuses_limits_out_of_range(options: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"crawl: "):
         crawling.crawl("http://example.org/", **options)
 
 
-def test_it_connects_to_the_address_it_checked_even_if_the_name_changes_its_meaning(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dns_rebinding_cannot_change_the_checked_address(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter(["127.0.0.1", *["127.0.0.2"] * 100])
     asked = []
 
@@ -521,7 +519,7 @@ def test_no_proxy_is_taken_from_the_environment(site: Site, monkeypatch: pytest.
 
 @pytest.mark.usefixtures("names")
 @pytest.mark.integration
-def test_a_certificate_must_be_the_names_and_known(
+def test_verifies_the_certificates_name_and_issuer(
     site: Site, certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site.html("/")

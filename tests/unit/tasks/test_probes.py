@@ -1,4 +1,4 @@
-"""The probes do what they say, and crash only where it is safe."""
+"""The probe tasks, and the safeguard of `crash`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_echo_returns_any_json(value: Any) -> None:
     assert probes.echo(value) == value
 
 
-def test_echo_refuses_much(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_echo_refuses_a_large_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probes, "MAX_ECHO_BYTES", 100)
     with pytest.raises(ValueError, match=r"at most 100 bytes of JSON \(it is 202\)"):
         probes.echo("x" * 200)
@@ -39,7 +39,7 @@ def test_sleep_out_of_bounds_is_refused(seconds: Any) -> None:
         probes.sleep(seconds)
 
 
-def test_fail_says_what_it_was_told() -> None:
+def test_fail_raises_the_given_message() -> None:
     with pytest.raises(RuntimeError, match="on purpose"):
         probes.fail("on purpose")
 
@@ -50,7 +50,7 @@ def test_allocate_holds_and_returns_its_mebibytes() -> None:
         probes.allocate(4097)
 
 
-def test_crash_refuses_to_end_a_whole_worker_node(killed: list[tuple[int, int]]) -> None:
+def test_crash_refuses_to_kill_a_whole_worker_node(killed: list[tuple[int, int]]) -> None:
     with pytest.raises(RuntimeError, match="whole worker node, not a prefork pool's child"):
         probes.crash()
     assert killed == []
@@ -65,7 +65,7 @@ def test_crash_kills_its_own_process_when_forced(killed: list[tuple[int, int]]) 
     ("redelivered", "again", "kills"),
     [(False, False, True), (False, True, True), (True, False, False), (True, True, True)],
 )
-def test_crash_completes_when_delivered_again_unless_told_to_kill_again(
+def test_crash_succeeds_on_redelivery_unless_again_is_set(
     killed: list[tuple[int, int]],
     redelivered: bool,
     again: bool,

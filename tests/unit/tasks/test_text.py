@@ -100,7 +100,7 @@ def test_a_text_beyond_the_limit_is_refused() -> None:
 
 
 @pytest.mark.parametrize("count", [0, -1, "3", None])
-def test_a_count_that_is_none_is_refused(count: object) -> None:
+def test_an_invalid_count_is_refused(count: object) -> None:
     with pytest.raises(ValueError, match=r"merge_counts: counts\.0\.word: "):
         merge_counts([{"word": count}])
 
@@ -134,7 +134,7 @@ def test_folders_are_searched_and_links_to_files_counted(tmp_path: Path) -> None
     assert find_files([tmp_path / "a.txt"]) == [tmp_path / "a.txt"]
 
 
-def test_a_path_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_reports_a_missing_path(tmp_path: Path) -> None:
     with pytest.raises(BadInputError, match="missing"):
         find_files([tmp_path / "missing"])
 

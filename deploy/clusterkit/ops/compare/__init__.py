@@ -1,1 +1,1 @@
-"""The same work under every system that runs Python side by side: measured, compared, shown."""
+"""`make compare`: benchmark one workload in a loop, threads, processes and each Celery pool."""

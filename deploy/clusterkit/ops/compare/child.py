@@ -1,31 +1,26 @@
-"""A process that a variant works in, from the outside: started, told what to do, waited for within limits."""
+"""A subprocess that exchanges lines over its standard input and output."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import queue
 import subprocess
 import sys
 import threading
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import psutil
 
 from clusterkit.ops.compare import usage
 
-if TYPE_CHECKING:
-    from types import TracebackType
-
 
 class ChildError(Exception):
-    """The process could not do what it was told; says why."""
+    """The subprocess failed, exited or timed out."""
 
 
 class Child:
-    """A process of one of this package's modules, that answers lines with lines.
-
-    A context manager: at its end the process is gone, with all that it has started.
-    """
+    """Runs a module of this package. Leaving the `with` block kills the process and its descendants."""
 
     def __init__(self, module: str, *arguments: str) -> None:
         self._process = subprocess.Popen(
@@ -37,64 +32,52 @@ class Child:
         )
         self.pid = self._process.pid
         self._lines: queue.SimpleQueue[str] = queue.SimpleQueue()
-        self._said: list[str] = []
-        threading.Thread(target=self._read, daemon=True).start()
-        threading.Thread(target=self._listen, daemon=True).start()
+        self._last_error = ""
+        threading.Thread(target=self._read_stdout, daemon=True).start()
+        threading.Thread(target=self._read_stderr, daemon=True).start()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for process in usage.tree(self.pid):
-            try:
+            with contextlib.suppress(psutil.Error):
                 process.kill()
-            except psutil.Error:
-                continue
         self._process.wait()
 
-    def tell(self, line: str) -> None:
-        """Send ``line``."""
+    def send(self, line: str) -> None:
+        """Write `line` to the process."""
         stream = self._process.stdin
         try:
             if stream:
                 stream.write(f"{line}\n")
                 stream.flush()
         except BrokenPipeError:
-            pass  # what it said last is the answer
+            pass  # the next read reports why the process exited
 
-    def line(self, patience: float) -> str:
-        """Return the next line it says.
-
-        Raises:
-            ChildError: it did not say one within ``patience`` seconds, or has ended.
-        """
+    def read_line(self, timeout: float) -> str:
+        """Return the next line of output. Raise `ChildError` on exit or after `timeout` seconds."""
         try:
-            line = self._lines.get(timeout=patience)
+            line = self._lines.get(timeout=timeout)
         except queue.Empty:
-            raise ChildError(f"no answer within {patience:.0f} s") from None
+            raise ChildError(f"no response within {timeout:.0f} s") from None
         if not line:
-            raise ChildError(f"ended without an answer: {' '.join(self._said[-1:]) or 'it said nothing'}")
+            raise ChildError(f"exited without a response: {self._last_error or 'no error output'}")
         return line.strip()
 
-    def ask(self, line: str, patience: float) -> dict[str, Any]:
-        """Send ``line`` and return the answer, a JSON object.
+    def request(self, line: str, timeout: float) -> dict[str, Any]:
+        """Send `line` and return the JSON response. Raise `ChildError` on an error, exit or timeout."""
+        self.send(line)
+        response: dict[str, Any] = json.loads(self.read_line(timeout))
+        if "error" in response:
+            raise ChildError(response["error"])
+        return response
 
-        Raises:
-            ChildError: it says that it failed, or there is no answer within ``patience`` seconds.
-        """
-        self.tell(line)
-        answer: dict[str, Any] = json.loads(self.line(patience))
-        if "error" in answer:
-            raise ChildError(answer["error"])
-        return answer
-
-    def _read(self) -> None:
+    def _read_stdout(self) -> None:
         for line in self._process.stdout or ():
             self._lines.put(line)
         self._lines.put("")
 
-    def _listen(self) -> None:
+    def _read_stderr(self) -> None:
         for line in self._process.stderr or ():
-            self._said = [*self._said[-4:], line.strip()]
+            self._last_error = line.strip()

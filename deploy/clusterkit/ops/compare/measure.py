@@ -1,4 +1,4 @@
-"""Has every variant do the same work, in rounds, one variant at a time while the others idle."""
+"""Measure a workload in rounds, running one variant at a time while the others are idle."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.comparison.app import CALL
 from clusterkit.ops.compare import usage, workloads
 from clusterkit.ops.compare.child import Child, ChildError
-from clusterkit.ops.compare.measurements import Compared, Figure
+from clusterkit.ops.compare.measurements import Compared, Measurement
 from clusterkit.ops.compare.variants import PLAIN, VARIANTS, Variant
 from clusterkit.runtime.errors import TaskFailedError
 
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from clusterkit.ops.compare.workloads import Work
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds a variant has for a round: at least, and as many times the plain loop's; and for a first call.
-_PATIENCE: Final = 60.0
-_PATIENCE_TIMES: Final = 10.0
-_FIRST_PATIENCE: Final = 600.0
+#: A round times out after this many seconds, or this multiple of the plain loop's time if that is longer.
+_TIMEOUT, _TIMEOUT_FACTOR = 60.0, 10.0
+#: Seconds allowed while the plain loop's time is still unknown.
+_FIRST_TIMEOUT: Final = 600.0
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What all variants have in common: ``paths`` are where the reader's function is imported from."""
+    """Options that all variants share. `paths` are the import paths of the user's function."""
 
     rounds: int
     cores: int
@@ -42,8 +42,8 @@ class Setting:
 
 
 @dataclass
-class _Place:
-    """Where a variant works, and what it took there in each round; or why it cannot."""
+class _Trial:
+    """The processes of one variant, and its measurements per round or its error."""
 
     variant: Variant
     child: Child
@@ -58,56 +58,52 @@ class _Place:
     problem: str = ""
 
     def own(self) -> list[psutil.Process]:
-        """Return the processes that are the variant's alone: the one that calls, and those that work."""
+        """Return the variant's own processes: the caller and its workers."""
         return [process for pid in (self.child.pid, *self.nodes) for process in usage.tree(pid)]
 
     def shared(self) -> list[psutil.Process]:
-        """Return the broker and the result store, if the variant needs them."""
+        """Return the processes of the broker and the result store, if the variant uses them."""
         return [process for pid in self.servers for process in usage.tree(pid)]
 
 
 def compare(work: Work, variants: Sequence[Variant], setting: Setting, progress: Progress) -> Compared:
-    """Have ``variants``, of which the plain loop is the first, do ``work``.
-
-    Raises:
-        TaskFailedError: the plain loop could not: then there is nothing to compare with.
-    """
+    """Measure `work` in all `variants`. Raise `TaskFailedError` if the first, the plain loop, fails."""
     with contextlib.ExitStack() as stack:
-        places = []
+        trials = []
         for variant in variants:
-            progress.doing(f"{variant.title}: making ready")
-            places.append(_make_ready(variant, work, setting, stack))
-        plain = places[0]
+            progress.doing(f"{variant.title}: warming up")
+            trials.append(_prepare(variant, work, setting, stack))
+        plain = trials[0]
         for number in range(1, setting.rounds + 1):
-            for place in places:
-                progress.doing(f"round {number} of {setting.rounds}: {place.variant.title}")
-                _measure(place, _patience(plain))
-            _refuse_failed(plain, work)
+            for trial in trials:
+                progress.doing(f"round {number} of {setting.rounds}: {trial.variant.title}")
+                _measure(trial, _round_timeout(plain))
+            _check_baseline(plain, work)
             progress.done(f"{work.name}, round {number} of {setting.rounds}")
-        for place in places:
-            _look_at_results(place, plain)
-        _refuse_failed(plain, work)
-        figures = tuple(_figure(place, work, setting) for place in places)
-    return Compared(work.name, work.limit, work.what, figures)
+        for trial in trials:
+            _verify_results(trial, plain)
+        _check_baseline(plain, work)
+        measurements = tuple(_summarize(trial, work, setting) for trial in trials)
+    return Compared(work.name, work.limit, work.what, measurements)
 
 
 def sized(work: Work, setting: Setting) -> Work:
-    """Return ``work`` with as many calls as make a comparison, after a first call of it.
+    """Time one call of `work`, and return `work` with enough calls for a measurement.
 
     Raises:
-        TaskFailedError: the call failed.
+        TaskFailedError: The call failed.
     """
     with contextlib.ExitStack() as stack:
-        place = _make_ready(VARIANTS[0], work, setting, stack)
-        _measure(place, _FIRST_PATIENCE)
-        _refuse_failed(place, work)
-        return work.filled(workloads.own_count(place.seconds[0] / len(work.calls)))
+        trial = _prepare(VARIANTS[0], work, setting, stack)
+        _measure(trial, _FIRST_TIMEOUT)
+        _check_baseline(trial, work)
+        return work.filled(workloads.own_count(trial.seconds[0] / len(work.calls)))
 
 
-def _make_ready(variant: Variant, work: Work, setting: Setting, stack: contextlib.ExitStack) -> _Place:
+def _prepare(variant: Variant, work: Work, setting: Setting, stack: contextlib.ExitStack) -> _Trial:
     child = stack.enter_context(Child("runner"))
     cluster = setting.cluster
-    place = _Place(
+    trial = _Trial(
         variant,
         child,
         usage.of_node(cluster, variant.name) if variant.celery else [],
@@ -123,78 +119,78 @@ def _make_ready(variant: Variant, work: Work, setting: Setting, stack: contextli
         "task": CALL,
         "queue": variant.name,
     }
-    child.tell(json.dumps(job))
+    child.send(json.dumps(job))
     try:
-        child.ask("warm", _FIRST_PATIENCE)
+        child.request("warm", _FIRST_TIMEOUT)
     except ChildError as error:
-        place.problem = str(error)
-    return place
+        trial.problem = str(error)
+    return trial
 
 
-def _measure(place: _Place, patience: float) -> None:
-    if place.problem:
-        return
-    try:
-        shared = usage.processor_seconds(place.shared())
-        with usage.Usage(place.own) as own:
-            answer = place.child.ask("run", patience)
-        shared = usage.processor_seconds(place.shared()) - shared
-    except ChildError as error:
-        place.problem = str(error)
-        return
-    place.seconds.append(answer["seconds"])
-    place.queued.append(answer["queued"])
-    place.processor.append(own.seconds)
-    place.server_processor.append(max(shared, 0.0))
-    place.memory = max(place.memory, own.peak)
-
-
-def _patience(plain: _Place) -> float:
-    return max(_PATIENCE, _PATIENCE_TIMES * max(plain.seconds)) if plain.seconds else _FIRST_PATIENCE
-
-
-def _look_at_results(place: _Place, plain: _Place) -> None:
-    """Note what the results of the last round are, and if they are not the plain loop's."""
-    if place.problem:
+def _measure(trial: _Trial, timeout: float) -> None:
+    if trial.problem:
         return
     try:
-        place.digests = place.child.ask("digests", _PATIENCE)["digests"]
+        shared = usage.processor_seconds(trial.shared())
+        with usage.Usage(trial.own) as own:
+            response = trial.child.request("run", timeout)
+        shared = usage.processor_seconds(trial.shared()) - shared
     except ChildError as error:
-        place.problem = f"a result is not JSON: {error}"
+        trial.problem = str(error)
         return
-    if len(place.digests) != len(plain.digests):
-        place.problem = f"{len(place.digests)} results, not the plain loop's {len(plain.digests)}"
+    trial.seconds.append(response["seconds"])
+    trial.queued.append(response["queued"])
+    trial.processor.append(own.seconds)
+    trial.server_processor.append(max(shared, 0.0))
+    trial.memory = max(trial.memory, own.peak)
+
+
+def _round_timeout(plain: _Trial) -> float:
+    return max(_TIMEOUT, _TIMEOUT_FACTOR * max(plain.seconds)) if plain.seconds else _FIRST_TIMEOUT
+
+
+def _verify_results(trial: _Trial, plain: _Trial) -> None:
+    """Record a problem if the results of the last round differ from the plain loop's."""
+    if trial.problem:
         return
-    pairs = zip(place.digests, plain.digests, strict=True)
+    try:
+        trial.digests = trial.child.request("digests", _TIMEOUT)["digests"]
+    except ChildError as error:
+        trial.problem = f"a result is not JSON: {error}"
+        return
+    if len(trial.digests) != len(plain.digests):
+        trial.problem = f"{len(trial.digests)} results, not the plain loop's {len(plain.digests)}"
+        return
+    pairs = zip(trial.digests, plain.digests, strict=True)
     differ = [number for number, (own, expected) in enumerate(pairs) if own != expected]
     if differ:
         count = f"{len(differ)} of {len(plain.digests)} results"
-        place.problem = f"{count} differ from the plain loop's, that of call {differ[0] + 1} first"
+        trial.problem = f"{count} differ from the plain loop's, starting with call {differ[0] + 1}"
 
 
-def _refuse_failed(plain: _Place, work: Work) -> None:
+def _check_baseline(plain: _Trial, work: Work) -> None:
     if plain.problem and plain.variant.name == PLAIN:
         raise TaskFailedError(
             f"{work.function} failed in a plain loop: {plain.problem}",
-            next_step="there is nothing to compare with then: correct the function, or ARGS",
+            next_step="fix the function or ARGS; the plain loop is the baseline",
         )
 
 
-def _figure(place: _Place, work: Work, setting: Setting) -> Figure:
-    variant, calls = place.variant, len(work.calls)
+def _summarize(trial: _Trial, work: Work, setting: Setting) -> Measurement:
+    variant, calls = trial.variant, len(work.calls)
     at_once = variant.at_once(setting.cores, setting.concurrency)
-    if not place.seconds:
-        return Figure(variant.name, variant.title, variant.kind, at_once, calls, problem=place.problem)
-    return Figure(
+    if not trial.seconds:
+        return Measurement(variant.name, variant.title, variant.kind, at_once, calls, problem=trial.problem)
+    return Measurement(
         variant.name,
         variant.title,
         variant.kind,
         at_once,
         calls,
-        seconds=statistics.median(place.seconds),
-        processor=statistics.median(place.processor) / calls,
-        servers=statistics.median(place.server_processor) / calls,
-        queued=statistics.median(place.queued),
-        memory=place.memory,
-        problem=place.problem,
+        seconds=statistics.median(trial.seconds),
+        processor=statistics.median(trial.processor) / calls,
+        servers=statistics.median(trial.server_processor) / calls,
+        queued=statistics.median(trial.queued),
+        memory=trial.memory,
+        problem=trial.problem,
     )

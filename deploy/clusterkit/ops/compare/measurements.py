@@ -1,4 +1,4 @@
-"""What a comparison found, as typed objects, and as JSON and CSV."""
+"""The results of a comparison, and their JSON and CSV forms."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import csv
 import io
 import platform
 import re
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final
@@ -15,20 +15,19 @@ from clusterkit.ops.compare.variants import PLAIN
 from clusterkit.ops.inventory.model import POOLS
 
 MEGABYTE: Final = 1_000_000
-#: Part of its time that the plain loop waited for a core from which on the rates are doubtful.
+#: Rates are unreliable if the plain loop spent this fraction of its time waiting for a core.
 DISTURBED: Final = 0.15
-#: Packages of the release whose versions decide what is measured.
+#: The packages whose versions the report lists.
 _PACKAGES: Final = ("celery", "kombu", "gevent", "eventlet")
 
 
 @dataclass(frozen=True)
-class Figure:
-    """One variant at one work; medians of the rounds.
+class Measurement:
+    """The medians of one variant on one workload.
 
-    ``seconds`` for all calls, ``processor`` the seconds of CPU a call of the variant's own processes (the one
-    that calls, and those that work), ``servers`` those of broker and result store, ``queued`` the seconds
-    that the calling thread waited for a core, ``memory`` the peak of bytes of the own processes. ``problem``
-    is empty when it ran and gave the plain loop's results.
+    `seconds` is the time for all calls. `processor` and `servers` are CPU seconds per call, in the variant's
+    own processes and in the broker and result store. `queued` is the seconds the caller waited for a core,
+    and `memory` the peak in bytes. `problem` is empty if the results equal the plain loop's.
     """
 
     variant: str
@@ -45,87 +44,87 @@ class Figure:
 
     @property
     def celery(self) -> bool:
-        """Whether it is one of Celery's pools."""
+        """Whether the variant is a Celery pool."""
         return self.variant in POOLS
 
     @property
     def ran(self) -> bool:
-        """Whether there are figures: it was called and all calls came back."""
+        """Whether the variant completed at least one round."""
         return self.seconds > 0
 
     @property
     def rate(self) -> float:
-        """Calls a second."""
+        """Calls per second."""
         return self.calls / self.seconds if self.seconds else 0.0
 
     @property
     def cores(self) -> float:
-        """Processor cores that it kept busy, in the mean."""
+        """The average number of busy cores."""
         return self.processor * self.calls / self.seconds if self.seconds else 0.0
 
 
 @dataclass(frozen=True)
 class Compared:
-    """One work under all variants."""
+    """The measurements of all variants on one workload."""
 
     work: str
     limit: str
     what: str
-    figures: tuple[Figure, ...]
+    measurements: tuple[Measurement, ...]
 
     @property
-    def plain(self) -> Figure:
-        """The plain loop's."""
-        return next(figure for figure in self.figures if figure.variant == PLAIN)
+    def plain(self) -> Measurement:
+        """The measurement of the plain loop."""
+        return next(result for result in self.measurements if result.variant == PLAIN)
 
-    def times(self, figure: Figure) -> float:
-        """Return how many times the plain loop's rate ``figure`` has."""
-        return figure.rate / self.plain.rate if self.plain.rate else 0.0
+    def times(self, result: Measurement) -> float:
+        """Return the speedup of `result` over the plain loop."""
+        return result.rate / self.plain.rate if self.plain.rate else 0.0
 
     @property
     def disturbed(self) -> float:
-        """The part of its time that the plain loop waited for a core: other programs had it."""
+        """The fraction of its time that the plain loop waited for a core."""
         return self.plain.queued / self.plain.seconds if self.plain.seconds else 0.0
 
     @property
     def quiet(self) -> bool:
-        """Whether the machine was quiet enough to say who is fast."""
+        """Whether the machine was idle enough to compare rates."""
         return self.disturbed < DISTURBED
 
     @property
-    def ran(self) -> list[Figure]:
-        """The variants that have figures, the fastest first."""
-        return sorted((figure for figure in self.figures if figure.ran), key=lambda figure: -figure.rate)
+    def ran(self) -> list[Measurement]:
+        """The measurements of the variants that ran, fastest first."""
+        return sorted((result for result in self.measurements if result.ran), key=lambda result: -result.rate)
 
     @property
-    def sound(self) -> list[Figure]:
-        """Those of them whose results are the plain loop's."""
-        return [figure for figure in self.ran if not figure.problem]
+    def sound(self) -> list[Measurement]:
+        """The measurements of the variants whose results equal the plain loop's, fastest first."""
+        return [result for result in self.ran if not result.problem]
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """All of a run: where and when (seconds since 1970), what, and what came of it."""
+    """A whole run. `started` is a Unix time, and `reading` holds the paragraphs of the summary."""
 
     started: float
     cores: int
     rounds: int
     machine: dict[str, str]
     works: tuple[Compared, ...] = ()
-    reading: tuple[str, ...] = field(default=())
+    reading: tuple[str, ...] = ()
 
     @property
     def problems(self) -> list[str]:
-        """What went wrong, one line each."""
+        """One line for each variant that failed or returned different results."""
         return [
-            f"{compared.work}, {figure.title}: {figure.problem}"
+            f"{compared.work}, {result.title}: {result.problem}"
             for compared in self.works
-            for figure in compared.figures
-            if figure.problem
+            for result in compared.measurements
+            if result.problem
         ]
 
     def to_json(self) -> dict[str, Any]:
-        """Return all of it for programs; memory is in bytes, the rest in seconds."""
+        """Return the run as JSON-safe values, with memory in bytes and times in seconds."""
         return {
             "started": self.started,
             "cores": self.cores,
@@ -138,12 +137,12 @@ class Comparison:
                     "what": compared.what,
                     "figures": [
                         {
-                            **asdict(figure),
-                            "rate": round(figure.rate, 2),
-                            "times_plain": round(compared.times(figure), 3),
-                            "cores_used": round(figure.cores, 2),
+                            **asdict(result),
+                            "rate": round(result.rate, 2),
+                            "times_plain": round(compared.times(result), 3),
+                            "cores_used": round(result.cores, 2),
                         }
-                        for figure in compared.figures
+                        for result in compared.measurements
                     ],
                 }
                 for compared in self.works
@@ -153,12 +152,12 @@ class Comparison:
         }
 
     def to_csv(self) -> str:
-        """Return a line for each variant and work, with a head."""
+        """Return CSV with a header and one row per workload and variant."""
         text = io.StringIO()
         rows = [
-            {"work": work["work"], "limit": work["limit"], **figure}
+            {"work": work["work"], "limit": work["limit"], **result}
             for work in self.to_json()["works"]
-            for figure in work["figures"]
+            for result in work["figures"]
         ]
         writer = csv.DictWriter(text, list(rows[0]), lineterminator="\n")
         writer.writeheader()
@@ -167,10 +166,7 @@ class Comparison:
 
 
 def machine(root: Path, brokers: dict[str, str]) -> dict[str, str]:
-    """Return what the figures depend on: processor, system and versions.
-
-    ``root`` is the kit's checkout, and ``brokers`` has the servers' versions by name.
-    """
+    """Return the CPU, the OS, the versions pinned in the checkout `root`, and those in `brokers`."""
     lock = (root / "requirements" / "worker.txt").read_text(encoding="utf-8")
     pinned = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
     return {

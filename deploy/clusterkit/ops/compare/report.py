@@ -1,4 +1,4 @@
-"""A comparison as files: an HTML page that needs nothing else, its picture, the figures as CSV and JSON."""
+"""Write a comparison as a self-contained HTML page, an SVG chart, CSV and JSON."""
 
 from __future__ import annotations
 
@@ -73,10 +73,10 @@ def page(comparison: Comparison) -> str:
 def _section(compared: Compared) -> str:
     head = "".join(f"<th>{escape(name)}</th>" for name in tables.HEAD)
     rows = "".join(
-        ("<tr class=bad>" if figure.problem else "<tr>")
-        + "".join(f"<td>{escape(cell)}</td>" for cell in tables.cells(compared, figure))
+        ("<tr class=bad>" if result.problem else "<tr>")
+        + "".join(f"<td>{escape(cell)}</td>" for cell in tables.cells(compared, result))
         + "</tr>"
-        for figure in compared.figures
+        for result in compared.measurements
     )
     title = f"<h2>{escape(tables.caption(compared))}</h2>"
     return f'{title}<div class="wide"><table><tr>{head}</tr>{rows}</table></div>'

@@ -1,10 +1,7 @@
-"""The process in which one variant does one work: ``python -m clusterkit.ops.compare.runner``.
+"""Run one variant in its own process, so that its CPU time and memory can be measured.
 
-It is a process of its own so that what it takes can be counted, and imports what its variant needs and no
-more. A line of JSON on its input says what to do; each further line is a command, answered with such a line.
-
-    {"variant": "threading", "function": "module:function", "calls": [[1], [2]], "at_once": 2, ...}
-    warm | run | digests
+The first input line is the job as JSON: `{"variant": "threading", "function": "module:function", ...}`. Each
+further line is a command (`warm`, `run` or `digests`), and gets one line of JSON in response.
 """
 
 from __future__ import annotations
@@ -23,20 +20,20 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     Calls = Sequence[Sequence[Any]]
-    #: Does the calls, and returns their results in the order of the calls.
+    #: Runs the calls and returns their results in order.
     Map = Callable[[Calls], list[Any]]
 
 
 @contextlib.contextmanager
 def plain(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001 - one at a time
-    """Call one after the other."""
+    """Run the calls in a loop."""
     found = comparison.resolve(function)
     yield lambda calls: [found(*arguments) for arguments in calls]
 
 
 @contextlib.contextmanager
 def threading(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Call in the threads of concurrent.futures."""
+    """Run the calls in a `ThreadPoolExecutor`."""
     from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - only what the variant needs
 
     with ThreadPoolExecutor(at_once) as pool:
@@ -45,7 +42,7 @@ def threading(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
 
 @contextlib.contextmanager
 def multiprocessing(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Call in the processes of concurrent.futures."""
+    """Run the calls in a `ProcessPoolExecutor`."""
     from concurrent.futures import ProcessPoolExecutor  # noqa: PLC0415
 
     with ProcessPoolExecutor(at_once) as pool:
@@ -54,7 +51,7 @@ def multiprocessing(function: str, at_once: int, _: dict[str, Any]) -> Iterator[
 
 @contextlib.contextmanager
 def ppft(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Call in the processes of Parallel Python."""
+    """Run the calls in Parallel Python."""
     import ppft as pp  # noqa: PLC0415
 
     server = pp.Server(ncpus=at_once, ppservers=())
@@ -70,15 +67,15 @@ def ppft(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
 
 
 def _invoke(function: str, arguments: list[object]) -> object:
-    # Parallel Python sends this source alone: it must need nothing of this module, not for its types either.
+    # Parallel Python sends only this source, so neither it nor its annotations may use module globals.
     from clusterkit.comparison import calls as comparison  # noqa: PLC0415
 
     return comparison.invoke(function, arguments)
 
 
 @contextlib.contextmanager
-def celery(function: str, at_once: int, options: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001 - the pool's
-    """Call on a worker node of the cluster."""
+def celery(function: str, at_once: int, options: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001
+    """Run the calls on a worker node of the cluster."""
     from celery import group  # noqa: PLC0415
 
     from clusterkit.runtime import client  # noqa: PLC0415
@@ -90,7 +87,7 @@ def celery(function: str, at_once: int, options: dict[str, Any]) -> Iterator[Map
             app.signature(options["task"], (function, list(arguments)), queue=options["queue"])
             for arguments in calls
         )
-        # However long it takes: who asks for it has the patience, and ends this process.
+        # No timeout: the parent process enforces one by killing this process.
         results: list[Any] = client.wait(group(tasks, app=app).apply_async())
         return results
 
@@ -106,7 +103,7 @@ _SYSTEMS: dict[str, Any] = {
 
 
 def _queued() -> float:
-    """Return the seconds for which this thread could have run, and others did (Linux, sched-stats.rst)."""
+    """Return the seconds that this thread has waited for a core (Linux, sched-stats.rst)."""
     try:
         return int(Path("/proc/thread-self/schedstat").read_text(encoding="ascii").split()[1]) / 1e9
     except (OSError, IndexError):
@@ -114,18 +111,18 @@ def _queued() -> float:
 
 
 def main() -> None:
-    """Do as the input says, until it ends."""
-    # What the function prints must not come among the answers.
-    answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    """Execute commands from standard input until it is closed."""
+    # Keep the function's output out of the responses.
+    output = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)
     job = json.loads(sys.stdin.readline())
     comparison.add_paths(job["paths"])
     calls = job["calls"]
     results: list[Any] = []
 
-    def answer(**values: Any) -> None:
-        answers.write(f"{json.dumps(values)}\n")
-        answers.flush()
+    def respond(**values: Any) -> None:
+        output.write(f"{json.dumps(values)}\n")
+        output.flush()
 
     try:
         with _SYSTEMS.get(job["variant"], celery)(job["function"], job["at_once"], job) as do:
@@ -133,19 +130,18 @@ def main() -> None:
                 started = time.perf_counter()
                 match command.strip():
                     case "warm":
-                        # Once for each place that a call can run in, so that all have started and imported.
+                        # One call per worker, so that all of them have started and imported the function.
                         do(calls[: max(job["at_once"], 1)])
-                        answer(seconds=time.perf_counter() - started)
+                        respond(seconds=time.perf_counter() - started)
                     case "run":
                         queued = _queued()
                         results = do(calls)
-                        answer(seconds=time.perf_counter() - started, queued=_queued() - queued)
+                        respond(seconds=time.perf_counter() - started, queued=_queued() - queued)
                     case "digests":
-                        answer(digests=[comparison.digest(result) for result in results])
-    except Exception as error:  # noqa: BLE001 - whatever it is, it is this variant's outcome
-        answer(error=f"{type(error).__name__}: {error}")
-    answers.flush()
-    # Not sys.exit: a result that is still alive prints a traceback then (clusterkit.runtime.script.run).
+                        respond(digests=[comparison.digest(result) for result in results])
+    except Exception as error:  # noqa: BLE001 - reported as the failure of this variant
+        respond(error=f"{type(error).__name__}: {error}")
+    # Not sys.exit: AsyncResult.__del__ would print a traceback (see clusterkit.runtime.script.run).
     os._exit(0)
 
 

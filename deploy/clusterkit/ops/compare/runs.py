@@ -1,4 +1,4 @@
-"""A comparison from beginning to end: the cluster for Celery's pools, the works, the report."""
+"""Run a comparison: start the cluster for Celery's pools, measure each workload, and write the report."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ if TYPE_CHECKING:
     from clusterkit.ops.compare.workloads import Selection, Work
     from clusterkit.ops.inventory.model import Cluster
 
-#: The app that a cluster to compare on runs.
+#: The app that a comparison cluster must run.
 APP: Final = "clusterkit.comparison.app:app"
-#: Seconds the site to crawl may take to start.
+#: Seconds to wait for the test site to start.
 _SITE_START: Final = 30.0
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """What a user asked for; ``function`` and ``arguments`` (JSON) are the reader's own, if any."""
+    """The command's options. `function` and `arguments` (JSON) define a custom workload."""
 
     selection: Selection = "all"
     names: tuple[str, ...] = ()
@@ -52,27 +52,27 @@ class Wanted:
 
 
 def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison, Path]:
-    """Compare, write the report; return what was found and the directory of the report.
+    """Run the comparison, write its report, and return the results and the report's directory.
 
     Raises:
-        BadInputError: what is wanted is not possible.
-        TaskFailedError: the function failed in a plain loop.
-        PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: Celery's cluster did not come up.
+        BadInputError: An option is invalid.
+        TaskFailedError: The function failed in the plain loop.
+        PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: The cluster did not start.
     """
-    refuse_unless_for_it(cluster)
+    _check_cluster(cluster)
     variants = chosen(wanted.names)
     paths = _paths()
     comparison.add_paths(paths)
-    mine = [workloads.own(wanted.function, wanted.arguments, wanted.calls)] if wanted.function else []
+    custom = [workloads.own(wanted.function, wanted.arguments, wanted.calls)] if wanted.function else []
     cores = len(os.sched_getaffinity(0))
     setting = measure.Setting(wanted.rounds, cores, wanted.concurrency, paths, cluster)
-    if mine and not wanted.calls and len(mine[0].calls) == 1:
-        mine = [measure.sized(mine[0], setting)]
+    if custom and not wanted.calls and len(custom[0].calls) == 1:
+        custom = [measure.sized(custom[0], setting)]
     started = time.time()
     with contextlib.ExitStack() as stack:
         on_cluster = any(variant.celery for variant in variants)
         brokers = stack.enter_context(_celery(cluster, wanted, console)) if on_cluster else {}
-        planned = mine or stack.enter_context(_kits_own(wanted))
+        planned = custom or stack.enter_context(_builtin_workloads(wanted))
         if on_cluster:
             _allow(cluster, planned, setting.paths)
         names = [work.name for work in planned]
@@ -89,12 +89,11 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
     return compared, directory
 
 
-def refuse_unless_for_it(cluster: Cluster) -> None:
-    """Raise unless ``cluster`` is one to compare on: private to this machine, with the app for it."""
+def _check_cluster(cluster: Cluster) -> None:
     if cluster.celery_app != APP or cluster.service_backend != "supervisor":
         raise BadInputError(
-            f"cluster {cluster.name!r} is not one to compare on: that runs {APP} on this machine alone",
-            next_step="leave CLUSTER out, and the cluster `compare` is used",
+            f"cannot compare on cluster {cluster.name!r}: it must be a local cluster that runs {APP}",
+            next_step="omit CLUSTER to use the cluster `compare`",
         )
 
 
@@ -103,46 +102,43 @@ def _title(variants: Sequence[Variant], cores: int) -> str:
 
 
 def _paths() -> tuple[str, ...]:
-    """Return where the reader's function and what it imports are found: here, and as for this command."""
+    """Return the import paths for the user's function: the working directory and this command's own."""
     named = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     return (str(Path.cwd()), *filter(None, named), sysconfig.get_path("purelib"))
 
 
 @contextlib.contextmanager
-def _kits_own(wanted: Wanted) -> Iterator[list[Work]]:
-    """Yield the kit's works; while it lasts the site to crawl is served."""
+def _builtin_workloads(wanted: Wanted) -> Iterator[list[Work]]:
+    """Yield the built-in workloads, and serve the site to crawl until the block exits."""
     cpu = workloads.cpu_works(wanted.calls) if wanted.selection != "io" else []
     if wanted.selection == "cpu":
         yield cpu
         return
     pages = wanted.calls or workloads.CALLS
     with Child("site", str(workloads.PAGE_DELAY), str(pages)) as site:
-        yield [*cpu, workloads.crawl(site.line(_SITE_START), pages)]
+        yield [*cpu, workloads.crawl(site.read_line(_SITE_START), pages)]
 
 
 def _allow(cluster: Cluster, planned: Sequence[Work], paths: Sequence[str]) -> None:
-    """Let the cluster's workers call the functions of ``planned``, and nothing else."""
+    """Write the allowlist of functions that the cluster's workers may call."""
     allowed = {"functions": workloads.functions(planned), "paths": list(paths)}
     (cluster.home / comparison_app.ALLOWED_FILE).write_text(json.dumps(allowed), encoding="utf-8")
 
 
 @contextlib.contextmanager
 def _celery(cluster: Cluster, wanted: Wanted, console: Console) -> Iterator[dict[str, str]]:
-    """Bring the cluster up with the concurrency that is wanted; stop it at the end unless it shall stay.
-
-    Yields the versions of the servers.
-    """
+    """Start the cluster, yield the servers' versions, and stop the cluster unless `keep` is set."""
     if wanted.concurrency:
         nodes = tuple(
             node if node.pool == "solo" else node.model_copy(update={"concurrency": wanted.concurrency})
             for node in cluster.worker_nodes
         )
         cluster = cluster.model_copy(update={"worker_nodes": nodes})
-    stayed = bool(usage.of_cluster(cluster))
+    was_running = bool(usage.of_cluster(cluster))
     try:
         up.up(cluster, console, allow_missing=True)
-        if stayed and wanted.function:
-            # A worker keeps what it has imported: the function may have changed since.
+        if was_running and wanted.function:
+            # The workers may have imported an older version of the function.
             restart.restart(cluster, [f"worker-{node.name}" for node in cluster.worker_nodes], console)
         with session.monitor(cluster) as broker:
             yield {"RabbitMQ": broker.version()}

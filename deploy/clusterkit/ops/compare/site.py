@@ -1,7 +1,6 @@
-"""A site to crawl, on loopback: every page comes after a fixed delay, whoever else is waiting.
+"""A site on loopback for the crawl workload. Every page has the same latency, at any concurrency.
 
-A process of its own: ``python -m clusterkit.ops.compare.site SECONDS PAGES`` prints its address and serves
-until its input ends.
+`python -m clusterkit.ops.compare.site SECONDS PAGES` prints the URL and serves until standard input closes.
 """
 
 from __future__ import annotations
@@ -14,12 +13,12 @@ _PAGE = """<!doctype html>
 <body><h1>Page {page}</h1>{links}{text}</body></html>
 """
 _TEXT = "<p>Whoever waits for this page waits for its server, not for a processor.</p>\n" * 60
-#: Links on a page, to the pages after it.
+#: Links per page.
 _LINKS = 5
 
 
 def page(number: int, pages: int) -> str:
-    """Return page ``number`` of a site of ``pages``."""
+    """Return the HTML of page `number` of a site with `pages` pages."""
     links = "".join(
         f'<a href="/{(number + step) % pages}">page {(number + step) % pages}</a> '
         for step in range(1, _LINKS + 1)
@@ -28,7 +27,7 @@ def page(number: int, pages: int) -> str:
 
 
 async def serve(delay: float, pages: int) -> None:
-    """Print the address, then answer each request after ``delay`` seconds, until the input ends."""
+    """Print the URL, then respond to each request after `delay` seconds until standard input closes."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         request = await reader.readuntil(b"\r\n\r\n")

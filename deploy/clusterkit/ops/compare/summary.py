@@ -1,4 +1,4 @@
-"""What the figures of a comparison say, in sentences; each follows from the figures and from nothing else."""
+"""Summarize the measurements of a comparison in sentences."""
 
 from __future__ import annotations
 
@@ -9,52 +9,51 @@ from clusterkit.ops.compare.measurements import MEGABYTE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from clusterkit.ops.compare.measurements import Compared, Comparison, Figure
+    from clusterkit.ops.compare.measurements import Compared, Comparison, Measurement
 
-#: Within this part of the fastest a variant counts as fast as that one.
+#: A variant with this fraction of the best rate counts as fastest too.
 _CLOSE: Final = 0.9
-#: Times the plain loop within which a variant counts as no faster.
+#: A speedup up to this factor counts as no gain.
 _NO_FASTER: Final = 1.25
-#: Of each core, at least, that a variant keeps busy that uses all.
+#: A call that uses at least this fraction of a core is CPU-bound.
 _BUSY: Final = 0.75
-#: Of one core, at most, that calls keep busy that mostly wait.
+#: A call that uses at most this fraction of a core is I/O-bound.
 _WAITS: Final = 0.5
 
 
 def sentences(comparison: Comparison) -> Iterator[str]:
-    """Yield the sentences for each work that at least two variants did as the plain loop does."""
+    """Yield a paragraph for each workload on which at least two variants returned correct results."""
     compared = [work for work in comparison.works if len(work.sound) > 1]
     disturbed = [work for work in compared if not work.quiet]
     if disturbed:
         most = max(work.disturbed for work in disturbed)
         names = " and ".join(work.work for work in disturbed)
         yield (
-            f"The machine was busy with something else: the plain loop waited up to {most:.0%} of its time"
-            f" for a core. So nothing is said about who is fastest at {names};"
-            " CPU time and memory hold."
+            f"The machine was busy: the plain loop waited up to {most:.0%} of its time for a core."
+            f" The rates of {names} are unreliable; CPU time and memory are still valid."
         )
     for work in compared:
         rates = _rates(work, comparison.cores) if work.quiet else ()
-        yield " ".join([f"{work.work}: {_bound(work)}.", *rates, *_price(work)])
+        yield " ".join([f"{work.work}: {_bound(work)}.", *rates, *_overhead(work)])
 
 
 def _rates(compared: Compared, cores: int) -> Iterator[str]:
-    """Say who is fast, who is not, and what the fast ones take of memory."""
+    """Describe the fastest variants, those without a speedup, and their memory use."""
     ran = compared.sound
-    fast = [figure for figure in ran if figure.rate >= _CLOSE * ran[0].rate]
+    fast = [result for result in ran if result.rate >= _CLOSE * ran[0].rate]
     best = f"{_listed(fast)} {'are' if len(fast) > 1 else 'is'} fastest"
     yield f"{best}, {compared.times(fast[0]):.1f} times the plain loop{_cores(fast[0], cores)}."
     slow = [
-        figure
-        for figure in ran
-        if figure not in fast and figure is not compared.plain and compared.times(figure) <= _NO_FASTER
+        result
+        for result in ran
+        if result not in fast and result is not compared.plain and compared.times(result) <= _NO_FASTER
     ]
     if slow:
         lowest, highest = f"{compared.times(slow[-1]):.1f}", f"{compared.times(slow[0]):.1f}"
         span = lowest if lowest == highest else f"{lowest} to {highest}"
         yield f"{_listed(slow)} {'gain' if len(slow) > 1 else 'gains'} little or nothing ({span} times)."
-    small = min(fast, key=lambda figure: figure.memory)
-    large = max(ran, key=lambda figure: figure.memory)
+    small = min(fast, key=lambda result: result.memory)
+    large = max(ran, key=lambda result: result.memory)
     if small is not large:
         yield (
             f"{'Of the fastest, ' if len(fast) > 1 else ''}{small.title} takes"
@@ -63,37 +62,37 @@ def _rates(compared: Compared, cores: int) -> Iterator[str]:
 
 
 def _bound(compared: Compared) -> str:
-    """Say what a call takes in the plain loop, and so what bounds it."""
+    """Describe how long a call takes in the plain loop, and whether it is CPU-bound or I/O-bound."""
     plain = compared.plain
     used = plain.processor * plain.calls
     share = used / max(plain.seconds - plain.queued, used)
     milliseconds = 1000 * (plain.seconds - plain.queued) / plain.calls
     if share <= _WAITS:
-        bound = "mostly waits"
+        bound = "is I/O-bound"
     elif share >= _BUSY:
-        bound = "is bound by the processor"
+        bound = "is CPU-bound"
     else:
-        bound = "waits and computes"
-    return f"a call takes {milliseconds:.1f} ms, {share:.0%} of it processor time, so it {bound}"
+        bound = "both waits and computes"
+    return f"a call takes {milliseconds:.1f} ms, {share:.0%} of it CPU time, so it {bound}"
 
 
-def _cores(fastest: Figure, cores: int) -> str:
+def _cores(fastest: Measurement, cores: int) -> str:
     busy = fastest.cores
     return f", and {fastest.title} keeps {busy:.1f} of {cores} cores busy" if busy >= _BUSY else ""
 
 
-def _price(compared: Compared) -> Iterator[str]:
-    """Say what it costs that calls are messages: the best of Celery's against the plain loop."""
-    celery = [figure for figure in compared.sound if figure.celery]
+def _overhead(compared: Compared) -> Iterator[str]:
+    """Describe the CPU overhead of the fastest Celery pool over the plain loop."""
+    celery = [result for result in compared.sound if result.celery]
     if celery and celery[0].kind != "one at a time":
         best = celery[0]
         more = 1000 * (best.processor - compared.plain.processor)
         yield (
-            f"{best.title} takes {more:.1f} ms of CPU a call more than the plain loop, and"
-            f" {1000 * best.servers:.1f} ms in broker and result store."
+            f"{best.title} uses {more:.1f} ms more CPU per call than the plain loop, plus"
+            f" {1000 * best.servers:.1f} ms in the broker and the result store."
         )
 
 
-def _listed(figures: Iterable[Figure]) -> str:
-    titles = [figure.title for figure in figures]
+def _listed(measurements: Iterable[Measurement]) -> str:
+    titles = [result.title for result in measurements]
     return f"{', '.join(titles[:-1])} and {titles[-1]}" if len(titles) > 1 else titles[0]

@@ -1,4 +1,4 @@
-"""A comparison as tables on a terminal."""
+"""Print a comparison as terminal tables."""
 
 from __future__ import annotations
 
@@ -13,36 +13,35 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from clusterkit.ops.compare.measurements import Compared, Comparison, Figure
+    from clusterkit.ops.compare.measurements import Compared, Comparison, Measurement
 
-#: What each column shows of a variant that ran.
-COLUMNS: Final[dict[str, Callable[[Compared, Figure], str]]] = {
-    "calls/s": lambda _, figure: f"{figure.rate:.1f}",
-    "x plain": lambda compared, figure: f"{compared.times(figure):.2f}",
-    "CPU ms": lambda _, figure: f"{1000 * figure.processor:.1f}",
-    "servers ms": lambda _, figure: f"{1000 * figure.servers:.1f}" if figure.celery else "",
-    "MB": lambda _, figure: f"{figure.memory / MEGABYTE:.0f}",
+#: Column heading -> the function that formats its cell.
+COLUMNS: Final[dict[str, Callable[[Compared, Measurement], str]]] = {
+    "calls/s": lambda _, result: f"{result.rate:.1f}",
+    "x plain": lambda compared, result: f"{compared.times(result):.2f}",
+    "CPU ms": lambda _, result: f"{1000 * result.processor:.1f}",
+    "servers ms": lambda _, result: f"{1000 * result.servers:.1f}" if result.celery else "",
+    "MB": lambda _, result: f"{result.memory / MEGABYTE:.0f}",
 }
-#: What the columns mean.
 LEGEND: Final = (
-    "calls/s: the median of the rounds, without starting the pools. CPU ms: user and system time a call of"
-    " the processes that call and that work; servers ms: of RabbitMQ and the result store. MB: peak memory of"
-    " the former (PSS: a page that several share counts once)."
+    "calls/s: median of the rounds, excluding pool start-up. CPU ms: user and system time per call in the"
+    " caller and its workers. servers ms: the same in RabbitMQ and the result store. MB: peak memory of the"
+    " caller and its workers (PSS, so shared pages count once)."
 )
 
 
-def cells(compared: Compared, figure: Figure) -> list[str]:
-    """Return a variant's line: name, calls at once, figures, and whether its results are the plain loop's."""
-    shown = [show(compared, figure) if figure.ran else "" for show in COLUMNS.values()]
-    results = "equal" if not figure.problem else "DIFFER" if figure.ran else "failed"
-    return [figure.title, str(figure.at_once), *shown, results]
+def cells(compared: Compared, result: Measurement) -> list[str]:
+    """Return a variant's table row: name, concurrency, measurements, and whether its results are correct."""
+    shown = [show(compared, result) if result.ran else "" for show in COLUMNS.values()]
+    results = "equal" if not result.problem else "DIFFER" if result.ran else "failed"
+    return [result.title, str(result.at_once), *shown, results]
 
 
 HEAD: Final = ("system", "at once", *COLUMNS, "results")
 
 
 def caption(compared: Compared) -> str:
-    """Return a work's title: its name, how often, and what a call does."""
+    """Return a workload's title: its name, its number of calls and its description."""
     return f"{compared.work}: {compared.plain.calls} calls; {compared.what}"
 
 
@@ -56,13 +55,13 @@ def machine(comparison: Comparison) -> str:
 
 
 def show(comparison: Comparison, console: Console) -> None:
-    """Print a table for each work, how to read it, and the machine."""
+    """Print a table for each workload, then the legend, the summary and the machine's details."""
     for compared in comparison.works:
         table = new_table(caption(compared), *HEAD, right=("at once", *COLUMNS))
         table.columns[0].no_wrap = True
-        for figure in compared.figures:
-            style = "red" if figure.problem else None
-            table.add_row(*cells(compared, figure), style=style)
+        for result in compared.measurements:
+            style = "red" if result.problem else None
+            table.add_row(*cells(compared, result), style=style)
         console.print(table)
         console.print()
     for sentence in (LEGEND, *comparison.reading):

@@ -1,4 +1,4 @@
-"""What processes take: processor time and memory, also those that come and go meanwhile."""
+"""Measure the CPU time and memory of process trees, including short-lived children."""
 
 from __future__ import annotations
 
@@ -11,20 +11,19 @@ import psutil
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-    from types import TracebackType
 
     from clusterkit.ops.inventory.model import Cluster
 
     Processes = Callable[[], Iterable[psutil.Process]]
 
-#: Seconds between two looks at the memory.
+#: Seconds between memory samples.
 INTERVAL: Final = 0.5
-#: Broker and result store by the names of their processes.
+#: The process names of the broker and the result store.
 _SERVERS: Final = ("beam.smp", "valkey-server", "redis-server")
 
 
 def tree(pid: int) -> list[psutil.Process]:
-    """Return a process and all that it has started."""
+    """Return a process and all its descendants."""
     with contextlib.suppress(psutil.Error):
         process = psutil.Process(pid)
         return [process, *process.children(recursive=True)]
@@ -32,7 +31,7 @@ def tree(pid: int) -> list[psutil.Process]:
 
 
 def of_cluster(cluster: Cluster) -> list[tuple[psutil.Process, str]]:
-    """Return the processes of a private cluster, each with the worker node it is of ('' for others)."""
+    """Return the processes of a local cluster, each with its worker node's name, if it has one."""
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
@@ -43,13 +42,13 @@ def of_cluster(cluster: Cluster) -> list[tuple[psutil.Process, str]]:
 
 
 def of_node(cluster: Cluster, node: str) -> list[int]:
-    """Return the process of one of the cluster's worker nodes that started its others."""
+    """Return the process ids of the main processes of the worker node `node`."""
     mine = {process.pid: process for process, name in of_cluster(cluster) if name == node}
     return [pid for pid, process in mine.items() if process.ppid() not in mine]
 
 
 def of_servers(cluster: Cluster) -> list[int]:
-    """Return the cluster's broker and result store."""
+    """Return the process ids of the cluster's broker and result store."""
     found = []
     for process, _ in of_cluster(cluster):
         with contextlib.suppress(psutil.Error):
@@ -59,7 +58,7 @@ def of_servers(cluster: Cluster) -> list[int]:
 
 
 def processor_seconds(processes: Iterable[psutil.Process]) -> float:
-    """Return the user and system time of ``processes`` and of the children that have ended."""
+    """Return the user and system time of `processes`, including their exited children."""
     total = 0.0
     for process in processes:
         with contextlib.suppress(psutil.Error):
@@ -69,7 +68,7 @@ def processor_seconds(processes: Iterable[psutil.Process]) -> float:
 
 
 def memory(processes: Iterable[psutil.Process]) -> int:
-    """Return the bytes of memory of ``processes``; a page that several have counts once (PSS)."""
+    """Return the memory of `processes` in bytes, counting shared pages once (PSS)."""
     total = 0
     for process in processes:
         with contextlib.suppress(psutil.Error):
@@ -79,28 +78,26 @@ def memory(processes: Iterable[psutil.Process]) -> int:
 
 @dataclass
 class Usage:
-    """What a set of processes took between entering and leaving; ``peak`` is in bytes, ``seconds`` of CPU."""
+    """Measures the CPU `seconds` and the `peak` memory in bytes of `processes` during a `with` block."""
 
     processes: Processes
     seconds: float = 0.0
     peak: int = 0
 
     def __enter__(self) -> Self:
-        self._ended = threading.Event()
+        self._stop = threading.Event()
         self._before = processor_seconds(self.processes())
         self._watcher = threading.Thread(target=self._watch, daemon=True)
         self._watcher.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         now = list(self.processes())
         self.seconds = max(processor_seconds(now) - self._before, 0.0)
-        self._ended.set()
+        self._stop.set()
         self._watcher.join()
         self.peak = max(self.peak, memory(now))
 
     def _watch(self) -> None:
-        while not self._ended.wait(INTERVAL):
+        while not self._stop.wait(INTERVAL):
             self.peak = max(self.peak, memory(list(self.processes())))

@@ -1,4 +1,4 @@
-"""The systems that are compared, and how many calls each runs at once."""
+"""The systems to compare (variants), and the concurrency of each."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ if TYPE_CHECKING:
 
 Kind = Literal["one at a time", "processes", "threads", "greenlets"]
 
-#: The variant that every other is held against.
+#: The baseline variant.
 PLAIN: Final = "plain"
 
 
 @dataclass(frozen=True)
 class Variant:
-    """One system: its ``name`` on the command line, its ``title`` in tables, the pool if it is Celery's."""
+    """A system to compare, with its `name` on the command line and its `title` in tables."""
 
     name: str
     title: str
     kind: Kind
     pool: Pool
-    """Celery's pool, or the one whose `concurrency: auto` says how many calls it runs at once."""
+    """The Celery pool, or the pool whose `concurrency: auto` this variant borrows."""
     celery: bool = False
 
     def at_once(self, cores: int, wanted: int | None = None) -> int:
-        """Return how many calls run at once on ``cores`` cores: ``wanted``, or what `auto` means."""
+        """Return the concurrency: `wanted`, or the pool's `auto` value for `cores` cores."""
         if self.kind == "one at a time":
             return 1
         return wanted or AUTO_CONCURRENCY[self.pool].on(cores)
@@ -54,11 +54,7 @@ VARIANTS: Final[tuple[Variant, ...]] = (
 
 
 def chosen(names: Iterable[str]) -> tuple[Variant, ...]:
-    """Return the variants called ``names`` (none: all); the plain loop is always one of them.
-
-    Raises:
-        BadInputError: there is no variant of a name.
-    """
+    """Return the plain loop and the variants in `names` (all if empty). Unknown names are an error."""
     known = [variant.name for variant in VARIANTS]
     wanted = {*names}
     for name in sorted(wanted.difference(known)):

@@ -1,9 +1,9 @@
-"""The work that every system gets: the kit's own, or a function of the reader's."""
+"""The workloads of a comparison: the built-in ones, or a function of the user's."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from clusterkit.comparison import calls as comparison
@@ -15,55 +15,53 @@ if TYPE_CHECKING:
 Selection = Literal["cpu", "io", "all"]
 Limit = Literal["cpu", "io", "own"]
 
-#: Numbers among which one call looks for primes, and where they begin.
-PRIMES_SPAN, PRIMES_BEGIN = 7_000, 100_000
+#: The count of numbers that one call tests for primality, and the first number.
+PRIMES_SPAN, PRIMES_START = 7_000, 100_000
 ROW_ITERATIONS: Final = 1_000
-#: Calls of each of the kit's works, and seconds until the site to crawl sends a page.
+#: Calls per built-in workload.
 CALLS: Final = 60
+#: The latency of the test site in seconds.
 PAGE_DELAY: Final = 0.03
-#: Seconds that the plain loop should take with the reader's function, when nothing is said about N.
+#: Without N, the plain loop's target seconds for a custom workload, and the bounds of its number of calls.
 OWN_SECONDS: Final = 1.5
 OWN_CALLS: Final = (4, 200)
 
 
 @dataclass(frozen=True)
 class Work:
-    """One work: ``function`` (``module:function``) called with each of ``calls``.
-
-    ``calls`` is empty until it is known: how many pages where a site listens, or how long a function takes.
-    """
+    """A workload: `function` (`module:function`), called with each tuple of arguments in `calls`."""
 
     name: str
     function: str
     limit: Limit
-    """What bounds it: the processor, waiting, or whatever the reader's function does."""
+    """What limits the workload: CPU, I/O, or unknown for a custom function."""
     what: str
-    """What a call does, in a few words."""
-    calls: tuple[tuple[Any, ...], ...] = ()
+    """A short description of one call."""
+    calls: tuple[tuple[Any, ...], ...]
 
     def filled(self, count: int) -> Work:
-        """Return the work with ``count`` calls, which go through its own calls again and again."""
+        """Return a copy with `count` calls, cycling through this workload's calls."""
         calls = tuple(self.calls[number % len(self.calls)] for number in range(count))
-        return Work(self.name, self.function, self.limit, self.what, calls)
+        return replace(self, calls=calls)
 
 
 def own_count(seconds: float) -> int:
-    """Return how many calls of ``seconds`` each are enough to compare with."""
+    """Return the number of calls to measure for a function that takes `seconds` per call."""
     least, most = OWN_CALLS
     return min(max(round(OWN_SECONDS / max(seconds, 1e-6)), least), most)
 
 
 def cpu_works(count: int | None) -> list[Work]:
-    """Return the works that are bound by the processor, of ``count`` calls each."""
+    """Return the CPU-bound workloads, with `count` calls each."""
     count = count or CALLS
     name = f"{comparison.__name__}:"
-    starts = (PRIMES_BEGIN + PRIMES_SPAN * number for number in range(count))
+    starts = (PRIMES_START + PRIMES_SPAN * number for number in range(count))
     return [
         Work(
             "primes",
             f"{name}count_primes",
             "cpu",
-            f"count the primes among {PRIMES_SPAN:,} numbers from {PRIMES_BEGIN:,} on",
+            f"count the primes among {PRIMES_SPAN:,} numbers from {PRIMES_START:,} on",
             tuple((start, start + PRIMES_SPAN) for start in starts),
         ),
         Work(
@@ -77,7 +75,7 @@ def cpu_works(count: int | None) -> list[Work]:
 
 
 def crawl(site: str, count: int | None) -> Work:
-    """Return the crawl of ``count`` pages of the site at ``site``."""
+    """Return the workload that fetches `count` pages from the URL `site`."""
     return Work(
         "crawl",
         f"{comparison.__name__}:read_page",
@@ -88,35 +86,26 @@ def crawl(site: str, count: int | None) -> Work:
 
 
 def own(function: str, arguments: str, count: int | None) -> Work:
-    """Return the work of the reader's ``function`` with ``arguments`` (JSON).
-
-    A list of lists is one list of arguments per call; any other list is the arguments of every call.
-    Without ``count`` a list of lists has as many calls as it has entries.
+    """Return a workload for the user's `function`, repeating the JSON `arguments` to `count` calls if given.
 
     Raises:
-        BadInputError: the name or the arguments are not of that form, or it cannot be imported here.
+        BadInputError: The function cannot be imported, or `arguments` is not a JSON list.
     """
     _check_importable(function)
     calls = read_calls(arguments)
-    work = Work(function.rpartition(":")[2], function, "own", f"{function} of the reader's own", calls)
-    if count:
-        return work.filled(count)
-    return work
+    work = Work(function.rpartition(":")[2], function, "own", f"your function {function}", calls)
+    return work.filled(count) if count else work
 
 
 def read_calls(text: str) -> tuple[tuple[Any, ...], ...]:
-    """Read the arguments of one call, or of several.
-
-    Raises:
-        BadInputError: it is no JSON list.
-    """
-    examples = "ARGS='[30]' are the arguments of every call, ARGS='[[30], [31]]' those of two"
+    """Parse JSON into argument tuples: a list of lists is several calls, any other list is one call."""
+    examples = "use ARGS='[30]' for the same arguments in every call, or ARGS='[[30], [31]]' for two calls"
     try:
         value = json.loads(text)
     except ValueError as error:
         raise BadInputError(f"ARGS is not JSON: {error}", next_step=examples) from error
     if not isinstance(value, list):
-        raise BadInputError(f"ARGS is no list: {text}", next_step=examples)
+        raise BadInputError(f"ARGS is not a list: {text}", next_step=examples)
     several = bool(value) and all(isinstance(arguments, list) for arguments in value)
     return tuple(map(tuple, value)) if several else (tuple(value),)
 
@@ -127,7 +116,8 @@ def _check_importable(function: str) -> None:
         or ":" not in function
     ):
         raise BadInputError(
-            f"{function!r} is not of the form module:function", next_step="such as TASK=mypackage.work:resize"
+            f"{function!r} is not of the form module:function",
+            next_step="for example TASK=mypackage.work:resize",
         )
     try:
         comparison.resolve(function)

@@ -1,4 +1,4 @@
-"""What a comparison is made of, without running one."""
+"""The parts of `make compare`, without running a comparison."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from clusterkit.comparison import app as comparison_app
 from clusterkit.comparison import calls as comparison
 from clusterkit.ops.compare import chart, measure, report, summary, tables, workloads
-from clusterkit.ops.compare.measurements import Compared, Comparison, Figure
+from clusterkit.ops.compare.measurements import Compared, Comparison, Measurement
 from clusterkit.ops.compare.site import page
 from clusterkit.ops.compare.variants import VARIANTS, chosen
 from clusterkit.runtime.errors import BadInputError
@@ -22,24 +22,24 @@ from clusterkit.runtime.errors import BadInputError
 MEGABYTES = 1_000_000
 
 
-def figure(name: str, seconds: float, **values: object) -> Figure:
+def measurement(name: str, seconds: float, **values: object) -> Measurement:
     variant = next(variant for variant in VARIANTS if variant.name == name)
     base = {"at_once": 2, "calls": 100, "processor": 0.015, "memory": 20 * MEGABYTES, "problem": ""}
-    return Figure(name, variant.title, variant.kind, seconds=seconds, **{**base, **values})  # type: ignore[arg-type]
+    return Measurement(name, variant.title, variant.kind, seconds=seconds, **{**base, **values})  # type: ignore[arg-type]
 
 
-def comparison_of(*figures: Figure) -> Comparison:
-    work = Compared("primes", "cpu", "count the primes <here>", figures)
+def comparison_of(*measurements: Measurement) -> Comparison:
+    work = Compared("primes", "cpu", "count the primes <here>", measurements)
     found = Comparison(0.0, 2, 3, {"processor": "a processor", "Python": "3.11"}, (work,))
     return Comparison(0.0, 2, 3, found.machine, found.works, tuple(summary.sentences(found)))
 
 
 QUIET = comparison_of(
-    figure("plain", 1.5, at_once=1, memory=11 * MEGABYTES),
-    figure("threading", 1.6),
-    figure("multiprocessing", 0.8, processor=0.0155),
-    figure("prefork", 0.82, processor=0.016, servers=0.001, memory=130 * MEGABYTES),
-    figure("gevent", 1.7, servers=0.001),
+    measurement("plain", 1.5, at_once=1, memory=11 * MEGABYTES),
+    measurement("threading", 1.6),
+    measurement("multiprocessing", 0.8, processor=0.0155),
+    measurement("prefork", 0.82, processor=0.016, servers=0.001, memory=130 * MEGABYTES),
+    measurement("gevent", 1.7, servers=0.001),
 )
 
 
@@ -53,14 +53,14 @@ QUIET = comparison_of(
         ("[[[1, 2]]]", (([1, 2],),)),
     ],
 )
-def test_a_list_is_the_arguments_of_every_call_and_a_list_of_lists_those_of_several(
+def test_a_list_is_one_call_and_a_list_of_lists_is_several(
     text: str, calls: tuple[tuple[object, ...], ...]
 ) -> None:
     assert workloads.read_calls(text) == calls
 
 
 @pytest.mark.parametrize("text", ["[30", "30", '{"n": 30}'])
-def test_arguments_that_are_no_json_list_are_refused(text: str) -> None:
+def test_refuses_arguments_that_are_not_a_json_list(text: str) -> None:
     with pytest.raises(BadInputError, match="ARGS is"):
         workloads.read_calls(text)
 
@@ -69,29 +69,29 @@ def test_arguments_that_are_no_json_list_are_refused(text: str) -> None:
     "name",
     ["clusterkit.comparison.calls", "nowhere:function", "clusterkit.comparison.calls:nothing", "a b:c"],
 )
-def test_a_function_that_cannot_be_used_is_refused_with_the_form_or_the_reason(name: str) -> None:
+def test_refuses_a_function_that_cannot_be_imported(name: str) -> None:
     with pytest.raises(BadInputError, match=r"module:function|cannot be used"):
         workloads.own(name, "[]", None)
 
 
-def test_a_function_of_the_readers_gets_its_calls_in_turn() -> None:
+def test_a_custom_workload_cycles_through_its_calls() -> None:
     work = workloads.own("clusterkit.comparison.calls:count_primes", "[[0, 3], [0, 4]]", 5)
     assert work.calls == ((0, 3), (0, 4), (0, 3), (0, 4), (0, 3))
 
 
 @pytest.mark.parametrize(("seconds", "count"), [(0.015, 100), (0.0, 200), (0.001, 200), (60.0, 4)])
-def test_as_many_calls_as_make_a_comparison(seconds: float, count: int) -> None:
+def test_the_number_of_calls_follows_from_their_duration(seconds: float, count: int) -> None:
     assert workloads.own_count(seconds) == count
 
 
-def test_the_plain_loop_is_always_there_and_an_unknown_system_is_named() -> None:
+def test_always_includes_the_plain_loop_and_refuses_unknown_systems() -> None:
     assert [variant.name for variant in chosen(["prefork", "ppft"])] == ["plain", "ppft", "prefork"]
     assert chosen([]) == VARIANTS
     with pytest.raises(BadInputError, match="Did you mean 'threading'"):
         chosen(["threadin"])
 
 
-def test_calls_at_once_are_what_auto_means_or_what_is_wanted() -> None:
+def test_concurrency_is_auto_unless_given() -> None:
     auto = {variant.name: variant.at_once(2) for variant in VARIANTS}
     assert auto == {
         "plain": 1,
@@ -107,37 +107,41 @@ def test_calls_at_once_are_what_auto_means_or_what_is_wanted() -> None:
     assert {variant.at_once(2, 7) for variant in VARIANTS if variant.kind != "one at a time"} == {7}
 
 
-def test_the_reading_follows_from_the_figures() -> None:
-    (said,) = QUIET.reading
-    assert "bound by the processor" in said
-    assert "multiprocessing and Celery prefork are fastest, 1.9 times the plain loop" in said
-    assert "keeps 1.9 of 2 cores busy" in said
-    assert "threading and Celery gevent gain little or nothing" in said
-    assert "Celery prefork takes 1.0 ms of CPU a call more than the plain loop" in said
+def test_the_summary_describes_the_measurements() -> None:
+    (text,) = QUIET.reading
+    assert "CPU-bound" in text
+    assert "multiprocessing and Celery prefork are fastest, 1.9 times the plain loop" in text
+    assert "keeps 1.9 of 2 cores busy" in text
+    assert "threading and Celery gevent gain little or nothing" in text
+    assert "Celery prefork uses 1.0 ms more CPU per call than the plain loop" in text
 
 
-def test_on_a_busy_machine_nothing_is_said_about_who_is_fastest() -> None:
-    said = comparison_of(figure("plain", 3.0, queued=1.4), figure("threading", 1.0)).reading
-    assert "waited up to 47% of its time" in said[0]
-    assert not any("fastest," in sentence for sentence in said[1:])
+def test_the_summary_names_no_winner_on_a_busy_machine() -> None:
+    text = comparison_of(measurement("plain", 3.0, queued=1.4), measurement("threading", 1.0)).reading
+    assert "waited up to 47% of its time" in text[0]
+    assert not any("fastest," in sentence for sentence in text[1:])
 
 
 def test_a_variant_with_other_results_is_a_problem_and_no_winner() -> None:
     found = comparison_of(
-        figure("plain", 1.5), figure("threading", 1.4), figure("ppft", 0.1, problem="3 results differ")
+        measurement("plain", 1.5),
+        measurement("threading", 1.4),
+        measurement("ppft", 0.1, problem="3 results differ"),
     )
     assert found.problems == ["primes, Parallel Python: 3 results differ"]
     assert not any("Parallel Python" in sentence for sentence in found.reading)
 
 
-def test_a_variant_that_could_not_run_has_no_figures_in_any_form(tmp_path: Path) -> None:
-    found = comparison_of(figure("plain", 1.5), figure("ppft", 0.0, problem="no answer within 60 s"))
+def test_reports_a_variant_that_failed(tmp_path: Path) -> None:
+    found = comparison_of(
+        measurement("plain", 1.5), measurement("ppft", 0.0, problem="no response within 60 s")
+    )
     report.write(found, tmp_path)
-    assert tables.cells(found.works[0], found.works[0].figures[1])[-1] == "failed"
-    assert "no answer within 60 s" in (tmp_path / report.PAGE).read_text()
+    assert tables.cells(found.works[0], found.works[0].measurements[1])[-1] == "failed"
+    assert "no response within 60 s" in (tmp_path / report.PAGE).read_text()
 
 
-def test_the_report_holds_every_figure_and_needs_nothing_else(tmp_path: Path) -> None:
+def test_the_report_is_complete_and_self_contained(tmp_path: Path) -> None:
     report.write(QUIET, tmp_path)
     rows = list(csv.DictReader((tmp_path / report.TABLE).open()))
     assert [(row["variant"], row["times_plain"]) for row in rows][2] == ("multiprocessing", "1.875")
@@ -148,40 +152,40 @@ def test_the_report_holds_every_figure_and_needs_nothing_else(tmp_path: Path) ->
     assert not {"<script", "src=", "href="} & set(html.split())
 
 
-def test_the_picture_is_svg_with_a_bar_for_each_variant_and_figure() -> None:
+def test_the_chart_has_a_bar_for_each_variant_and_panel() -> None:
     root = ET.fromstring(chart.svg(QUIET))  # noqa: S314 - made here
     bars = [one for one in root.iter() if one.get("class") in {"plain", "local", "celery"}]
-    assert len(bars) == 3 * len(QUIET.works[0].figures)
+    assert len(bars) == 3 * len(QUIET.works[0].measurements)
     assert "green: Celery's pools" in "".join(root.itertext())
 
 
-def test_a_pool_of_celery_is_one_also_where_its_servers_took_no_time_that_could_be_seen() -> None:
-    found = chart.svg(comparison_of(figure("plain", 1.5), figure("solo", 1.6)))
+def test_a_celery_pool_keeps_its_colour_without_server_cpu_time() -> None:
+    found = chart.svg(comparison_of(measurement("plain", 1.5), measurement("solo", 1.6)))
     assert 'class="celery"' in found
     assert 'class="local"' not in found
-    celery = comparison_of(figure("plain", 1.5), figure("prefork", 0.8)).works[0].figures[1]
-    assert (celery.celery, figure("ppft", 0.8).celery) == (True, False)
+    celery = comparison_of(measurement("plain", 1.5), measurement("prefork", 0.8)).works[0].measurements[1]
+    assert (celery.celery, measurement("ppft", 0.8).celery) == (True, False)
 
 
 def test_fewer_results_than_the_plain_loops_are_a_problem() -> None:
-    def place(*digests: str) -> measure._Place:
-        child: Any = SimpleNamespace(ask=lambda *_: {"digests": list(digests)})
-        return measure._Place(VARIANTS[0], child, [], [])
+    def trial(*digests: str) -> measure._Trial:
+        child: Any = SimpleNamespace(request=lambda *_: {"digests": list(digests)})
+        return measure._Trial(VARIANTS[0], child, [], [])
 
-    plain = place("a", "b")
+    plain = trial("a", "b")
     problems = []
-    for other in (plain, place("a", "b"), place("a"), place("a", "c")):
-        measure._look_at_results(other, plain)
+    for other in (plain, trial("a", "b"), trial("a"), trial("a", "c")):
+        measure._verify_results(other, plain)
         problems.append(other.problem)
     assert problems == [
         "",
         "",
         "1 results, not the plain loop's 2",
-        "1 of 2 results differ from the plain loop's, that of call 2 first",
+        "1 of 2 results differ from the plain loop's, starting with call 2",
     ]
 
 
-def test_the_work_is_what_it_says() -> None:
+def test_the_builtin_workloads_compute_correct_results() -> None:
     assert comparison.count_primes(0, 100) == 25
     row = comparison.mandelbrot_row(50, 100, 60)
     assert (len(row), max(row), min(row) < 5) == (comparison.ROW_PIXELS, 60, True)
