@@ -90,7 +90,7 @@ def test_a_file_that_fills_a_piece_does_not_hide_the_next(first: int) -> None:
 
 
 def test_a_word_longer_than_a_piece_is_refused() -> None:
-    with pytest.raises(BadInputError, match="a word is longer than 64 bytes: it begins aaaa"):
+    with pytest.raises(BadInputError, match="a word is longer than 64 bytes: it starts with aaaa"):
         list(chunks([io.BytesIO(b"a" * 65)], 64))
 
 

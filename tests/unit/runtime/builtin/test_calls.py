@@ -217,7 +217,7 @@ class FakeStore:
     def claim(self, *_: Any) -> bool:
         return self.claimed
 
-    def tell(self, request: Any, result: str, channel: str) -> None:
+    def publish_result(self, request: Any, result: str, channel: str) -> None:
         self.published.append(json.loads(result))
 
 
