@@ -1,16 +1,15 @@
-# The front door. `make` lists the everyday targets, `make help` all targets with their variables.
+# `make` lists the everyday targets, `make help` all targets with their variables.
 #
-# `make NOUN-VERB [VARIABLE=value ...]` is the command `clusterkit noun verb`, and a variable is its option or argument of
-# that name: `make cluster-drain HOST=h4 FORCE=yes` is `clusterkit cluster drain h4 --force`. Values arrive as they
-# were typed, read by no shell (deploy/clusterkit/ops/cli/make.py). Of the environment CLUSTER, LAB and YES count alone.
+# `make cluster-drain HOST=h4 FORCE=yes` runs `clusterkit cluster drain h4 --force` (deploy/clusterkit/ops/cli/make.py).
+# Values are passed without shell expansion. Only CLUSTER, LAB and YES are also read from the environment.
 
 .DEFAULT_GOAL := targets
-# JSON=yes must print JSON alone, also from within another make.
+# JSON=yes must print only JSON, even in a sub-make.
 MAKEFLAGS += --no-print-directory
-# What was typed reaches commands in MAKEFLAGS; in the environment make would have expanded it.
+# Commands read variables from MAKEFLAGS, because make expands the values that it exports.
 typed := $(foreach name,$(.VARIABLES),$(if $(findstring command line,$(origin $(name))),$(name)))
 unexport $(typed)
-# Python compiles what a command imports, once. Compiling all of .venv in advance would add 6 s to the first run.
+# Let Python cache bytecode on first import. Precompiling all of .venv would add 6 s to the first run.
 unexport PYTHONDONTWRITEBYTECODE
 
 COMMANDS := \
@@ -38,16 +37,16 @@ $(COMMANDS): .venv/.ready
 cluster-check drill-list drill-table:
 	$(error $@ is now: make $(if $(filter cluster-check,$@),cluster-status PROBE=yes,drill $(if $(filter drill-list,$@),LIST=yes,TABLE=DIRECTORY)))
 
-# Targets for who works on the kit. Each names the variables that it takes.
-only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$(error $@ takes no $(filter-out $(1) PYTHON,$(typed)); it takes: $(or $(1),nothing)))
-# What was typed for a variable: an option for yes, or its words, which no shell reads.
+# Development targets. `only` rejects variables that a target does not accept.
+only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$(error $@ does not accept $(filter-out $(1) PYTHON,$(typed)); it accepts: $(or $(1),nothing)))
+# `yes` turns VARIABLE=yes into an option; `quoted` shell-quotes each word of a variable.
 yes = $(if $(and $(filter $(1),$(typed)),$(filter 1 yes true,$($(1)))),$(2))
 quoted = $(if $(filter $(1),$(typed)),$(foreach word,$(value $(1)),'$(subst ','\'',$(word))'))
 
-test: .venv/.ready-dev ## Run the unit tests and the main promises on a local cluster; needs no root [TESTS=].
+test: .venv/.ready-dev ## Run the unit tests and the core tests on a local cluster; needs no root [TESTS=].
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
-test-integration: .venv/.ready-dev ## Run the other one-machine tests; installs system packages [TESTS=].
+test-integration: .venv/.ready-dev ## Run the remaining single-machine tests; installs system packages [TESTS=].
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
 test-hosts: .venv/.ready-dev ## Run the tests on labs, Compose and pytest-celery; needs Docker [TESTS=].
@@ -56,10 +55,10 @@ test-hosts: .venv/.ready-dev ## Run the tests on labs, Compose and pytest-celery
 test-long: .venv/.ready-dev ## Run the tests that take hours, and record the results in tests/long-runs.md [TESTS=].
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
-newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; say what is newer and what broke [TESTS=].
+newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS=].
 	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py
 
-bench: .venv/.ready-dev ## Measure the kit beside its peers, pair by pair [BENCH= REPEATS=5 QUICK=no WRITE=no JSON=no].
+bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired runs [BENCH= REPEATS=5 QUICK=no WRITE=no JSON=no].
 	$(call only,BENCH REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app:tests/support .venv/bin/python -m tests.benchmarks \
 	  $(call quoted,BENCH) $(addprefix --repeats ,$(call quoted,REPEATS)) \
 	  $(call yes,JSON,--json) $(call yes,QUICK,--quick) $(call yes,WRITE,--write)
@@ -72,7 +71,7 @@ lint: .venv/.ready-dev ## Run ruff, mypy --strict, import-linter and ansible-lin
 	$(call only)@.venv/bin/ruff format --check .
 	@.venv/bin/ruff check .
 	@.venv/bin/lint-imports --no-cache --no-logo
-# Side by side: each takes one core for a minute.
+# In parallel: each takes one core for a minute.
 	@(cd ansible && ../.venv/bin/ansible-lint -q) & roles=$$!; \
 	  .venv/bin/mypy deploy/clusterkit tasks clients ansible/library ansible/plugins tests; types=$$?; \
 	  wait $$roles && exit $$types
@@ -81,14 +80,14 @@ format: .venv/.ready-dev ## Format the Python code.
 	$(call only)@.venv/bin/ruff format .
 	@.venv/bin/ruff check --fix-only --quiet .
 
-reference: .venv/.ready ## Write docs/reference/ from what the kit itself reads.
+reference: .venv/.ready ## Generate docs/reference/ from the code.
 	$(call only)@.venv/bin/python -m clusterkit.ops.cli.reference
 
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.
 	$(call only)@requirements/pin .venv/bin/uv
 	@.venv/bin/python -m clusterkit.ops.build.conda requirements/servers.in requirements/servers.json
 
-# The virtual environment: made by the first target that needs it, and again when a pin changes.
+# The virtual environment is created on first use and updated when a pinned requirement changes.
 .venv/.ready: requirements/bootstrap.txt requirements/control.txt pyproject.toml deploy/pyproject.toml deploy/bootstrap
 	@PYTHON='$(subst ','\'',$(value PYTHON))' deploy/bootstrap requirements/control.txt
 	@touch $@

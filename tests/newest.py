@@ -24,7 +24,7 @@ from xml.etree import ElementTree as ET
 from rich.console import Console
 from rich.markup import escape
 
-from clusterkit.ops.common.makeflags import given
+from clusterkit.ops.common.makeflags import command_line_variables
 from clusterkit.ops.common.tables import new_table
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ _LIMIT = re.compile(r"(==|,<)\d[\d.]*")
 
 def main() -> None:
     """Make the clone, run the tests in it, and say what is newer and what broke."""
-    flags = given(os.environ.pop("MAKEFLAGS", ""))
+    flags = command_line_variables(os.environ.pop("MAKEFLAGS", ""))
     os.environ.pop("MAKELEVEL", None)
     shutil.rmtree(CLONE, ignore_errors=True)
     subprocess.run(["git", "clone", "--quiet", ROOT, CLONE], check=True)

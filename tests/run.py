@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from clusterkit.ops.common.makeflags import given
+from clusterkit.ops.common.makeflags import command_line_variables
 
 ROOT = Path(__file__).resolve().parents[1]
 #: Where `tests/support/prometheus.py` looks for it.
@@ -39,7 +39,7 @@ def main() -> None:
     """Replace this process with pytest, for the tier or for the tests that TESTS names."""
     os.chdir(ROOT)
     target = sys.argv[1]
-    named = shlex.split(given(os.environ.get("MAKEFLAGS", "")).get("TESTS", ""))
+    named = shlex.split(command_line_variables(os.environ.get("MAKEFLAGS", "")).get("TESTS", ""))
     if target == "test-long":
         tier, options = target, ["--override-ini=timeout=5400"]
     elif named:

@@ -72,7 +72,7 @@ def interrupt_after(cluster: LabCluster, target: str, step: str) -> str:
         said = ""
         for line in running.stderr:
             said += line
-            if step in line and " waits " not in line:
+            if step in line and " waiting " not in line:
                 os.killpg(running.pid, signal.SIGINT)
                 break
         said += running.stderr.read()

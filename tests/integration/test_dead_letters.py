@@ -189,7 +189,7 @@ def test_names_are_refused_unless_they_mean_one_letter(cluster: LocalCluster) ->
         put(cluster, DEAD_LETTERS, b"{}", task="tasks.probes.echo", id=name)
     assert "twin-1, twin-2" in clusterkit(cluster, "dlq", "replay", "twin", code=2).stderr
     assert "no dead letter" in clusterkit(cluster, "dlq", "show", "none", code=2).stderr
-    assert "which dead letters" in clusterkit(cluster, "dlq", "drop", code=2).stderr
+    assert "no dead letters selected" in clusterkit(cluster, "dlq", "drop", code=2).stderr
     missing = clusterkit(cluster, "dlq", "replay", "twin-1", "--to", "nowhere", code=2)
     assert "no queue 'nowhere'" in missing.stderr
     assert len(listed(cluster)) == 2, "nothing was lost by the refusals"

@@ -99,7 +99,7 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
         assert waiting.get(timeout=PATIENCE) == 4
         children = [one["pid"] for one in cluster.healthy()["services"] if "worker-" in one["name"]]
 
-    assert "the deployed release serves again" in output.read_text()
+    assert "the deployed release is running again" in output.read_text()
     assert [pid for pid in children if psutil.pid_exists(pid)] == []
     assert not any("make dev" in remark for remark in cluster.healthy()["remarks"])
     assert app.send_task(PROBE).get(timeout=PATIENCE)["release"] == release

@@ -1,1 +1,1 @@
-"""The command `clusterkit`: options, calls, printing."""
+"""The `clusterkit` command: parse options, call an operation, print the result."""

@@ -1,4 +1,4 @@
-"""``clusterkit cluster audit``: who changed the cluster, when and how."""
+"""``clusterkit cluster audit``."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, load, print_json, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def audit(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="Last changes to show.")] = 20,
+    lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="Number of recent entries.")] = 20,
     as_json: Json = False,
 ) -> None:
-    """Show who changed the cluster, when, with what command and how it ended; the oldest first.
+    """Show who changed the cluster, when, and with what result.
 
-    The record is of the commands of this checkout, and outlives cluster destroy.
+    Lists the commands run from this checkout, oldest first. The log survives `cluster destroy`.
 
     \b
     Examples:
@@ -37,4 +38,4 @@ def audit(
     elif found:
         record.show(loaded, found, stdout)
     else:
-        stdout.print(f"nothing was changed on cluster {loaded.name} from this checkout", highlight=False)
+        print_line(f"no changes to cluster {loaded.name} were made from this checkout")

@@ -1,4 +1,4 @@
-"""The commands ``cluster backup`` and ``restore``; the work is in ``clusterkit.ops.operations.backup``."""
+"""``clusterkit cluster backup`` and ``restore``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ROOT, ClusterName, Json, brought_up, load, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.options import ROOT, ClusterName, Json, load, load_deployed
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
@@ -16,8 +17,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.backup import Restored
     from clusterkit.ops.state.vault import Vault
 
-#: Said wherever it matters.
-_NOT_PART = "Messages and results are not part of it (make queue-dump drains a queue into a file)."
+_EXCLUDED = "Messages and results are not included; make queue-dump saves a queue to a file."
 
 
 PasswordFile = Annotated[
@@ -25,8 +25,8 @@ PasswordFile = Annotated[
     typer.Option(
         exists=True,
         dir_okay=False,
-        help="A file with the backup's password, or a program that prints it. Default:"
-        " $ANSIBLE_VAULT_PASSWORD_FILE, which also encrypts the cluster's own secrets; else it is asked for.",
+        help="File or program that supplies the backup password. Default: $ANSIBLE_VAULT_PASSWORD_FILE"
+        " (which also encrypts the cluster's secrets), else a prompt.",
     ),
 ]
 
@@ -34,16 +34,16 @@ PasswordFile = Annotated[
 def backup(
     file: Annotated[
         Path | None,
-        typer.Argument(dir_okay=False, help="A new file. Default: below .cluster/backups/."),
+        typer.Argument(dir_okay=False, help="File to create. Default: in .cluster/backups/."),
     ] = None,
     cluster: ClusterName = DEFAULT_CLUSTER,
     password_file: PasswordFile = None,
     as_json: Json = False,
 ) -> None:
-    """Write inventory, passwords, certificates, the broker's definitions and the schedule to one file.
+    """Back up configuration and secrets to an encrypted file.
 
-    It is encrypted as ansible-vault does; without its password the file is of no use. Messages and results
-    are not part of it, nor is the app.
+    The file contains the inventory, passwords, certificates, RabbitMQ definitions and the schedule, but not
+    messages, results or the app. It is encrypted with Ansible Vault and cannot be read without the password.
 
     \b
     Examples:
@@ -52,9 +52,9 @@ def backup(
     """
     from clusterkit.ops.operations import backup as backups
 
-    wanted = brought_up(cluster)
-    path = file or backups.default_path(wanted)
-    made = backups.make(wanted, path, _vault(password_file, new=True), stderr)
+    loaded = load_deployed(cluster)
+    path = file or backups.default_path(loaded)
+    made = backups.make(loaded, path, _vault(password_file, new=True), stderr)
     if as_json:
         print_json(
             {
@@ -67,32 +67,31 @@ def backup(
             }
         )
         return
-    _say(
-        f"{path}: {path.stat().st_size // 1000} kB, {len(made.schedule)} entries of the schedule. {_NOT_PART}"
+    print_line(
+        f"{path}: {path.stat().st_size // 1000} kB, {len(made.schedule)} schedule entries. {_EXCLUDED}",
+        markup=False,
     )
-    _say("Keep it, and its password, on another machine.")
+    print_line("Store the file and its password on another machine.", markup=False)
 
 
 def restore(
-    file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="A backup.")],
+    file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="The backup file.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     force: Annotated[
-        bool, typer.Option("--force", help="Put it in the place of what is there; that is moved aside.")
+        bool, typer.Option("--force", help="Replace existing files; they are moved aside.")
     ] = False,
     keep_inventory: Annotated[
         bool,
-        typer.Option(
-            "--keep", "--keep-inventory", help="The inventory that is there counts: hosts with new addresses."
-        ),
+        typer.Option("--keep", "--keep-inventory", help="Keep the existing inventory, e.g. for new hosts."),
     ] = False,
     password_file: PasswordFile = None,
     as_json: Json = False,
 ) -> None:
-    """Make a blank cluster what a backed-up one was: same passwords, same authority, same schedule.
+    """Restore a cluster from a backup.
 
-    Puts inventory, passwords and certificates in place, brings the cluster up, then adds queues and bindings
-    that were not from the inventory, and the schedule. Clients work with the files they have. Messages and
-    results are not part of it. Run again, it goes on where it was.
+    Restores the inventory, passwords and certificates, and deploys the cluster. Then restores the schedule
+    and the queues and bindings that are not in the inventory. Existing client files keep working. Messages
+    and results are not in a backup. If interrupted, run it again to resume.
 
     \b
     Examples:
@@ -108,15 +107,18 @@ def restore(
     if found and not force:
         raise BadInputError(
             "\n  ".join(
-                [f"cluster {content.cluster!r} is here already; this is not what the backup has:"]
+                [f"cluster {content.cluster!r} already exists here, and these files differ from the backup:"]
                 + [str(path) for path in found]
             ),
-            next_step="--force moves them aside; --keep-inventory takes the inventory that is there",
+            next_step="--force moves them aside; --keep-inventory keeps the existing inventory",
         )
     moved_to = backups.put_in_place(content, described, directory, keep_inventory=keep_inventory)
-    if moved_to:  # now, because the hosts may refuse the backup's certificate authority
+    if moved_to:  # reported now, because the next step fails if the hosts reject the backup's CA
         stderr.print(
-            f"moved aside: what was there is in {moved_to}", highlight=False, markup=False, soft_wrap=True
+            f"moved aside: the previous files are in {moved_to}",
+            highlight=False,
+            markup=False,
+            soft_wrap=True,
         )
     done = backups.finish(content, load(str(directory)), force=force, console=stderr)
     if as_json:
@@ -139,21 +141,24 @@ def restore(
 
 def _show(done: Restored, name: str) -> None:
     for what in done.definitions:
-        _say(f"declared   {what}")
+        print_line(f"declared   {what}", markup=False)
     for what in done.not_restored:
-        _say(f"left out   {what}: not from the inventory, and the next cluster-up would remove it")
-    kept = f"; {len(done.kept)} there already, from the app itself" if done.kept else ""
-    _say(f"schedule   {done.schedule} entries back{kept}")
-    _say(f"restored   cluster {name}, {done.deployed.seconds:.0f} s. {_NOT_PART}")
+        print_line(
+            f"skipped    {what}: it is not in the inventory, so the next cluster-up would remove it",
+            markup=False,
+        )
+    kept = f"; {len(done.kept)} already defined by the app" if done.kept else ""
+    print_line(f"schedule   {done.schedule} entries restored{kept}", markup=False)
+    print_line(f"restored   cluster {name}, {done.deployed.seconds:.0f} s. {_EXCLUDED}", markup=False)
 
 
 def _directory(cluster: str, name: str) -> Path:
-    """Return where the inventory belongs; whoever restores has to name the cluster that is meant."""
+    """Return the inventory directory for ``cluster``, which must match the backup's cluster ``name``."""
     directory = Path(cluster).expanduser() if "/" in cluster else ROOT / "deploy" / "clusters" / cluster
     if directory.name != name:
         raise BadInputError(
             f"this is a backup of cluster {name!r}, not of {directory.name!r}",
-            next_step=f"CLUSTER={name}, or --cluster {name}",
+            next_step=f"pass CLUSTER={name} or --cluster {name}",
         )
     return directory.resolve()
 
@@ -167,12 +172,8 @@ def _vault(password_file: Path | None, *, new: bool) -> Vault:
         return found
     if not sys.stdin.isatty():
         raise BadInputError(
-            "the backup's password cannot be asked for here",
-            next_step=f"--password-file, or {vault.VAULT_VARIABLE}, names a file with it",
+            "cannot prompt for the backup password: standard input is not a terminal",
+            next_step=f"put the password in a file and pass --password-file or set {vault.VAULT_VARIABLE}",
         )
-    password = typer.prompt("Password of the backup", hide_input=True, confirmation_prompt=new, err=True)
+    password = typer.prompt("Backup password", hide_input=True, confirmation_prompt=new, err=True)
     return vault.Vault(typed=password)
-
-
-def _say(line: str) -> None:
-    stdout.print(line, highlight=False, markup=False, soft_wrap=True)

@@ -1,4 +1,4 @@
-"""``clusterkit broker restart`` and ``upgrade``: the brokers, one after the other."""
+"""``clusterkit broker restart`` and ``upgrade``."""
 
 from __future__ import annotations
 
@@ -8,36 +8,26 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.options import (
-    ClusterName,
-    Json,
-    Yes,
-    brought_up,
-    confirm_steps,
-    print_json,
-    stderr,
-    stdout,
-)
+from clusterkit.ops.cli.console import confirm_steps, print_json, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 Timeout = Annotated[
     int,
-    typer.Option(
-        "--timeout", min=1, help="Seconds to wait, before each, until the cluster can do without it."
-    ),
+    typer.Option("--timeout", min=1, help="Seconds to wait until each broker can be stopped safely."),
 ]
 
 
 def restart(
-    host: Annotated[str, typer.Option(help="Only this host's broker.")] = "",
+    host: Annotated[str, typer.Option(help="Restart only the broker on this host.")] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
     timeout: Timeout = 120,
     as_json: Json = False,
 ) -> None:
-    """Restart the brokers one after the other; clients go to the others meanwhile.
+    """Restart the brokers one at a time.
 
-    Before each all brokers have to run, without an alarm, a partition, or a queue whose members are not in
-    step; otherwise it ends, says what is in the way, and leaves that node and those after it alone.
+    Clients fail over to the other brokers. Before each restart, all brokers must be running, with no alarm,
+    network partition or out-of-sync queue replica. Otherwise the command reports the cause and stops.
 
     \b
     Examples:
@@ -46,7 +36,7 @@ def restart(
     """
     from clusterkit.ops.operations import brokers
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     done = brokers.restart(loaded, host, stderr, gate_timeout=timeout)
     if as_json:
         print_json(done.to_json())
@@ -58,26 +48,27 @@ def upgrade(
     cluster: ClusterName = DEFAULT_CLUSTER,
     bundle: Annotated[
         Path | None,
-        typer.Option(exists=True, dir_okay=False, help="Where to take the package from."),
+        typer.Option(exists=True, dir_okay=False, help="Install the package from this bundle."),
     ] = None,
     to: Annotated[
         Release | None,
-        typer.Option(help=f"Debian's release that has it, as {RELEASES[-1]}. Default: the hosts' own."),
+        typer.Option(help=f"Debian release to install from, e.g. {RELEASES[-1]}. Default: the hosts'."),
     ] = None,
     timeout: Timeout = 120,
     force: Annotated[
-        bool, typer.Option("--force", help="Go on without what the last run named as missing.")
+        bool, typer.Option("--force", help="Continue despite the losses that the last run reported.")
     ] = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Bring the distribution's newer RabbitMQ, or a bundle's, to the brokers one after the other.
+    """Upgrade RabbitMQ, one broker at a time.
 
-    From Debian 13's to 14's all have to stop at once: it shows what it would do, and asks. Interrupted, it
-    goes on when it is run again.
+    Installs the newer package from the distribution or from a bundle. The upgrade from Debian 13's RabbitMQ
+    to Debian 14's stops all brokers at once, so it shows its plan and asks for confirmation. If interrupted,
+    run it again to resume.
 
-    Refused, before anything is changed: versions that may not follow each other, downgrades, a feature flag
-    that the newer version takes for granted, an Erlang that does not fit.
+    Fails before any change on an unsupported upgrade path, a downgrade, a required feature flag that is
+    disabled, or an incompatible Erlang version.
 
     \b
     Examples:
@@ -88,13 +79,13 @@ def upgrade(
     from clusterkit.ops.operations import broker_full_stop, brokers
     from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     unfinished = BrokerUpgrade.load(loaded)
     done = unfinished or brokers.upgrade(loaded, bundle, stderr, release=to or "", gate_timeout=timeout)
     if isinstance(done, BrokerUpgrade):
         if not unfinished:
             steps = broker_full_stop.steps(loaded, done)
-            confirm_steps(steps, "all brokers stop for this upgrade", yes=yes)
+            confirm_steps(steps, "this upgrade stops all brokers", yes=yes)
         switched = broker_full_stop.switch(loaded, done, stderr, gate_timeout=timeout, force=force)
         if as_json:
             print_json(switched.to_json())

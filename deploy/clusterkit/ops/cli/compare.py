@@ -1,4 +1,4 @@
-"""The command that compares systems for running Python side by side."""
+"""``clusterkit compare``."""
 
 from __future__ import annotations
 
@@ -6,40 +6,38 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import Json, OwnClusterName, load, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import Json, OwnClusterName, load
 from clusterkit.ops.common.errors import ComparisonError
-from clusterkit.ops.compare.workloads import Selection  # noqa: TC001 - typer reads it
+from clusterkit.ops.compare.workloads import Selection  # noqa: TC001 - typer reads the annotation at run time
 
 
 def compare(
     function: Annotated[
         str,
-        typer.Argument(metavar="[TASK]", help="Your own function, module:function, not the kit's work."),
+        typer.Argument(metavar="[TASK]", help="Your own function to run, as module:function."),
     ] = "",
     arguments: Annotated[
         str,
-        typer.Option(
-            "--args", metavar="JSON", help="Its arguments: a list for every call, or a list of lists."
-        ),
+        typer.Option("--args", metavar="JSON", help="Arguments: one list for all calls, or a list of lists."),
     ] = "[]",
-    work: Annotated[Selection, typer.Option(help="Which of the kit's work.")] = "all",
-    only: Annotated[
-        list[str] | None, typer.Option(help="Only these systems (several: again, or with commas).")
-    ] = None,
-    calls: Annotated[int | None, typer.Option("-n", "--calls", min=1, help="Calls of each work.")] = None,
-    repeats: Annotated[int, typer.Option(min=1, help="Rounds; medians are shown.")] = 3,
+    work: Annotated[Selection, typer.Option(help="Built-in workload to run.")] = "all",
+    only: Annotated[list[str] | None, typer.Option(help="Run only these systems (comma-separated).")] = None,
+    calls: Annotated[int | None, typer.Option("-n", "--calls", min=1, help="Calls per workload.")] = None,
+    repeats: Annotated[int, typer.Option(min=1, help="Number of rounds; the median is shown.")] = 3,
     concurrency: Annotated[
-        int | None, typer.Option(min=1, help="Calls at once; default: what `auto` is for each pool.")
+        int | None, typer.Option(min=1, help="Concurrent calls. Default: each pool's `auto` value.")
     ] = None,
     keep: Annotated[bool, typer.Option("--keep", help="Leave the cluster running.")] = False,
     cluster: OwnClusterName = "compare",
     as_json: Json = False,
 ) -> None:
-    """Run the same work under each system, and show how fast each is and what it takes.
+    """Benchmark a workload on nine ways to run Python tasks.
 
-    The systems: plain (a loop), threading, multiprocessing, ppft, and Celery's pools prefork, threads,
-    gevent, eventlet and solo, on a cluster of this machine's own that is stopped at the end. Writes a report
-    below .cluster/compare/compare/. Exit code 15: one could not run, or its results are not the plain loop's.
+    The systems are plain (a loop), threading, multiprocessing, ppft, and the Celery pools prefork, threads,
+    gevent, eventlet and solo. The pools run on a separate local cluster, which is stopped afterwards. Writes
+    a report to .cluster/compare/compare/. Exits with 15 if a system fails or its results differ from the
+    plain loop's.
 
     \b
     Examples:
@@ -58,9 +56,14 @@ def compare(
     else:
         tables.show(found, stdout)
         for file in (report.PAGE, report.PICTURE, report.TABLE):
-            stdout.print(directory / file, highlight=False, soft_wrap=True)
+            print_line(directory / file)
     if found.problems:
         raise ComparisonError(
-            "\n  ".join([f"{len(found.problems)} did not do what the plain loop did:", *found.problems]),
-            next_step=f"{directory / report.PAGE} has what was seen; make cluster-logs CLUSTER={cluster}",
+            "\n  ".join(
+                [
+                    f"{len(found.problems)} run(s) failed or returned different results than the plain loop:",
+                    *found.problems,
+                ]
+            ),
+            next_step=f"see {directory / report.PAGE} and make cluster-logs CLUSTER={cluster}",
         )

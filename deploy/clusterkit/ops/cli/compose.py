@@ -1,4 +1,4 @@
-"""The command ``clusterkit compose``: parses, calls, prints. ``clusterkit.ops.compose.compose`` does it."""
+"""``clusterkit compose``."""
 
 from __future__ import annotations
 
@@ -7,39 +7,43 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from clusterkit.ops.build.images import COMPOSE_RELEASES, ComposeRelease
-from clusterkit.ops.cli.options import ROOT, AllowMissing, Json, OwnClusterName, print_json, stderr, stdout
-from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stderr, stdout
+from clusterkit.ops.cli.options import (
+    ROOT,
+    AllowMissing,
+    Json,
+    OwnClusterName,
+    command_group,
+    raise_for_problems,
+)
+from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from clusterkit.ops.compose.compose import Up
     from clusterkit.ops.inventory.model import Cluster
 
-#: The inventory that is meant when none is named.
 DEFAULT_CLUSTER = "compose"
 
-compose_commands = typer.Typer(
-    no_args_is_help=True, rich_markup_mode=None, help="The cluster as containers on this machine."
-)
+compose_commands = command_group("Run the cluster with Docker Compose.")
 
 
-@compose_commands.command(short_help="Start the containers, and prove that they work.")
+@compose_commands.command()
 def up(
     variant: Annotated[
-        str, typer.Option(help="Another pool for the node io: gevent, eventlet or threads.")
+        str, typer.Option(help="Pool of the worker node io: gevent, eventlet or threads.")
     ] = "",
-    brokers: Annotated[int, typer.Option(help="Brokers: 1, or 3 that survive the loss of one.")] = 1,
+    brokers: Annotated[int, typer.Option(help="Number of brokers: 1, or 3 to tolerate one failure.")] = 1,
     debian: Annotated[
         ComposeRelease | None,
-        typer.Option(help=f"Their Debian release. Default: that of the data, else {COMPOSE_RELEASES[0]}."),
+        typer.Option(help=f"Debian release. Default: that of the existing data, or {COMPOSE_RELEASES[0]}."),
     ] = None,
     allow_missing: AllowMissing = False,
     cluster: OwnClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
-    """Build the images, start the containers, and prove that every worker node works.
+    """Build and start the containers, then run a health check.
 
-    Running it again replaces only the containers that changed, and starts what is down.
+    A later run replaces only the containers that changed and starts those that are stopped.
 
     \b
     Examples:
@@ -52,7 +56,7 @@ def up(
 
     loaded = _load(cluster)
     if brokers not in plan.BROKER_VARIANTS:
-        raise BadInputError(f"{brokers} brokers: there can be 1 or 3")
+        raise BadInputError(f"unsupported number of brokers: {brokers}", next_step="use 1 or 3")
     variants = [name for name in (plan.BROKER_VARIANTS[brokers], variant) if name]
     project = plan.project(loaded, variants)
     done = compose.up(project, debian, stderr, allow_missing=allow_missing)
@@ -71,11 +75,11 @@ def up(
         _show(project.cluster, done)
 
 
-@compose_commands.command(short_help="Show containers, worker nodes and queues.")
+@compose_commands.command()
 def status(cluster: OwnClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Show containers, worker nodes and queues, and what is not as it should be.
+    """Show containers, worker nodes, queues and problems.
 
-    The exit code is then 7, or 6 when the broker does not answer.
+    Exits with 7 if there is a problem, or 6 if the broker is unreachable.
 
     \b
     Examples:
@@ -90,24 +94,20 @@ def status(cluster: OwnClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
         print_json(found.to_json())
     else:
         views.show(found, stdout)
-    if found.problems:
-        kind = ClusterUnhealthyError if found.broker_version else ClusterUnreachableError
-        raise kind(
-            f"{len(found.problems)} problem(s) with cluster {found.cluster!r}: {found.problems[0]}",
-            next_step=found.next_step,
-        )
+    raise_for_problems(found)
 
 
-@compose_commands.command(short_help="Stop and remove the containers.")
+@compose_commands.command()
 def down(
     volumes: Annotated[
-        bool, typer.Option("--volumes", help="Remove messages, results and the schedule too.")
+        bool, typer.Option("--volumes", help="Also delete messages, results and the schedule.")
     ] = False,
     cluster: OwnClusterName = DEFAULT_CLUSTER,
 ) -> None:
-    """Stop and remove the containers; running tasks finish first, as long as stop_timeout allows.
+    """Stop and remove the containers.
 
-    Messages, results and the schedule stay for the next up, unless --volumes is given.
+    Running tasks get up to `stop_timeout` to finish. Messages, results and the schedule are kept unless
+    --volumes is given.
 
     \b
     Examples:
@@ -118,8 +118,8 @@ def down(
 
     loaded = _load(cluster)
     compose.down(loaded, stderr, volumes=volumes)
-    data = "with all its data" if volumes else "its data stays; again: make compose-up"
-    stdout.print(f"the Compose project of cluster {loaded.name} is down, {data}", highlight=False)
+    data = "its data is deleted" if volumes else "its data is kept. To start it: make compose-up"
+    print_line(f"the Compose project of cluster {loaded.name} is down, {data}")
 
 
 def _load(name: str) -> Cluster:
@@ -130,17 +130,15 @@ def _load(name: str) -> Cluster:
     identity.check_inventory(cluster)
     if cluster.service_backend != "compose":
         raise BadInputError(
-            f"cluster {cluster.name!r} is no Compose project: its service_backend is"
+            f"cluster {cluster.name!r} is not a Compose project: its service_backend is"
             f" {cluster.service_backend}",
             next_step=f"make cluster-up CLUSTER={name}",
         )
-    for warning in cluster.warnings:
-        stderr.print(f"[yellow]warning[/] {warning}", highlight=False, soft_wrap=True)
+    print_warnings(cluster)
     return cluster
 
 
 def _show(cluster: Cluster, done: Up) -> None:
-    """Print what runs now, where to look, and what to type next."""
     from clusterkit.ops.cli import views
     from clusterkit.ops.config import urls
 
@@ -151,5 +149,5 @@ def _show(cluster: Cluster, done: Up) -> None:
         f"[green]up[/]        {changes}, {done.seconds:.0f} s, release {done.release}",
     ]
     for line in lines:
-        stdout.print(line, highlight=False, soft_wrap=True)
+        print_line(line)
     views.show_next(cluster, "compose-status", stdout)

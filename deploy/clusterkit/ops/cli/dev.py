@@ -1,4 +1,4 @@
-"""The command that runs the app from its source folder."""
+"""``clusterkit dev``."""
 
 from __future__ import annotations
 
@@ -6,21 +6,20 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import AllowMissing, ClusterName, live_stdout, load, stderr
+from clusterkit.ops.cli.console import live_stdout, stderr
+from clusterkit.ops.cli.options import AllowMissing, ClusterName, load
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
-Source = Annotated[
-    str, typer.Option("--app-source", help="The folder to run; default: the inventory's app_source.")
-]
+Source = Annotated[str, typer.Option("--app-source", help="Folder to run. Default: `app_source`.")]
 
 
 def dev(
     cluster: ClusterName = DEFAULT_CLUSTER, source: Source = "", allow_missing: AllowMissing = False
 ) -> None:
-    """Run a local cluster's worker nodes and scheduler from the source folder, and follow their logs.
+    """Run the workers from source and restart them on every save.
 
-    Brings the cluster up first. Every save restarts the processes; running tasks finish on the code that
-    they started with. Ctrl-C ends the command, and the deployed release serves again.
+    Deploys the local cluster, runs its worker nodes and scheduler from the source folder, and follows their
+    logs. Running tasks finish on the code they started with. Ctrl-C restores the deployed release.
 
     \b
     Examples:

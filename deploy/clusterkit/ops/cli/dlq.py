@@ -1,4 +1,4 @@
-"""The commands ``clusterkit dlq ...``: the work is in ``clusterkit.ops.queues.dead_letters``."""
+"""``clusterkit dlq``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from clusterkit.ops.cli.options import ClusterName, Json, Yes, brought_up, confirm, print_json, stderr, stdout
+from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.queues.dead_message import HIDDEN, Letter, Reason, Selection, readable
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -23,40 +24,32 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.dead_letters import Replayed, Survey
 
-#: Letters listed unless told otherwise, and characters of a task's arguments shown in the list.
+#: Default number of dead letters listed, and characters of task arguments shown for each.
 _LIMIT, _SHORT = 50, 40
 
-commands = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Dead letters: the messages that no worker could run, and what becomes of them.",
-)
+commands = command_group("List, replay and drop dead letters (dead-lettered messages).")
 
-Names = Annotated[
-    list[str] | None, typer.Argument(metavar="[ID]...", help="Names of letters, or their beginnings.")
-]
-Task = Annotated[str, typer.Option("--task", help="Only letters of this task.")]
-Queue = Annotated[str, typer.Option("--queue", help="Only letters from this queue.")]
-Why = Annotated[Reason | None, typer.Option("--reason", help="Only letters that died of this.")]
-All = Annotated[bool, typer.Option("--all", help="All letters.")]
-Redact = Annotated[
-    bool, typer.Option("--redact", help="Hide arguments, results and whatever else quotes the message.")
-]
+Names = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Dead letter IDs or ID prefixes.")]
+Task = Annotated[str, typer.Option("--task", help="Filter by task name.")]
+Queue = Annotated[str, typer.Option("--queue", help="Filter by source queue.")]
+Why = Annotated[Reason | None, typer.Option("--reason", help="Filter by dead-letter reason.")]
+All = Annotated[bool, typer.Option("--all", help="Select all dead letters.")]
+Redact = Annotated[bool, typer.Option("--redact", help="Hide arguments, results and other message content.")]
 
 
-@commands.command("list", short_help="List dead letters: when, where, why, which task.")
-def list_letters(
+@commands.command("list")
+def list_dead_letters(
     cluster: ClusterName = DEFAULT_CLUSTER,
     task: Task = "",
     queue: Queue = "",
     reason: Why = None,
-    limit: Annotated[int, typer.Option(min=0, help="The oldest so many; 0: all.")] = _LIMIT,
+    limit: Annotated[int, typer.Option(min=0, help="Maximum number to list; 0 lists all.")] = _LIMIT,
     redact: Redact = False,
     as_json: Json = False,
 ) -> None:
-    """List dead letters, the oldest first: when, from which queue, why, which task.
+    """List dead letters, oldest first.
 
-    Looking changes nothing; ended by force, what is being looked at goes back.
+    Shows the time, source queue, reason and task. No message is removed, even if the command is killed.
 
     \b
     Examples:
@@ -66,32 +59,30 @@ def list_letters(
     """
     from clusterkit.ops.queues import dead_letters
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     found = dead_letters.letters(loaded, Selection((), task, queue, reason), _warn)
     shown = islice(found, limit or None)
     if as_json:
         _print_list(shown, redact=redact)
         return
     table, number, total = _table(), 0, 0
-    for total, letter in shown:  # noqa: B007 - told below
+    for total, letter in shown:  # noqa: B007 - used after the loop
         number += 1
         table.add_row(*_row(letter, redact=redact))
     if not number:
-        stdout.print("no dead letters" + (" like these" if task or queue or reason else ""), highlight=False)
+        print_line("no dead letters" + (" match" if task or queue or reason else ""))
         return
     stdout.print(table)
-    stdout.print(
-        f"{number} of {total} dead letters. Next: {loaded.make('dlq-show')} ID=..., dlq-replay, dlq-drop",
-        highlight=False,
-        soft_wrap=True,
+    print_line(
+        f"{number} of {total} dead letters. Next: {loaded.make('dlq-show')} ID=..., dlq-replay, dlq-drop"
     )
 
 
 def _table() -> Table:
     table = Table(header_style="dim", box=None, padding=(0, 2, 0, 0))
-    for column in ("letter", "died", "queue"):
+    for column in ("id", "time", "queue"):
         table.add_column(column, no_wrap=True)
-    for column in ("why", "task", "times", "arguments"):
+    for column in ("reason", "task", "times", "arguments"):
         table.add_column(column, justify="right" if column == "times" else "left", overflow="fold")
     return table
 
@@ -111,24 +102,26 @@ def _row(letter: Letter, *, redact: bool) -> list[Text]:
 
 
 def _print_list(found: Iterable[tuple[int, Letter]], *, redact: bool) -> None:
-    """Print the letters as they come: there may be more than fit into memory."""
+    """Stream the dead letters as one JSON document, because they may not fit in memory."""
     typer.echo('{"letters": [', nl=False)
     number, total = 0, 0
-    for total, letter in found:  # noqa: B007 - told at the end
+    for total, letter in found:  # noqa: B007 - used after the loop
         typer.echo(",\n" if number else "\n", nl=False)
         typer.echo(json.dumps(letter.to_json(redact=redact)), nl=False)
         number += 1
     typer.echo(f'\n], "shown": {number}, "total": {total}}}')
 
 
-@commands.command(short_help="Show all of a dead letter.")
+@commands.command()
 def show(
-    name: Annotated[str, typer.Argument(metavar="ID", help="Name of a letter, or its beginning.")],
+    name: Annotated[str, typer.Argument(metavar="ID", help="Dead letter ID or ID prefix.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     redact: Redact = False,
     as_json: Json = False,
 ) -> None:
-    """Show all of a dead letter: headers, properties and body, which is escaped where it is no text.
+    """Show a dead letter's headers, properties and body.
+
+    A binary body is escaped.
 
     \b
     Examples:
@@ -137,7 +130,7 @@ def show(
     """
     from clusterkit.ops.queues import dead_letters
 
-    found = dead_letters.show(brought_up(cluster, containers=True), name, _warn)
+    found = dead_letters.show(load_deployed(cluster, containers=True), name, _warn)
     if as_json:
         print_json({"letters": [letter.to_json(redact=redact, whole=True) for letter in found]})
         return
@@ -149,25 +142,27 @@ def _show(letter: Letter, *, redact: bool) -> None:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="bold", no_wrap=True)
     grid.add_column(overflow="fold")
-    said = letter.to_json(redact=redact, whole=True)
+    fields = letter.to_json(redact=redact, whole=True)
     lines = {
-        "letter": letter.name,
+        "id": letter.name,
         "task": letter.task or "none",
-        "died": f"{letter.died:%Y-%m-%d %H:%M:%S} UTC, {letter.times} x" if letter.died else "?",
+        "time": f"{letter.died:%Y-%m-%d %H:%M:%S} UTC, {letter.times} x" if letter.died else "?",
         "queue": letter.queue or "?",
-        "why": letter.why(redact=redact),
+        "reason": letter.why(redact=redact),
         **({"expires": f"{letter.expires:%Y-%m-%d %H:%M:%S %Z}"} if letter.expires else {}),
-        "arguments": said["arguments"],
-        **{f"property {key}": str(value) for key, value in said["properties"].items()},
-        **{f"header {key}": json.dumps(value, ensure_ascii=False) for key, value in said["headers"].items()},
-        "body": f"{len(letter.message.body)} bytes: {said['body']}",
+        "arguments": fields["arguments"],
+        **{f"property {key}": str(value) for key, value in fields["properties"].items()},
+        **{
+            f"header {key}": json.dumps(value, ensure_ascii=False) for key, value in fields["headers"].items()
+        },
+        "body": f"{len(letter.message.body)} bytes: {fields['body']}",
     }
     for key, value in lines.items():
         grid.add_row(Text(key), Text(readable(value)))
     stdout.print(grid)
 
 
-@commands.command(short_help="Put dead letters back into their queues.")
+@commands.command()
 def replay(
     names: Names = None,
     cluster: ClusterName = DEFAULT_CLUSTER,
@@ -175,19 +170,19 @@ def replay(
     queue: Queue = "",
     reason: Why = None,
     every: All = False,
-    to: Annotated[str, typer.Option("--to", help="Put them into this queue, not where they came from.")] = "",
+    to: Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")] = "",
     force: Annotated[
-        bool, typer.Option("--force", help="Also tasks that the release does not have, and expired ones.")
+        bool, typer.Option("--force", help="Also replay expired and unregistered tasks.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Put dead letters back into their queues, as they were before they died.
+    """Republish dead letters to their original queues.
 
-    A letter is removed when the broker has confirmed its message. When this command is ended by force, the
-    letter it was at may be in both places: the task then runs twice.
+    A dead letter is removed once the broker confirms the new message. If the command is killed, one message
+    may be in both queues, and its task can run twice.
 
-    Letters that cannot be replayed stay and are named. The exit code is 10 when there are only such ones, 0
-    when at least one was replayed, or none is meant.
+    Dead letters that cannot be replayed are kept and reported. Exits with 10 if some were selected but none
+    could be replayed.
 
     \b
     Examples:
@@ -199,7 +194,7 @@ def replay(
     from clusterkit.ops.state.lock import audited
 
     selection = _selected(names, task, queue, reason, every=every)
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: replay dead letters"
     with audited(loaded), Progress(title, ["Replay"], stderr) as progress:
         progress.start("Replay")
@@ -212,14 +207,14 @@ def replay(
 
 def _show_replayed(done: Replayed) -> None:
     for queue, number in sorted(done.queues.items()):
-        stdout.print(f"{number} put into queue {queue}", highlight=False, markup=False)
+        print_line(f"{number} replayed to queue {queue}", markup=False)
     for why, number in done.left.items():
-        stdout.print(f"{number} left: {why}", highlight=False, markup=False, soft_wrap=True)
+        print_line(f"{number} skipped: {why}", markup=False)
     if not done.queues and not done.left:
-        stdout.print("no dead letters like these", highlight=False)
+        print_line("no dead letters match")
 
 
-@commands.command(short_help="Take dead letters out of the cluster, into a file.")
+@commands.command()
 def drop(
     names: Names = None,
     cluster: ClusterName = DEFAULT_CLUSTER,
@@ -230,23 +225,25 @@ def drop(
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Take dead letters out of the cluster, into a file from which they can be had back.
+    """Remove dead letters and save them to a file.
+
+    `queue load` restores them from that file.
 
     \b
     Examples:
       clusterkit dlq drop 1adc7e9e
       clusterkit dlq drop --reason expired --yes
-      clusterkit queue load .cluster/local/dropped/20260102-030405-678901.jsonl   # back again
+      clusterkit queue load .cluster/local/dropped/20260102-030405-678901.jsonl   # undo
     """
     from clusterkit.ops.queues import dead_letters
     from clusterkit.ops.state.lock import audited
 
     selection = _selected(names, task, queue, reason, every=every)
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     found = dead_letters.survey(loaded, selection, lambda _: None)
     if found.meant:
         _confirm_drop(loaded, found, yes=yes)
-    # With microseconds: a script may drop some, and others within the same second.
+    # Microseconds, because a script may run this command twice within a second.
     path = loaded.state_dir / "dropped" / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
     dropped = 0
     if found.meant:
@@ -257,20 +254,20 @@ def drop(
     if as_json:
         print_json({"dropped": dropped, "file": str(path) if dropped else None})
     elif dropped:
-        stdout.print(
-            f"{dropped} dropped. They are in {path}; back with: {loaded.make('queue-load', FILE=path)}",
-            highlight=False,
-            soft_wrap=True,
+        print_line(
+            f"{dropped} dropped and saved in {path}. To restore them: {loaded.make('queue-load', FILE=path)}"
         )
     else:
-        stdout.print("no dead letters like these", highlight=False)
+        print_line("no dead letters match")
 
 
 def _confirm_drop(cluster: Cluster, found: Survey, *, yes: bool) -> None:
     if yes:
         return
     question = f"Drop {found.meant} of {found.total} dead letters of cluster {cluster.name!r}?"
-    refusal = BadInputError(question, next_step=f"{cluster.make('dlq-drop', YES='yes')}, or --yes")
+    refusal = BadInputError(
+        question, next_step=f"to confirm: {cluster.make('dlq-drop', YES='yes')}, or --yes"
+    )
     confirm(question, refusal, "nothing was dropped")
 
 
@@ -279,7 +276,8 @@ def _selected(
 ) -> Selection:
     if not (names or task or queue or reason or every):
         raise BadInputError(
-            "which dead letters?", next_step="IDs, --task, --queue or --reason; --all means all of them"
+            "no dead letters selected",
+            next_step="pass IDs, --task, --queue or --reason, or --all for all of them",
         )
     return Selection(tuple(names or ()), task, queue, reason)
 

@@ -1,4 +1,4 @@
-"""``clusterkit cluster doctor``: what will hurt a cluster that runs."""
+"""``clusterkit cluster doctor``."""
 
 from __future__ import annotations
 
@@ -6,22 +6,21 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def doctor(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    drift: Annotated[
-        bool, typer.Option("--drift", help="Also list what was changed on hosts by hand.")
-    ] = False,
+    drift: Annotated[bool, typer.Option("--drift", help="Also list manual changes on the hosts.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Look for what will hurt: limits that contradict each other, foreign policies, full disks, no backup.
+    """Check limits, policies, disk space and backups for risks.
 
-    It changes nothing. The exit code is 7 when there is more than notes. What is broken now is told by
-    cluster status.
+    Changes nothing. Exits with 7 if any finding is more severe than a note. For current failures, use
+    `cluster status`.
 
     \b
     Examples:
@@ -32,7 +31,7 @@ def doctor(
     from clusterkit.ops.doctor import doctor
     from clusterkit.ops.doctor.rules import Severity
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     found = doctor.examine(loaded, stderr, drift=drift)
     if as_json:
         print_json({"cluster": loaded.name, "findings": [finding.to_json() for finding in found]})
@@ -42,5 +41,5 @@ def doctor(
     if problems:
         raise ClusterUnhealthyError(
             f"{len(problems)} finding(s) on cluster {loaded.name!r}: {problems[0].what}",
-            next_step=problems[0].fix if len(problems) == 1 else "what each finding says",
+            next_step=problems[0].fix if len(problems) == 1 else "apply the fix listed with each finding",
         )

@@ -1,4 +1,4 @@
-"""``clusterkit cluster drain`` and ``undrain``: a host that shall run no tasks for a while."""
+"""``clusterkit cluster drain`` and ``undrain``."""
 
 from __future__ import annotations
 
@@ -6,37 +6,38 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
-WorkerHost = Annotated[str, typer.Argument(help="The host, as the inventory names it.")]
+WorkerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
 
 
 def drain(
     host: WorkerHost,
     cluster: ClusterName = DEFAULT_CLUSTER,
-    reason: Annotated[str, typer.Option(help="Why; cluster status shows it.")] = "",
+    reason: Annotated[str, typer.Option(help="Reason to show in the cluster status.")] = "",
     timeout: Annotated[
-        float | None, typer.Option(min=0, help="Seconds running tasks get; default: as long as they take.")
+        float | None, typer.Option(min=0, help="Seconds to wait for running tasks. Default: no limit.")
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Also when a queue is left without a consumer.")
+        bool, typer.Option("--force", help="Proceed even if a queue loses its last consumer.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Have a host take no new tasks, wait until those that run have ended, and stop its worker nodes.
+    """Finish a host's running tasks and stop its worker nodes.
 
-    Nothing is killed, and what was prefetched goes back to its queue. The host stays drained, whatever
-    cluster up does, until cluster undrain. Other services of the host stay.
+    The host stops taking tasks and requeues prefetched messages. No task is killed, and the host's other
+    services keep running. It stays drained, even across `cluster up`, until `cluster undrain`.
 
     \b
     Examples:
       clusterkit cluster drain h4 --cluster lab --reason 'new disk'
-      clusterkit cluster drain h4 --cluster lab --timeout 600   # says what still runs then
+      clusterkit cluster drain h4 --cluster lab --timeout 600   # then lists unfinished tasks
     """
     from clusterkit.ops.operations import drain as draining
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     done = draining.drain(loaded, host, draining.DrainOptions(reason, timeout, force), stderr)
     if as_json:
         print_json(done.to_json())
@@ -45,7 +46,9 @@ def drain(
 
 
 def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Have a drained host work again: cluster up, with its worker nodes and the release of the others.
+    """Return a drained host to service.
+
+    Runs `cluster up`, which starts the host's worker nodes on the current release.
 
     \b
     Examples:
@@ -54,7 +57,7 @@ def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: J
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations import drain as draining
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     done = draining.undrain(loaded, host, stderr)
     if as_json:
         print_json(done.to_json(loaded))

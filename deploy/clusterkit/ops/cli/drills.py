@@ -9,7 +9,8 @@ from typing import Annotated
 import typer
 from rich.table import Table
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, load, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
@@ -59,21 +60,21 @@ def drill(
         return
     loaded = load(cluster)
     runs.refuse_unless_marked(loaded)
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     plan = Plan(tasks, rate, secrets.randbelow(10_000) if seed is None else seed, bulk)
     found, directory = runs.run(loaded, name, plan, stderr)
     if as_json:
         print_json({**found.to_json(), "report": str(directory / "report.html")})
     else:
         tables.show(found, stdout)
-        stdout.print(f"report: {directory / 'report.html'}", highlight=False, soft_wrap=True)
+        print_line(f"report: {directory / 'report.html'}")
     if not found.well:
         lost = sum(len(one.ledger.lost) for one in found.outcomes)
-        unwell = (one.fault for one in found.outcomes if not one.well)
-        bad = [*unwell, *found.failed, *found.missing]
+        unhealthy = (one.fault for one in found.outcomes if not one.well)
+        bad = [*unhealthy, *found.failed, *found.missing]
         raise ClusterUnhealthyError(
-            f"{lost} tasks lost; not well: {', '.join(bad)}",
-            next_step=f"{directory / 'report.html'} has what was done and seen",
+            f"{lost} tasks lost; failed drills: {', '.join(bad)}",
+            next_step=f"see {directory / 'report.html'}",
         )
 
 
@@ -97,7 +98,7 @@ def _list(cluster: str, *, as_json: bool) -> None:
         )
         return
     table = Table(box=None, header_style="dim", pad_edge=False)
-    for name in ("drill", "does", "should be seen"):
+    for name in ("drill", "fault", "expected result"):
         table.add_column(name, no_wrap=name == "drill")
     for fault in Fault:
         why = impossible.get(fault)
@@ -105,4 +106,4 @@ def _list(cluster: str, *, as_json: bool) -> None:
         table.add_row(fault.title, fault.value.does, sees)
     stdout.print(table)
     if not loaded.drills:
-        stdout.print(f"\ncluster {loaded.name} is not marked with drills: true, so none is run on it")
+        stdout.print(f"\ncluster {loaded.name} does not allow drills: set drills: true in its inventory")

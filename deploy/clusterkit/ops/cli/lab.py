@@ -1,4 +1,4 @@
-"""The commands ``clusterkit lab ...``: parse, call, print. What they do is in ``clusterkit.ops.lab.lab``."""
+"""``clusterkit lab``."""
 
 from __future__ import annotations
 
@@ -10,59 +10,59 @@ import typer
 from rich.table import Table
 
 from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.options import ROOT, Json, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ROOT, Json, command_group
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.lab import lab as labs
 from clusterkit.ops.lab import ssh
-from clusterkit.ops.lab.plan import DEFAULT_HOSTS, MOST_HOSTS
+from clusterkit.ops.lab.plan import DEFAULT_HOSTS, MAX_HOSTS
 
 DEFAULT_LAB = "lab"
 
-commands = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Blank hosts on this machine, to try clusters out on: containers that boot systemd and sshd.",
-)
+commands = command_group("Manage a lab: local containers that act as test hosts.")
 
 LabName = Annotated[
-    str, typer.Option("--lab", "-l", envvar="LAB", metavar="NAME", help="The lab, and its cluster's name.")
+    str, typer.Option("--lab", "-l", envvar="LAB", metavar="NAME", help="Name of the lab and its cluster.")
 ]
 
 
-@commands.command("up", short_help="Make blank hosts, and the inventory of a cluster.")
+@commands.command("up")
 def lab_up(
     lab: LabName = DEFAULT_LAB,
     hosts: Annotated[
         int | None,
-        typer.Option(min=1, max=MOST_HOSTS, help=f"How many. Default: as there are, else {DEFAULT_HOSTS}."),
+        typer.Option(min=1, max=MAX_HOSTS, help=f"Number of hosts. Default: unchanged, or {DEFAULT_HOSTS}."),
     ] = None,
     debian: Annotated[
-        Release | None, typer.Option(help=f"Release of new hosts. Default: as it is, else {RELEASES[0]}.")
+        Release | None,
+        typer.Option(help=f"Debian release of new hosts. Default: unchanged, or {RELEASES[0]}."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Make blank hosts and the inventory of a cluster on them; start those that stand still.
+    """Create blank hosts and a cluster inventory for them.
 
-    Running it again with more HOSTS adds some. It never removes one.
+    Each host is a container that runs systemd and sshd. A later run starts stopped hosts, and adds hosts if
+    --hosts is higher. It never removes a host.
 
     \b
     Examples:
       clusterkit lab up
       clusterkit lab up --hosts 3 --lab small --debian bookworm
     """
-    wanted = labs.Lab(lab, ROOT)
     with Progress(f"lab {lab}", labs.PHASES, stderr) as progress:
-        done = labs.up(wanted, hosts, debian, progress)
+        done = labs.up(labs.Lab(lab, ROOT), hosts, debian, progress)
     if as_json:
         print_json({"lab": lab, **asdict(done), "seconds": round(done.seconds, 1)})
         return
     _show_up(lab, done)
 
 
-@commands.command("status", short_help="Show the lab's hosts, and whether they run.")
+@commands.command("status")
 def lab_status(lab: LabName = DEFAULT_LAB, as_json: Json = False) -> None:
-    """Show the lab's hosts, and whether they run; the exit code is 7 when one does not.
+    """Show the state of the lab's hosts.
+
+    Exits with 7 if a host is not running or has a failed systemd unit.
 
     \b
     Examples:
@@ -74,23 +74,25 @@ def lab_status(lab: LabName = DEFAULT_LAB, as_json: Json = False) -> None:
         print_json({"lab": lab, "hosts": [asdict(host) for host in hosts]})
     else:
         stdout.print(_table(hosts))
-    unwell = [f"{host.host} ({host.state} {host.systemd}".rstrip() + ")" for host in hosts if not host.well]
-    if unwell:
+    unhealthy = [
+        f"{host.host} ({host.state} {host.systemd}".rstrip() + ")" for host in hosts if not host.healthy
+    ]
+    if unhealthy:
         raise ClusterUnhealthyError(
-            f"{len(unwell)} of {len(hosts)} hosts not well: {', '.join(unwell)}",
-            next_step=f"make lab-up LAB={lab} starts what stands still; make lab-ssh HOST=... to look around",
+            f"{len(unhealthy)} of {len(hosts)} hosts are unhealthy: {', '.join(unhealthy)}",
+            next_step=f"start stopped hosts with make lab-up LAB={lab}, or log in: make lab-ssh HOST=...",
         )
 
 
-@commands.command("ssh", short_help="Log in to a host as its administrator.")
+@commands.command("ssh")
 def lab_ssh(
-    host: Annotated[str, typer.Argument(help="Such as h1.")],
+    host: Annotated[str, typer.Argument(help="Host name, e.g. h1.")],
     command: Annotated[
-        str, typer.Argument(help="What to run there; default: a shell.", show_default=False)
+        str, typer.Argument(help="Command to run. Default: a shell.", show_default=False)
     ] = "",
     lab: LabName = DEFAULT_LAB,
 ) -> None:
-    """Log in to a host as its administrator; sudo asks for nothing.
+    """Log in to a lab host as a user with passwordless sudo.
 
     \b
     Examples:
@@ -102,26 +104,28 @@ def lab_ssh(
     os.execvp(login[0], [*login, *([command] if command else [])])  # noqa: S606 - becomes ssh
 
 
-@commands.command("down", short_help="Remove the lab, or one of its hosts.")
+@commands.command("down")
 def lab_down(
     lab: LabName = DEFAULT_LAB,
-    host: Annotated[str, typer.Option(help="Remove only this host; lab up makes a blank one again.")] = "",
+    host: Annotated[str, typer.Option(help="Delete only this host; `lab up` recreates it.")] = "",
 ) -> None:
-    """Remove the lab: its hosts with all that is on them, its network, keys and inventory.
+    """Delete the lab, or one of its hosts.
+
+    Deletes the hosts with all their data, and the lab's network, SSH keys and inventory.
 
     \b
     Examples:
       clusterkit lab down
       clusterkit lab down --host h8
     """
-    gone = labs.Lab(lab, ROOT)
+    target = labs.Lab(lab, ROOT)
     if not host:
-        hosts = labs.down(gone)
-        _say(f"lab {lab} is gone: {', '.join(hosts)}" if hosts else f"there was no lab {lab}")
-    elif labs.remove(gone, host):
-        _say(f"{host} is gone; the inventory still has it, and make lab-up LAB={lab} makes a blank one")
+        hosts = labs.down(target)
+        print_line(f"deleted lab {lab}: {', '.join(hosts)}" if hosts else f"lab {lab} does not exist")
+    elif labs.remove(target, host):
+        print_line(f"deleted {host}; it is still in the inventory, and make lab-up LAB={lab} recreates it")
     else:
-        _say(f"{host} is gone, from the inventory too")
+        print_line(f"deleted {host} and removed it from the inventory")
 
 
 def _show_up(lab: str, done: labs.Up) -> None:
@@ -129,13 +133,15 @@ def _show_up(lab: str, done: labs.Up) -> None:
     how = [
         f"{len(hosts)} {word}" for word, hosts in (("new", done.added), ("started", done.started)) if hosts
     ]
-    hosts = "1 host answers" if count == 1 else f"{count} hosts answer"
-    _say(f"lab {lab}: {hosts} by SSH after {done.seconds:.1f} s ({', '.join(how) or 'unchanged'})")
+    changes = ", ".join(how) or "unchanged"
+    print_line(f"lab {lab}: {count} host(s) reachable by SSH after {done.seconds:.1f} s ({changes})")
     if done.moved:
-        _say(f"in other groups than before: {', '.join(done.moved)}; what they ran as such stays on them")
+        print_line(f"changed groups: {', '.join(done.moved)}; their previous services stay installed")
     for host in reversed(done.surplus):
-        _say(f"{host} stays, beyond the number asked for. To remove it: make lab-down LAB={lab} HOST={host}")
-    _say(f"next: make cluster-up CLUSTER={lab}   (inventory: deploy/clusters/{lab})")
+        print_line(
+            f"{host} exceeds the requested number of hosts. To delete it: make lab-down LAB={lab} HOST={host}"
+        )
+    print_line(f"next: make cluster-up CLUSTER={lab}   (inventory: deploy/clusters/{lab})")
 
 
 def _table(hosts: list[labs.HostStatus]) -> Table:
@@ -143,7 +149,7 @@ def _table(hosts: list[labs.HostStatus]) -> Table:
     for column in ("host", "address", "debian", "state", "systemd", "up", "groups"):
         table.add_column(column, justify="right" if column == "up" else "left")
     for host in hosts:
-        colour = "" if host.well else "red"
+        colour = "" if host.healthy else "red"
         up = _duration(host.uptime) if host.uptime else "-"
         cells = (host.host, host.address, host.release, host.state, host.systemd or "-", up)
         table.add_row(*cells, " ".join(host.groups), style=colour)
@@ -155,7 +161,3 @@ def _duration(seconds: float) -> str:
     if hours:
         return f"{hours} h {minutes % 60} min"
     return f"{minutes} min" if minutes else f"{seconds:.0f} s"
-
-
-def _say(text: str) -> None:
-    stdout.print(text, highlight=False, soft_wrap=True)

@@ -1,4 +1,4 @@
-"""The command ``clusterkit``: parses, calls, prints. What it does is in the modules beside it."""
+"""Entry point of the `clusterkit` command, and the subcommands that have no module of their own."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ from clusterkit.ops.cli import (
     tune,
     upgrade,
 )
+from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import (
     ROOT,
     AllowMissing,
     ClusterName,
     Json,
     Yes,
-    brought_up,
+    command_group,
     load,
-    print_json,
-    stderr,
-    stdout,
+    load_deployed,
+    raise_for_problems,
 )
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime import __version__
@@ -60,7 +60,6 @@ from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
-    ClusterUnreachableError,
     InterruptedByUserError,
     report,
 )
@@ -69,12 +68,11 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.status import Status
 
 EXIT_CODES = """
-Exit codes: 0 done; 2 usage; 3 inventory; 4 preflight (nothing was changed); 5 deployment;
-6 the cluster does not answer; 7 it answers but is not well; 8 the app's release; 9 the task failed;
-10 unknown task; 11 no result in time; 12 not confirmed by the broker; 13 no such cluster;
-14 the broker refused a task; 15 a comparison found a difference; 16 not allowed; 130 interrupted.
+Exit codes: 0 success; 2 usage error; 3 invalid inventory; 4 preflight failed (nothing was changed);
+5 deployment failed; 6 cluster unreachable; 7 cluster unhealthy; 8 release failed; 9 task failed;
+10 unknown task; 11 result timed out; 12 publish not confirmed; 13 no such cluster;
+14 task rejected by the broker; 15 comparison failed; 16 permission denied; 130 interrupted.
 """
-
 
 #: Seconds between updates of `status --watch`.
 _WATCH_INTERVAL = 3
@@ -88,7 +86,7 @@ _REPLACED = {
 
 
 class _GroupsFirst(TyperGroup):
-    """Lists groups of commands before commands, for with them one begins."""
+    """Lists command groups before plain commands in the help."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         names = super().list_commands(ctx)
@@ -102,12 +100,13 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
-    help=f"Deploys and operates Celery clusters that lose no task.\n{EXIT_CODES}",
+    help="Deploy and operate Celery clusters that lose no task.",
+    epilog=EXIT_CODES,
 )
 
 
-def _show_version(wanted: bool) -> None:  # noqa: FBT001 - typer's signature
-    if wanted:
+def _show_version(requested: bool) -> None:  # noqa: FBT001 - typer's signature
+    if requested:
         typer.echo(f"clusterkit {__version__}")
         raise typer.Exit
 
@@ -121,28 +120,26 @@ def _main(
     pass
 
 
-cluster_commands = typer.Typer(
-    no_args_is_help=True, rich_markup_mode=None, help="Bring a cluster up, look at it, take it down."
-)
-broker_commands = typer.Typer(
-    no_args_is_help=True, rich_markup_mode=None, help="Restart, upgrade, remove and replace brokers."
-)
+cluster_commands = command_group("Deploy, inspect, scale and stop a cluster.")
+broker_commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
 app.add_typer(cluster_commands, name="cluster")
 app.add_typer(broker_commands, name="broker")
-app.add_typer(dlq.commands, name="dlq", short_help="Dead letters: look at them, replay them, drop them.")
+app.add_typer(dlq.commands, name="dlq")
 app.add_typer(queue.commands, name="queue")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
-app.add_typer(lab.commands, name="lab", short_help="Blank hosts on this machine, to try clusters out on.")
+app.add_typer(lab.commands, name="lab")
 app.add_typer(compose.compose_commands, name="compose")
-broker_commands.command("restart", short_help="Restart the brokers one after the other.")(broker.restart)
-broker_commands.command("upgrade", short_help="Bring a newer RabbitMQ to them alike.")(broker.upgrade)
+broker_commands.command()(broker.restart)
+broker_commands.command()(broker.upgrade)
 
 
-# In the order in which the help lists them.
-@cluster_commands.command(short_help="Look for all that would keep it from coming up.")
+# The help lists commands in order of registration, each with the first sentence of its docstring.
+@cluster_commands.command()
 def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Look for everything that would keep the cluster from coming up, on every host; change nothing.
+    """Check that all hosts meet the cluster's requirements.
+
+    Changes nothing.
 
     \b
     Examples:
@@ -159,27 +156,25 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
         views.show_preflight(loaded, found, stdout)
 
 
-@cluster_commands.command(short_help="Make the hosts what the inventory says, and prove it.")
+@cluster_commands.command()
 def up(
     cluster: ClusterName = DEFAULT_CLUSTER,
     bundle: Annotated[
         Path | None,
-        typer.Option(
-            exists=True, dir_okay=False, help="Distribution packages for hosts that reach no registry."
-        ),
+        typer.Option(exists=True, dir_okay=False, help="Package bundle for hosts without a mirror."),
     ] = None,
     full: Annotated[
         bool,
-        typer.Option("--full", help="Go through every step, also when nothing changed since the last run."),
+        typer.Option("--full", help="Run every step, even if nothing changed since the last run."),
     ] = False,
     allow_missing: AllowMissing = False,
-    show_times: Annotated[bool, typer.Option("--times", help="Also show which step took how long.")] = False,
+    show_times: Annotated[bool, typer.Option("--times", help="Show the duration of each step.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Make the hosts what the inventory says, and prove it with probe tasks.
+    """Deploy or update the cluster, then run a health check.
 
-    Running it again changes only what differs, and starts what is down. When nothing changed since the last
-    run it says so within seconds.
+    A later run applies only the differences and starts stopped services. If nothing changed since the last
+    run, it finishes within seconds.
 
     \b
     Examples:
@@ -206,22 +201,20 @@ def up(
     views.show_drained(drain_marks.marks(loaded), stdout)
 
 
-@cluster_commands.command("status", short_help="Show services, worker nodes, queues, what is wrong.")
+@cluster_commands.command("status")
 def show_status(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Again every few seconds, until Ctrl-C.")
-    ] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 3 s until Ctrl-C.")] = False,
     probe: Annotated[
         bool, typer.Option("--probe", help="Instead, send a probe task through each queue of each node.")
     ] = False,
     deadline: Annotated[float, typer.Option(help="Seconds to wait for the probe tasks.")] = 30.0,
     as_json: Json = False,
 ) -> None:
-    """Show services, worker nodes and queues, until when certificates are good, and what is wrong.
+    """Show services, worker nodes, queues and problems.
 
-    The exit code is then 7, or 6 when the broker does not answer. A certificate, or the authority, that ends
-    in less than 60 days is wrong. What nobody could be asked is unknown.
+    Exits with 7 if there is a problem, or 6 if the broker is unreachable. A certificate or CA that expires
+    within 60 days is a problem. Values from unreachable components show as `unknown`.
 
     \b
     Examples:
@@ -237,9 +230,9 @@ def show_status(
             raise BadInputError("--probe cannot be combined with --watch", next_step="remove one of them")
         _probe(cluster, deadline, as_json=as_json)
         return
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     if watch:
-        with suppress(KeyboardInterrupt, InterruptedByUserError):  # who watched has seen enough
+        with suppress(KeyboardInterrupt, InterruptedByUserError):
             while True:
                 found = session.status_of(loaded)
                 stdout.clear()
@@ -248,12 +241,7 @@ def show_status(
         return
     found = session.status_of(loaded)
     _print_status(found, as_json=as_json)
-    if found.problems:
-        kind = ClusterUnhealthyError if found.broker_version else ClusterUnreachableError
-        raise kind(
-            f"{len(found.problems)} problem(s) with cluster {found.cluster!r}: {found.problems[0]}",
-            next_step=found.next_step,
-        )
+    raise_for_problems(found)
 
 
 def _print_status(found: Status, *, as_json: bool) -> None:
@@ -265,13 +253,9 @@ def _print_status(found: Status, *, as_json: bool) -> None:
         views.show(found, stdout)
 
 
-cluster_commands.command(short_help="Look for what will hurt: limits, policies, room, backups.")(
-    doctor.doctor
-)
-cluster_commands.command(short_help="Show what Prometheus gets: nodes, tasks, queues in numbers.")(
-    metrics.metrics
-)
-cluster_commands.command(short_help="Watch queues, worker nodes, tasks and problems, live.")(top.top)
+cluster_commands.command()(doctor.doctor)
+cluster_commands.command()(metrics.metrics)
+cluster_commands.command()(top.top)
 
 
 def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
@@ -279,7 +263,7 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
     from clusterkit.ops.remote import problems, session
     from clusterkit.ops.state import drain_marks
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     probes = session.check(loaded, deadline)
     if as_json:
         print_json(
@@ -295,8 +279,8 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
         views.show_drained(drain_marks.marks(loaded), stdout)
     if not probes.complete:
         raise ClusterUnhealthyError(
-            "\n  ".join(["not every worker node answered:", *probes.describe_missing()]),
-            next_step=f"DEADLINE=300 behind a backlog; else {problems.probe_advice(loaded, probes)}",
+            "\n  ".join(["some worker nodes did not answer the probe task:", *probes.describe_missing()]),
+            next_step=f"with a backlog, try DEADLINE=300; otherwise {problems.probe_advice(loaded, probes)}",
         )
 
 
@@ -304,17 +288,15 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
 def logs(
     cluster: ClusterName = DEFAULT_CLUSTER,
     service: Annotated[
-        str, typer.Option("--service", "-s", help="Only this service, such as worker-cpu.")
+        str, typer.Option("--service", "-s", help="Show only this service, e.g. worker-cpu.")
     ] = "",
     task: Annotated[
-        str, typer.Option("--task", "-t", help="All entries about the task with this id, on all hosts.")
+        str, typer.Option("--task", "-t", help="Show the entries for this task ID from all hosts.")
     ] = "",
-    lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="Last lines of each service.")] = 20,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on as lines come, until Ctrl-C.")
-    ] = False,
+    lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="Lines per service.")] = 20,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Follow the logs until Ctrl-C.")] = False,
 ) -> None:
-    """Show the services' last log lines, or what became of a task.
+    """Show service logs, or the log entries of one task.
 
     \b
     Examples:
@@ -326,24 +308,25 @@ def logs(
 
     if task:
         if follow:
-            raise BadInputError("--follow does not go with --task", next_step="one of the two")
-        logfiles.show_task(brought_up(cluster), task, service, entries=lines, console=stdout)
+            raise BadInputError("--follow cannot be combined with --task", next_step="remove one of them")
+        logfiles.show_task(load_deployed(cluster), task, service, entries=lines, console=stdout)
         return
-    logfiles.show(brought_up(cluster), service, lines=lines, follow=follow, console=stdout)
+    logfiles.show(load_deployed(cluster), service, lines=lines, follow=follow, console=stdout)
 
 
-@cluster_commands.command(short_help="Restart services one after the other.")
+@cluster_commands.command()
 def restart(
     services: Annotated[
-        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Which; default: all.")
+        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Services to restart. Default: all.")
     ] = None,
     cluster: ClusterName = DEFAULT_CLUSTER,
     timeout: broker.Timeout = 120,
     as_json: Json = False,
 ) -> None:
-    """Restart services one after the other; running tasks finish first, as long as stop_timeout allows.
+    """Restart services one at a time.
 
-    A broker waits for its turn as with broker restart.
+    Running tasks get up to `stop_timeout` to finish. Brokers get the same safety checks as in
+    `broker restart`.
 
     \b
     Examples:
@@ -352,42 +335,45 @@ def restart(
     """
     from clusterkit.ops.operations import restart
 
-    names = restart.restart(brought_up(cluster), services or [], stderr, timeout)
+    names = restart.restart(load_deployed(cluster), services or [], stderr, timeout)
     if as_json:
         print_json({"restarted": names})
         return
     for name in names:
-        stdout.print(f"restarted {name}", highlight=False)
+        print_line(f"restarted {name}")
 
 
-release.register(cluster_commands)
-cluster_commands.command(short_help="Let a worker node run N tasks at once, from now on.")(scale.scale)
-cluster_commands.command(short_help="Add or remove worker hosts, as the work takes.")(autoscale.autoscale)
-cluster_commands.command(short_help="Show what the hosts have, and what of it is used.")(tune.discover)
-cluster_commands.command(short_help="Measure the tasks; propose concurrency and prefetch.")(tune.tune)
-cluster_commands.command(short_help="Have a host run no tasks; what runs there ends first.")(drain.drain)
-cluster_commands.command(short_help="Have a drained host work again.")(drain.undrain)
-cluster_commands.command(short_help="Bring the hosts to Debian's next release, one by one.")(upgrade.upgrade)
-cluster_commands.command(short_help="Hand all work over to another cluster.")(move.move)
-cluster_commands.command(short_help="Write all but messages into one encrypted file.")(backup.backup)
-cluster_commands.command(short_help="Make a blank cluster what a backed-up one was.")(backup.restore)
-cluster_commands.command(short_help="Show who changed the cluster, when, with what command.")(audit.audit)
+cluster_commands.command()(release.release)
+cluster_commands.command()(release.rollback)
+cluster_commands.command()(release.releases)
+cluster_commands.command()(scale.scale)
+cluster_commands.command()(autoscale.autoscale)
+cluster_commands.command()(tune.discover)
+cluster_commands.command()(tune.tune)
+cluster_commands.command()(drain.drain)
+cluster_commands.command()(drain.undrain)
+cluster_commands.command()(upgrade.upgrade)
+cluster_commands.command()(move.move)
+cluster_commands.command()(backup.backup)
+cluster_commands.command()(backup.restore)
+cluster_commands.command()(audit.audit)
 
 
 @cluster_commands.command()
 def rotate(
     cluster: ClusterName = DEFAULT_CLUSTER,
     authority: Annotated[
-        bool, typer.Option("--authority", help="A new certificate authority, too; three steps.")
+        bool, typer.Option("--authority", help="Also replace the CA (in three steps).")
     ] = False,
     if_due: Annotated[
         bool,
-        typer.Option("--due", "--if-due", help="Only what ends within 90 days; for a timer."),
+        typer.Option("--due", "--if-due", help="Renew only certificates that expire within 90 days."),
     ] = False,
 ) -> None:
-    """Give every host a new certificate. No connection is cut: servers take it over while they run.
+    """Renew the hosts' TLS certificates.
 
-    Only Sentinel, which holds nothing, is restarted, one after the other.
+    Servers reload the certificates without closing connections. Only Sentinel, which holds no data, is
+    restarted, one host at a time.
 
     \b
     Examples:
@@ -400,33 +386,33 @@ def rotate(
 
     if if_due and authority:
         raise BadInputError(
-            "--if-due and --authority contradict each other",
-            next_step="--if-due alone replaces the authority, too, when that is due",
+            "--if-due cannot be combined with --authority",
+            next_step="use --if-due alone: it also replaces the CA when the CA is due",
         )
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     due = certificates.due_of(loaded) if if_due else None
     if due is not None:
-        stdout.print(due.line(), highlight=False, soft_wrap=True)
+        print_line(due.line())
         if not due:
             return
         authority = due.ca
-    # Celery and Ansible are not waited for by a timer that has nothing to do.
+    # Imported late, so that a timer with nothing to renew does not load Celery and Ansible.
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations import rotate
 
-    ends = rotate.rotate(loaded, stderr, authority=authority, only=due.hosts if due else ())
-    views.show_certificates(ends, stdout)
+    expiry = rotate.rotate(loaded, stderr, authority=authority, only=due.hosts if due else ())
+    views.show_certificates(expiry, stdout)
     if authority:
-        stdout.print(
-            f"authority another one: programs of yours with a copy of it need {loaded.state_dir / CA_FILE}",
-            highlight=False,
-            soft_wrap=True,
+        print_line(
+            f"the CA was replaced: copy {loaded.state_dir / CA_FILE} to every client that has the old one"
         )
 
 
 @cluster_commands.command()
 def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Stop every service. Messages, results and settings stay for the next up.
+    """Stop all services and keep the data.
+
+    Messages, results and settings are available again after `cluster up`.
 
     \b
     Examples:
@@ -434,20 +420,19 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """
     from clusterkit.ops.operations import down
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     down.down(loaded, stderr)
-    stdout.print(
-        f"cluster {loaded.name} is down; its data stays in {loaded.home}. Again: {loaded.make('cluster-up')}",
-        highlight=False,
-        soft_wrap=True,
+    print_line(
+        f"cluster {loaded.name} is down; its data is kept in {loaded.home}."
+        f" To start it: {loaded.make('cluster-up')}"
     )
 
 
-@cluster_commands.command(short_help="Stop every service and remove all of the cluster.")
+@cluster_commands.command()
 def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
-    """Stop every service and remove all that was made for the cluster: messages, results, secrets.
+    """Stop all services and delete the cluster's data.
 
-    The distribution's packages stay.
+    Deletes messages, results and secrets. System packages stay installed.
 
     \b
     Examples:
@@ -460,42 +445,43 @@ def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
     if not yes:
         refusal = BadInputError(
             f"destroying cluster {loaded.name!r} removes its messages and results",
-            next_step=f"{loaded.make('cluster-destroy', YES='yes')}, or --yes",
+            next_step=f"to confirm: {loaded.make('cluster-destroy', YES='yes')}, or --yes",
         )
         question = f"Remove cluster {loaded.name!r} with its messages, results and secrets in {loaded.home}?"
-        options.confirm(question, refusal, "nothing was removed")
+        confirm(question, refusal, "nothing was removed")
     down.destroy(loaded, stderr)
-    stdout.print(f"cluster {loaded.name} is gone", highlight=False)
+    print_line(f"cluster {loaded.name} was destroyed")
 
 
-BrokerHost = Annotated[str, typer.Argument(help="The host, as the inventory names it.")]
+BrokerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
 
 
-@broker_commands.command("remove", short_help="Take a broker host out of the cluster.")
+@broker_commands.command("remove")
 def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Take a broker host out: its queues' members, its membership, its data. It may be dead.
+    """Remove a broker host from the RabbitMQ cluster.
 
-    Nothing is done when the others could not do without it.
+    Removes its queue replicas, its membership and its data. The host may be down. Fails without changes if
+    the remaining brokers cannot run without it.
 
     \b
     Examples:
-      clusterkit broker remove h5 --cluster lab   # then take h5 out of the group brokers
+      clusterkit broker remove h5 --cluster lab   # then remove h5 from the group brokers
     """
     from clusterkit.ops.operations import brokers
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     brokers.remove(loaded, host, stderr)
-    stdout.print(
-        f"{host} is no broker of {loaded.name} any more; take it out of the group brokers in"
-        f" {loaded.directory / 'hosts.yml'}",
-        highlight=False,
-        soft_wrap=True,
+    print_line(
+        f"{host} is no longer a broker of {loaded.name}; remove it from the group brokers in"
+        f" {loaded.directory / 'hosts.yml'}"
     )
 
 
-@broker_commands.command("replace", short_help="Forget a broker host that lost its data.")
+@broker_commands.command("replace")
 def replace_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Make the brokers forget a host that lost its data, so that cluster up has it join anew.
+    """Let a broker that lost its data rejoin as a new node.
+
+    Removes the old node from the RabbitMQ cluster. The next `cluster up` joins the host again.
 
     \b
     Examples:
@@ -503,24 +489,20 @@ def replace_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> 
     """
     from clusterkit.ops.operations import brokers
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     brokers.remove(loaded, host, stderr)
-    stdout.print(
-        f"the brokers have forgotten {host}. Next: {loaded.make('cluster-up')}",
-        highlight=False,
-        soft_wrap=True,
-    )
+    print_line(f"removed {host} from the RabbitMQ cluster. To rejoin it: {loaded.make('cluster-up')}")
 
 
-@app.command(short_help="Collect the distribution's packages in one file.")
+@app.command()
 def bundle(
-    debian: Annotated[Release, typer.Option(help="The hosts' release.")] = RELEASES[0],
+    debian: Annotated[Release, typer.Option(help="Debian release of the hosts.")] = RELEASES[0],
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
-    """Collect the distribution's packages in one file, for hosts that reach no registry of them.
+    """Bundle system packages for hosts without a package mirror.
 
-    The packages that the app of the cluster needs (`system_packages`) are among them.
+    Includes the app's `system_packages`.
 
     \b
     Examples:
@@ -541,24 +523,26 @@ def bundle(
     else:
         packages = ", ".join(made.packages)
         line = f"{made.path} ({megabytes} MB, {made.architecture}): {packages}"
-        stdout.print(line, highlight=False, soft_wrap=True)
+        print_line(line)
 
 
-app.command(short_help="Run the workers from your source folder; restart them on every save.")(dev.dev)
+app.command()(dev.dev)
 
 
-@app.command(short_help="Submit a task by name, and wait for its result.")
+@app.command()
 def submit(
-    task: Annotated[str, typer.Argument(help="Its name, as the list has it.")] = "",
-    args: Annotated[str, typer.Argument(help="Its arguments: JSON, a list or an object.")] = "[]",
+    task: Annotated[str, typer.Argument(help="Task name; see --list.")] = "",
+    args: Annotated[str, typer.Argument(help="Task arguments, as a JSON list or object.")] = "[]",
     cluster: ClusterName = DEFAULT_CLUSTER,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the result, and print it.")] = True,
-    timeout: Annotated[float | None, typer.Option(help="Wait no longer than so many seconds.")] = None,
-    queue: Annotated[str, typer.Option(help="Another queue than the task's own.")] = "",
-    countdown: Annotated[int | None, typer.Option(help="Run it no earlier than in so many seconds.")] = None,
+    timeout: Annotated[float | None, typer.Option(help="Seconds to wait for the result.")] = None,
+    queue: Annotated[str, typer.Option(help="Queue to use instead of the task's default.")] = "",
+    countdown: Annotated[int | None, typer.Option(help="Delay the task by this many seconds.")] = None,
     listed: Annotated[bool, typer.Option("--list", help="List the tasks and their queues.")] = False,
 ) -> None:
-    """Submit a task by name and wait for its result, as clients/submit.py does.
+    """Submit a task by name and print its result.
+
+    Runs clients/submit.py.
 
     \b
     Examples:
@@ -584,7 +568,7 @@ def flower(
     open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Say where Flower is and where its password is.
+    """Show Flower's URL and the location of its passwords.
 
     \b
     Examples:
@@ -593,7 +577,7 @@ def flower(
     """
     from clusterkit.ops.config import urls
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     where = loaded.state_dir / "secrets.yml"
     pages = urls.flower_pages(loaded)
     url = pages["admin"]
@@ -601,33 +585,33 @@ def flower(
         print_json({"pages": pages, "password_file": str(where), "password_key": "flower"})
     else:
         for user, page in pages.items():
-            stdout.print(f"{page}  user {user}", highlight=False, soft_wrap=True)
-        stdout.print(f"passwords: under `flower` in {where}", highlight=False, soft_wrap=True)
+            print_line(f"{page}  user {user}")
+        print_line(f"passwords: under `flower` in {where}")
     if open_browser and not webbrowser.open(url):
-        stderr.print("no browser could be opened here; open the address yourself")
+        stderr.print("could not start a browser; open the URL manually")
 
 
-app.command(short_help="Inject a fault and count lost and duplicated tasks.")(drills.drill)
-app.command(short_help="Run the same work under nine systems.")(compare.compare)
+app.command()(drills.drill)
+app.command()(compare.compare)
 
 
 @cache
 def parser() -> Any:
-    """Return what typer makes of ``app``: options and help of all commands, once for `make` and ``main``."""
+    """Return the click command for ``app``, built once for both `make` and `main`."""
     return typer.main.get_command(app)
 
 
 def main() -> NoReturn:
-    """Run the command and end the process with the code of what happened; with 0 if `| head` has enough."""
+    """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error."""
     if (old := " ".join(sys.argv[1:3])) in _REPLACED:
         sys.exit(report(BadInputError(f"`clusterkit {old}` is now `clusterkit {_REPLACED[old]}`")))
     printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
     try:
-        parser()(prog_name="clusterkit")  # ends the process, with 2 for a usage error and 130 for Ctrl-C
+        parser()(prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C
     except ClusterkitError as error:
         for cluster in options.loaded:
             error.next_step = cluster.named(error.next_step)
         sys.exit(report(error))
-    except SystemExit as end:
-        sys.exit(0 if end.code == 1 and not is_read(printed) else end.code)
+    except SystemExit as stop:
+        sys.exit(0 if stop.code == 1 and not is_read(printed) else stop.code)
     sys.exit(0)

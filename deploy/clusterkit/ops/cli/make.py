@@ -1,10 +1,8 @@
-"""The front door of `make`: ``make NOUN-VERB NAME=value ...`` is ``clusterkit noun verb --name value ...``.
+"""Translate ``make NOUN-VERB NAME=value ...`` into ``clusterkit noun verb --name value ...``.
 
-    python -m clusterkit.ops.cli.make cluster-drain     # from a recipe, which hands no value over itself
-
-A variable is called like the option or argument it stands for, so the commands themselves are the table of
-targets and variables. Values are read from ``MAKEFLAGS``, where make keeps what was typed: no shell has read
-them there, make has expanded none of them, and nothing of the environment is among them.
+The Makefile runs ``python -m clusterkit.ops.cli.make TARGET GOAL...``. Each make variable is named after a
+CLI option or argument. Values are read from ``MAKEFLAGS``, which holds the command line's variables without
+shell or make expansion, and no environment variables.
 """
 
 from __future__ import annotations
@@ -27,48 +25,47 @@ if __name__ == "__main__":  # before the large imports; see ansible/bin/ansible-
     atexit.register(gc.freeze)
 
 from clusterkit.ops.cli.main import main, parser
-from clusterkit.ops.common.makeflags import given
+from clusterkit.ops.common.makeflags import command_line_variables
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError, report
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-#: What every target takes: which Python makes the virtual environment (deploy/bootstrap).
-_OF_MAKE: Final = "PYTHON"
+#: Accepted by every target: the interpreter that deploy/bootstrap creates .venv with.
+_INTERPRETER: Final = "PYTHON"
 _YES: Final = {"1": True, "yes": True, "true": True, "": False, "0": False, "no": False, "false": False}
 
 
 @dataclass(frozen=True)
 class Variable:
-    """A variable of a target, and what it stands for: an option, or an argument."""
+    """A make variable and the CLI option or argument that it maps to."""
 
     name: str
     words: tuple[str, ...]
-    """The option, and its opposite where it has one; empty for an argument."""
-    needed: bool
-    is_yes_or_no: bool
+    """The option, then its negative form if any. Empty for a positional argument."""
+    required: bool
+    is_flag: bool
     is_path: bool
     many: bool
     default: Any
     help: str
     environment: str
-    """The environment variable that the command reads it from as well, if any."""
+    """The environment variable that the option also reads, if any."""
 
     def arguments(self, target: str, value: str) -> list[str]:
-        """Return what the command is given for ``value``.
+        """Return the CLI arguments for ``value``.
 
         Raises:
-            BadInputError: the value of one that is yes or no is neither.
+            BadInputError: a flag's value is not yes or no, or a list has unbalanced quotes.
         """
-        if self.is_yes_or_no:
+        if self.is_flag:
             if value.lower() not in _YES:
                 raise BadInputError(
                     f"make {target}: {self.name}={value} is neither yes nor no",
-                    next_step=f"{self.name}=yes, or leave it out",
+                    next_step=f"pass {self.name}=yes, or omit it",
                 )
-            wanted = _YES[value.lower()]
-            return list(self.words[:1] if wanted else self.words[1:])
+            return list(self.words[:1] if _YES[value.lower()] else self.words[1:])
         try:
             values = shlex.split(value) if self.many else [value]
         except ValueError as error:
@@ -82,7 +79,7 @@ class Variable:
 
 @cache
 def targets() -> dict[str, Any]:
-    """Return the commands by their targets, in the order of the help."""
+    """Return the click commands by make target, in help order."""
     return {"-".join(words): command for words, command in _commands(parser())}
 
 
@@ -94,17 +91,17 @@ def _commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple
 
 
 def variables(command: Any) -> dict[str, Variable]:
-    """Return the variables of a target by name."""
+    """Return the make variables of a click command, by name."""
     found = [_variable(parameter) for parameter in command.params]
     return {variable.name: variable for variable in found}
 
 
 def _variable(parameter: Any) -> Variable:
     option = parameter.param_type_name == "option"
-    # `[ID]...` is how click shows an argument that may be left out and may be several.
+    # A metavar may have brackets and dots, as in `[ID]...`.
     word = parameter.opts[0] if option else (parameter.metavar or parameter.name)
     words = (*parameter.opts[:1], *parameter.secondary_opts[:1]) if option else ()
-    many = parameter.nargs == -1 or parameter.multiple if option else parameter.nargs == -1
+    many = parameter.nargs == -1 or (option and parameter.multiple)
     annotation = parameter.type_descriptor.annotation
     return Variable(
         re.sub(r"[^A-Z0-9]+", "_", word.upper()).strip("_"),
@@ -120,7 +117,7 @@ def _variable(parameter: Any) -> Variable:
 
 
 def _choices(parameter: Any) -> str:
-    """Return what the value may be, where that is a list of texts."""
+    """Return the allowed values as `` (a, b)``, or an empty string if any value is allowed."""
     annotation = parameter.type_descriptor.annotation
     if isinstance(annotation, type) and issubclass(annotation, StrEnum):
         values = [str(choice) for choice in annotation]
@@ -130,37 +127,37 @@ def _choices(parameter: Any) -> str:
 
 
 def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
-    """Return the arguments of ``clusterkit`` for a target and the variables ``typed`` with it.
+    """Return the `clusterkit` arguments for a make target and its command-line variables ``typed``.
 
     Raises:
-        BadInputError: a variable is not one of the target's, is missing, or its value cannot be meant.
+        BadInputError: a variable is unknown, missing or invalid.
     """
     known = variables(targets()[target])
-    typed = {name: value for name, value in typed.items() if name != _OF_MAKE}
+    typed = {name: value for name, value in typed.items() if name != _INTERPRETER}
     for name in typed:
         if name not in known:
             raise BadInputError(
-                f"make {target} takes no {name}",
-                next_step=did_you_mean(name, known, otherwise="it takes") if known else "leave it out",
+                f"make {target} does not accept {name}",
+                next_step=did_you_mean(name, known, otherwise="it accepts") if known else "omit it",
             )
     options: list[str] = []
     positions: list[str] = []
-    left_out = ""
+    omitted = ""
     for variable in known.values():
         value = typed.get(variable.name, "")
-        if variable.needed and not value:
-            needed = " ".join(f"{one.name}=..." for one in known.values() if one.needed)
+        if variable.required and not value:
+            required = " ".join(f"{one.name}=..." for one in known.values() if one.required)
             raise BadInputError(
                 f"make {target}: {variable.name} is missing ({variable.help.rstrip('.')})",
-                next_step=f"make {target} {needed}",
+                next_step=f"make {target} {required}",
             )
         if variable.words:
             options += variable.arguments(target, value) if variable.name in typed else []
         elif not value:
-            left_out = left_out or variable.name
-        elif left_out:  # what stands behind it would move into its place
+            omitted = omitted or variable.name
+        elif omitted:  # this value would take the position of the omitted argument
             raise BadInputError(
-                f"make {target}: {variable.name} needs {left_out}", next_step=f"{left_out}=..."
+                f"make {target}: {variable.name} needs {omitted}", next_step=f"add {omitted}=..."
             )
         else:
             positions += variable.arguments(target, value)
@@ -169,25 +166,25 @@ def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
 
 
 def run() -> None:
-    """Run the command behind the target that is named on the command line; after it stand all of make's."""
+    """Run the command for the target in ``argv[1]``. The remaining arguments are all goals of this make."""
     try:
-        sys.argv = ["clusterkit", *arguments(sys.argv[1], _meant(sys.argv[1], sys.argv[2:]))]
+        sys.argv = ["clusterkit", *arguments(sys.argv[1], _variables_for(sys.argv[1], sys.argv[2:]))]
     except BadInputError as error:
         sys.exit(report(error))
     main()
 
 
-def _meant(target: str, goals: Sequence[str]) -> dict[str, str]:
-    """Return what was typed for ``target``, without what the command reads from the environment."""
-    typed, known = given(os.environ.get("MAKEFLAGS", "")), variables(targets()[target])
+def _variables_for(target: str, goals: Sequence[str]) -> dict[str, str]:
+    """Return the make variables for ``target``, except those passed on as environment variables."""
+    typed, known = command_line_variables(os.environ.get("MAKEFLAGS", "")), variables(targets()[target])
     others = {name for goal in goals if goal in targets() for name in variables(targets()[goal])}
     nested = int(os.environ.get("MAKELEVEL", "1")) > 1
     for name in tuple(typed):
         if name in known:
-            if known[name].environment:  # `cluster-audit` shows commands without them
+            if known[name].environment:  # keeps --cluster and --yes out of the audit log
                 os.environ[known[name].environment] = typed.pop(name)
         elif name in others or (nested and not get_close_matches(name, known)):
-            # For another target of this make, or for another make that called this one.
+            # The variable is meant for another goal, or for a parent make.
             del typed[name]
     return typed
 

@@ -1,4 +1,4 @@
-"""``clusterkit cluster metrics``: the figures that Prometheus gets, and how it gets them."""
+"""``clusterkit cluster metrics``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from prometheus_client.samples import Sample
     from rich.table import Table
 
-#: Table -> the label that tells its rows apart, and its columns by their metrics; of seconds it has the mean.
+#: Table title -> (label that identifies a row, column -> metric). Histograms are shown as means.
 _TABLES: Final = {
     "Worker nodes": (
         "node",
@@ -54,20 +55,17 @@ _TABLES: Final = {
 
 def metrics(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    text: Annotated[bool, typer.Option("--text", help="Print Prometheus' text form.")] = False,
+    text: Annotated[bool, typer.Option("--text", help="Print the Prometheus text format.")] = False,
     out: Annotated[
         Path | None,
-        typer.Option(
-            file_okay=False, help="Write what Prometheus and Grafana need there: alerts, a dashboard."
-        ),
+        typer.Option(file_okay=False, help="Write Prometheus and Grafana configuration to this folder."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Show how busy worker nodes are, what became of tasks since the nodes started, and how full queues are.
+    """Show the Prometheus metrics of nodes, tasks and queues.
 
-    Times are means; `again` counts tasks that had been delivered before. It is what Prometheus gets: worker
-    nodes report every ten seconds. They are not asked, so this also works while the broker holds publishers
-    back.
+    Task counts start when the worker node starts. Times are means. `again` counts redelivered tasks. Worker
+    nodes report every 10 s instead of being queried, so this works while the broker blocks publishers.
 
     \b
     Examples:
@@ -80,9 +78,9 @@ def metrics(
     from clusterkit.ops.remote import metrics as live
     from clusterkit.ops.remote import rates
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     if out:
-        stdout.print(f"wrote {live.export(loaded, out)}", highlight=False, soft_wrap=True)
+        print_line(f"wrote {live.export(loaded, out)}")
         return
     found = live.read(loaded, live.login(loaded))
     if text:
@@ -106,7 +104,7 @@ def _tables(samples: list[Sample]) -> Iterator[Table]:
         for one in samples:
             if label in one.labels:
                 sums[one.name, one.labels[label]] += one.value
-        # Tasks that never ran are counted, too.
+        # Omit tasks that never ran: their counters are exported as 0.
         rows = sorted(
             {
                 row

@@ -1,4 +1,4 @@
-"""``clusterkit producer``: programs on other machines that submit tasks, and what they need."""
+"""``clusterkit producer``."""
 
 from __future__ import annotations
 
@@ -7,21 +7,20 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, load, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load, load_deployed
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
-commands = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Programs elsewhere that submit tasks, and their rights.",
-)
+commands = command_group("Manage credentials of programs that submit tasks.")
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The producer, as the inventory names it.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Producer name from the inventory.")]
 
 
-@commands.command("list", short_help="List who may submit tasks, and what else they may.")
+@commands.command("list")
 def list_producers(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """List the producers of the inventory, and the two that each cluster has on the control machine.
+    """List the producers and their permissions.
+
+    Includes the two built-in producers of the control machine.
 
     \b
     Examples:
@@ -36,14 +35,16 @@ def list_producers(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False
         views.show_producers(loaded, stdout)
 
 
-@commands.command(short_help="Write what a producer needs on another machine.")
+@commands.command()
 def export(
     name: Name,
     out: Annotated[Path, typer.Argument(metavar="OUT", file_okay=False, help="Folder to write to.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
-    """Write what a producer needs on another machine: passwords, certificate, library, and a README.
+    """Export the files a producer needs on another machine.
+
+    Writes its passwords, the CA certificate, the client library and a README.
 
     \b
     Examples:
@@ -51,30 +52,29 @@ def export(
     """
     from clusterkit.ops.operations import producers
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     written = producers.export(loaded, name, out)
     if as_json:
         print_json([str(path) for path in written])
         return
     for path in written:
-        stdout.print(path, highlight=False, soft_wrap=True)
+        print_line(path)
     if not loaded.tls:
-        remark = f"cluster {loaded.name} is private to this machine: programs elsewhere do not reach it"
+        remark = f"cluster {loaded.name} is private to this machine: other machines cannot connect"
     elif not loaded.client_networks:
-        remark = "the firewall lets no client in: add the machine to `client_networks`, and make cluster-up"
+        remark = "the firewall blocks all clients: add the machine to `client_networks`, then make cluster-up"
     else:
-        remark = f"the firewall lets in {', '.join(loaded.client_networks)} (`client_networks`)"
-    stdout.print(f"note      {remark}", highlight=False, soft_wrap=True)
-    stdout.print(
-        f"next      copy the folder to the machine; {out}/README.md goes on", highlight=False, soft_wrap=True
-    )
+        remark = f"the firewall allows {', '.join(loaded.client_networks)} (`client_networks`)"
+    print_line(f"note      {remark}")
+    print_line(f"next      copy the folder to the producer's machine and follow {out}/README.md")
 
 
-@commands.command(short_help="Give a producer new passwords; others are not touched.")
+@commands.command()
 def rotate(name: Name, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Give a producer new passwords. No service is restarted, and no other user is touched.
+    """Replace a producer's passwords.
 
-    Connections that it has stay until they end; to end them, too, take the producer out of the inventory.
+    No service restarts and no other user changes. Open connections stay open; to close them, remove the
+    producer from the inventory.
 
     \b
     Examples:
@@ -82,8 +82,8 @@ def rotate(name: Name, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """
     from clusterkit.ops.operations import producers
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     producers.rotate(loaded, name, stderr)
-    stdout.print(f"{name} has new passwords", highlight=False)
+    print_line(f"{name} has new passwords")
     again = loaded.make("producer-export", NAME=name, OUT="...")
-    stdout.print(f"next      {again}, and copy the files to where it runs", highlight=False, soft_wrap=True)
+    print_line(f"next      {again}, then copy the files to the producer's machine")

@@ -1,4 +1,4 @@
-"""The commands ``clusterkit queue ...``: the work is in ``clusterkit.ops.queues``."""
+"""``clusterkit queue``."""
 
 from __future__ import annotations
 
@@ -7,28 +7,25 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
-commands = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Queues: their messages into a file, and back; removes old ones.",
-)
+commands = command_group("Dump, load and remove queues.")
 
 
-@commands.command(short_help="Drain a queue into a file.")
+@commands.command()
 def dump(
     queue: Annotated[str, typer.Argument(help="The queue to empty.")],
-    file: Annotated[Path, typer.Argument(dir_okay=False, help="A new file; it will hold every message.")],
+    file: Annotated[Path, typer.Argument(dir_okay=False, help="The file to create.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
-    """Drain a queue into a file: complete messages, on the disk before the broker forgets them.
+    """Move all messages of a queue into a file.
 
-    Workers that consume from the queue take their share. Ended by force, the last 500 messages may be in
-    the file and in the queue.
+    Messages are written to disk before they are acknowledged. Active workers keep consuming from the queue.
+    If the command is killed, the last 500 messages may be in both the file and the queue.
 
     \b
     Examples:
@@ -38,7 +35,7 @@ def dump(
     from clusterkit.ops.queues import dump
     from clusterkit.ops.state.lock import audited
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: dump queue {queue}"
     with audited(loaded), Progress(title, ["Dump"], stderr) as progress:
         progress.start("Dump")
@@ -46,27 +43,27 @@ def dump(
     if as_json:
         print_json({"queue": queue, "file": str(file), "messages": taken})
     else:
-        stdout.print(
-            f"{taken} messages of queue {queue} are in {file}. Back with:"
-            f" {loaded.make('queue-load', FILE=file)}",
-            highlight=False,
-            soft_wrap=True,
+        print_line(
+            f"{taken} messages of queue {queue} are in {file}. To restore them:"
+            f" {loaded.make('queue-load', FILE=file)}"
         )
 
 
-@commands.command("load", short_help="Put the messages of a file into a queue.")
+@commands.command("load")
 def load_file(
-    file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="A file that dump or drop made.")],
-    queue: Annotated[str, typer.Option("--queue", help="Default: where the messages came from.")] = "",
-    force: Annotated[bool, typer.Option("--force", help="Also a file that breaks off.")] = False,
+    file: Annotated[
+        Path, typer.Argument(exists=True, dir_okay=False, help="A file from `queue dump` or `dlq drop`.")
+    ],
+    queue: Annotated[str, typer.Option("--queue", help="Destination. Default: the original queue.")] = "",
+    force: Annotated[bool, typer.Option("--force", help="Accept a truncated file.")] = False,
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
-    """Put the messages of a file into a queue, each confirmed by the broker; the file is checked first.
+    """Publish the messages in a dump file to a queue.
 
-    How far it came is kept in FILE.loaded: the same command, run again, goes on there. The message that was
-    under way when it was ended by force may be sent twice. A file that breaks off is refused: what wrote it
-    was ended by force, and its last messages may have stayed in their queue.
+    Validates the file first, and waits for the broker to confirm each message. Progress is saved in
+    FILE.loaded, so a second run resumes; if the command is killed, one message may be sent twice. A truncated
+    file is rejected: its dump was killed, so its last messages may still be in their queue.
 
     \b
     Examples:
@@ -76,7 +73,7 @@ def load_file(
     from clusterkit.ops.queues import dump
     from clusterkit.ops.state.lock import audited
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: load {file}"
     with audited(loaded), Progress(title, ["Load"], stderr) as progress:
         progress.start("Load")
@@ -87,22 +84,22 @@ def load_file(
             | {"complete": done.complete}
         )
         return
-    earlier = f", {done.before} had been before" if done.before else ""
-    stdout.print(f"{done.now} messages put into queue {done.queue}{earlier}", highlight=False, soft_wrap=True)
+    earlier = f", {done.before} were loaded earlier" if done.before else ""
+    print_line(f"{done.now} messages published to queue {done.queue}{earlier}")
 
 
-@commands.command(short_help="Remove a queue that left the inventory.")
+@commands.command()
 def remove(
     queue: Annotated[str, typer.Argument(help="The queue to remove.")],
-    to: Annotated[str, typer.Option("--to", help="The queue that gets its messages.")],
+    to: Annotated[str, typer.Option("--to", help="The queue that receives its messages.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
-    """Remove a queue that left the inventory; its messages go to another queue, and none is lost.
+    """Move an obsolete queue's messages, then delete the queue.
 
-    So do tasks with a delay that are for it and still on their way. Refused while a worker node takes tasks
-    from it, or runs one that it had from there. Ended by force, the message that was under way may be in both
-    queues.
+    Remove the queue from the inventory first. Delayed tasks bound for it are moved too. Fails while a worker
+    node consumes from the queue or runs one of its tasks. If the command is killed, one message may be in
+    both queues.
 
     \b
     Examples:
@@ -111,7 +108,7 @@ def remove(
     from clusterkit.ops.queues import removal
     from clusterkit.ops.state.lock import cluster_lock
 
-    loaded = brought_up(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: remove queue {queue}"
     with cluster_lock(loaded), Progress(title, ["Move"], stderr) as progress:
         progress.start("Move")
@@ -119,4 +116,4 @@ def remove(
     if as_json:
         print_json({"queue": queue, "to": to, "messages": moved})
     else:
-        stdout.print(f"queue {queue} is gone; {moved} messages went to queue {to}", highlight=False)
+        print_line(f"deleted queue {queue}; moved {moved} messages to queue {to}")

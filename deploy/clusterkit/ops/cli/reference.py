@@ -1,7 +1,4 @@
-"""Writes the reference documents from what the kit itself reads: ``python -m clusterkit.ops.cli.reference``.
-
-A test fails while a document differs from what this writes, so they cannot drift.
-"""
+"""Generate docs/reference/ from the code: `make reference`. A test fails if the files are out of date."""
 
 from __future__ import annotations
 
@@ -47,6 +44,7 @@ FOLDER = Path("docs") / "reference"
 def documents() -> dict[Path, str]:
     """Return each reference document's path, relative to the checkout, and its text."""
     return {
+        FOLDER / "cli.md": _cli(),
         FOLDER / "doctor.md": _doctor(),
         FOLDER / "exit-codes.md": _exit_codes(),
         FOLDER / "inventory.md": _inventory(),
@@ -72,13 +70,13 @@ Everyday targets
   dlq-list          List the tasks that no worker could run (dead letters).
   cluster-down      Stop the cluster and keep its data.
   cluster-destroy   Stop the cluster and delete its data.
-  test              Run the kit's unit tests and its tests on a local cluster.
+  test              Run the unit tests and the core tests on a local cluster.
 
 CLUSTER= names the cluster (default: local), and can also be set in the environment. JSON=yes prints JSON.
 `make help` lists all targets with their variables.
 """
-#: Named once for all targets.
-_EVERYWHERE = {"CLUSTER", "JSON"}
+#: Variables that the introduction explains, omitted from each target.
+_COMMON = {"CLUSTER", "JSON"}
 _TITLES = {
     "cluster": "Clusters",
     "broker": "Brokers",
@@ -94,24 +92,46 @@ _TITLES = {
 
 def _targets() -> str:
     """Return what `make help` prints; `make` alone stops after the line that names `make help`."""
-    rooms: dict[str, list[str]] = {title: [] for title in _TITLES}
+    sections: dict[str, list[str]] = {title: [] for title in _TITLES}
     for target, command in make.targets().items():
-        lines = rooms[target.rpartition("-")[0]]
+        lines = sections[target.rpartition("-")[0]]
         lines.append(f"  {target:18}{command.get_short_help_str(200)}")
         for variable in make.variables(command).values():
-            if variable.name not in _EVERYWHERE:
+            if variable.name not in _COMMON:
                 text = textwrap.wrap(_one_line(variable.help).rstrip("."), 68)
                 lines.append(f"{'':20}{_signature(variable):22}{text[0]}")
                 lines += [f"{'':42}{line}" for line in text[1:]]
     own = re.findall(r"^([a-z-]+):.* ## (.+)$", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
-    parts = [_TARGETS, *("\n".join([f"{_TITLES[room]}", *lines, ""]) for room, lines in rooms.items())]
-    return "\n".join([*parts, "Work on the kit", *(f"  {name:18}{text}" for name, text in own), ""])
+    parts = [_TARGETS, *("\n".join([f"{_TITLES[group]}", *lines, ""]) for group, lines in sections.items())]
+    return "\n".join([*parts, "Development", *(f"  {name:18}{text}" for name, text in own), ""])
+
+
+_CLI = """\
+# Commands
+
+`make NOUN-VERB NAME=value` runs `clusterkit noun verb --name value`; `--help` explains each option and gives
+examples. `CLUSTER=` selects the cluster (default: `local`), and `JSON=yes` prints JSON where supported.
+`NAME=...` is required; the other values shown are defaults. See also [exit codes](exit-codes.md).
+
+| target | purpose | variables |
+| --- | --- | --- |
+"""
+
+
+def _cli() -> str:
+    rows = []
+    for target, command in make.targets().items():
+        names = [
+            f"`{_signature(one)}`" for one in make.variables(command).values() if one.name not in _COMMON
+        ]
+        rows.append(f"| `{target}` | {command.get_short_help_str(200)} | {' '.join(names)} |\n")
+    return _CLI + "".join(rows)
 
 
 def _signature(variable: make.Variable) -> str:
-    if variable.needed:
+    if variable.required:
         return f"{variable.name}=..."
-    if variable.is_yes_or_no:
+    if variable.is_flag:
         return f"{variable.name}={'yes' if variable.default else 'no'}"
     default = variable.default
     return f"{variable.name}={f'{default:g}' if isinstance(default, float) else default or ''}"
@@ -120,43 +140,34 @@ def _signature(variable: make.Variable) -> str:
 _INVENTORY = """\
 # Inventory
 
-A cluster is an Ansible inventory directory: `deploy/clusters/<name>/` with `hosts.yml` (groups `brokers`,
-`results`, `workers`, `schedulers`, `monitors`) and `group_vars/all.yml` with the keys below. A key that is
-not listed is refused, with the one that was probably meant.
-
-Generated from the model the kit reads inventories with: `make reference`.
+A cluster is an Ansible inventory directory, `deploy/clusters/<name>/`. Its `hosts.yml` defines the groups
+`brokers`, `results`, `workers`, `schedulers` and `monitors`. Its `group_vars/all.yml` takes the keys below.
+An unknown key is an error.
 """
 _PERMISSIONS = """\
 # Permissions
 
-Who may do what at the broker, and below at the result store. One RabbitMQ user per role, each with the
-narrowest rights that work; here for the queues of the cluster `local`.
-`tests/integration/test_permissions.py` tries both sides of each against a broker.
+Each role has its own RabbitMQ user with the minimum permissions it needs. The tables show them for the
+cluster `local`. `tests/integration/test_permissions.py` tests allowed and denied actions on a real broker.
 
-A [producer](../howto/producers.md) of the inventory is the user `producer-<name>`. It has the rights of
-`producer` or `revoker`, for its own queues.
-
-Generated from what is deployed: `make reference`.
+Each [producer](../howto/producers.md) in the inventory gets the user `producer-<name>`, with the permissions
+of `producer` or `revoker` limited to its own queues.
 """
 
 
 _EXIT_CODES = """\
 # Exit codes
 
-What `clusterkit` and the scripts in `clients/` end with. 0 is success; 1 is an unexpected error, printed
-with its traceback. Every other code stands for one kind of error.
+`clusterkit` and the scripts in `clients/` exit with 0 on success, and with 1 and a traceback on an unexpected
+error. `make` exits with 2 on any failure and prints the real code on its last line, such as `Error 7`.
 
-`make` itself ends with 2 whatever failed; its last line has the code, such as `Error 7`.
-
-Generated from the error classes: `make reference`.
-
-| code | name | meaning |
+| code | exception | meaning |
 | --- | --- | --- |
 """
 
 
 def errors() -> dict[int, type[ClusterkitError]]:
-    """Return exit code -> the class of errors that has it, in ascending order."""
+    """Return the error classes by exit code, in ascending order."""
     kinds = {
         kind.exit_code: kind
         for module in (runtime_errors, ops_errors)
@@ -175,14 +186,11 @@ def _exit_codes() -> str:
 
 
 _DOCTOR = """\
-# Rules of the doctor
+# Doctor rules
 
-What `make cluster-doctor` looks for ([how to use it](../howto/doctor.md)). The source says how a
-rule is known.
+[`make cluster-doctor`](../howto/doctor.md) checks these rules. The source column gives the evidence for each.
 
-Generated from the rules: `make reference`.
-
-| rule | severity | what it finds | source |
+| rule | severity | condition | source |
 | --- | --- | --- | --- |
 """
 
@@ -197,30 +205,30 @@ def _inventory() -> str:
         _INVENTORY,
         "## Keys of `group_vars/all.yml`\n",
         _table(Settings),
-        "\n## Each of `worker_nodes`\n",
+        "\n## Keys of each `worker_nodes` entry\n",
         _table(WorkerNode),
-        "\n## A `concurrency` with bounds\n",
-        "How a node sizes itself: [scale](../howto/scale.md#a-node-that-sizes-itself).\n",
+        "\n## Keys of a `concurrency` range\n",
+        "The node adjusts its concurrency within the range: see [scaling](../howto/scale.md).\n",
         _table(Sizes),
-        "\n## Each of `secrets`\n",
-        "Just one of these keys; each value is read anew at every deployment.\n",
+        "\n## Keys of each `secrets` entry\n",
+        "Set exactly one of these keys. The value is read again on every deployment.\n",
         _table(SecretSource),
         "\n## Keys of `hooks`\n",
         _table(Hooks),
         "\n## Keys of `autoscale`\n",
-        "How hosts come and go: [autoscale](../howto/autoscale.md).\n",
+        "See [autoscaling](../howto/autoscale.md).\n",
         _table(Autoscale),
-        "\n## Each of `queues`\n",
+        "\n## Keys of each `queues` entry\n",
         _table(QueueSettings),
-        "\n## Each of `producers`\n",
-        "How to use one: [producers](../howto/producers.md).\n",
+        "\n## Keys of each `producers` entry\n",
+        "See [producers](../howto/producers.md).\n",
         _table(Producer),
         "\n## Keys of `alerts`\n",
-        "How to get them: [alerts](../howto/alerts.md#who-gets-them).\n",
+        "See [alerts](../howto/alerts.md).\n",
         _table(Alerts),
-        "\n## Each of `ports`\n",
+        "\n## Keys of `ports`\n",
         _table(Ports),
-        "\nWho may connect to which: [ports](ports.md).",
+        "\nSee [ports](ports.md) for the firewall rules.",
     ]
     return "\n".join(parts) + "\n"
 
@@ -254,16 +262,15 @@ def _one_line(text: str | None) -> str:
 _METRICS = f"""\
 # Metrics
 
-What the kit tells Prometheus ([how to get it](../howto/metrics.md)). Times are in seconds.
+The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times are in seconds.
 
-- `node` is a worker node of the inventory, such as `cpu@h4`, and `worker` what runs it, by Celery's name.
-  While a node is replaced it has two, and the new one counts from 0: add up what `rate()` gives.
-- `task` is the task's name. A worker counts {counters.MOST_NAMES} by name, and all others as `{counters.OTHER}`.
-  If the app has no more than that, all are there from the start, with 0.
-- Workers report every {counters.INTERVAL:.0f} s. A report is kept for {counters.KEPT} s, also when one has ended.
-- Buckets of histograms end at {", ".join(f"{end:g}" for end in counters.BOUNDS)} s.
-
-Generated from the code that makes them: `make reference`.
+- `node` is a worker node of the inventory, such as `cpu@h4`. `worker` is its Celery node name. During a
+  release a node has two workers, and the new one counts from 0, so sum the results of `rate()`.
+- `task` is the task name. A worker tracks up to {counters.MOST_NAMES} names and counts the rest as
+  `{counters.OTHER}`. If the app's tasks fit within that limit, all their series start at 0.
+- Workers report every {counters.INTERVAL:.0f} s. A report is kept for {counters.KEPT} s, even if the
+  worker exits.
+- Histogram buckets have the upper bounds {", ".join(f"{bound:g}" for bound in counters.BOUNDS)} s.
 
 | metric | type | labels | meaning |
 | --- | --- | --- | --- |
@@ -281,24 +288,24 @@ def _metrics() -> str:
 def _permissions() -> str:
     cluster = loader.load("local", ROOT)
     parts = [_PERMISSIONS.rstrip()]
-    for rights in topology.matrix(cluster):
+    for user in topology.matrix(cluster):
         rows = [
-            f"## {rights.role}\n\n{rights.purpose}.\n",
-            "| right | names |",
+            f"## {user.role}\n\n{user.purpose}.\n",
+            "| permission | pattern |",
             "| --- | --- |",
-            f"| tags | {', '.join(rights.tags) or 'none'} |",
+            f"| tags | {', '.join(user.tags) or 'none'} |",
         ]
         rows += [
             f"| {name} | {_expression(value)} |"
             for name, value in (
-                ("configure", rights.configure),
-                ("write", rights.write),
-                ("read", rights.read),
+                ("configure", user.configure),
+                ("write", user.write),
+                ("read", user.read),
             )
         ]
         rows += [
-            f"| routing keys at `{exchange}` | {_expression(key)} |"
-            for exchange, key in rights.routing_keys.items()
+            f"| routing keys on `{exchange}` | {_expression(key)} |"
+            for exchange, key in user.routing_keys.items()
         ]
         parts.append("\n".join(rows))
     parts.append(_result_store(cluster))
@@ -306,12 +313,12 @@ def _permissions() -> str:
 
 
 _RESULT_STORE = """\
-# Who may do what at the result store
+## Result store
 
-In the words of Valkey's and Redis's `ACL SETUSER`; a pair of parentheses has keys and commands of its own.
-The user `default`, as whom every connection starts, is off.
+The rules use the `ACL SETUSER` syntax of Valkey and Redis. Parentheses enclose a selector with its own keys
+and commands. The user `default` is disabled.
 
-| user | purpose | at the servers | at Sentinel |
+| user | purpose | server rules | Sentinel rules |
 | --- | --- | --- | --- |
 """
 
@@ -328,7 +335,7 @@ def _expression(value: str | None) -> str:
 
 
 def main() -> None:
-    """Write the documents."""
+    """Write the reference documents and print their paths."""
     for path, text in documents().items():
         (ROOT / path).parent.mkdir(parents=True, exist_ok=True)
         (ROOT / path).write_text(text, encoding="utf-8")

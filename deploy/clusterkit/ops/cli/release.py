@@ -1,4 +1,4 @@
-"""The commands that roll a release out and back."""
+"""``clusterkit cluster release``, ``rollback`` and ``releases``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, brought_up, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, stderr, stdout
+from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, load_deployed
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
@@ -15,22 +16,15 @@ if TYPE_CHECKING:
 
 Source = Annotated[
     str,
-    typer.Option("--app-source", "--source", help="A path, wheel or git URL; default: the inventory's."),
+    typer.Option("--app-source", "--source", help="Path, wheel or git URL. Default: `app_source`."),
 ]
 Canary = Annotated[
-    str, typer.Option("--canary", help="The host that gets it first; default: the first with nodes.")
+    str, typer.Option("--canary", help="Host to update first. Default: the first worker host.")
 ]
 Serial = Annotated[
     int,
-    typer.Option("--serial", min=0, help="Hosts at a time after the canary; default: a third, at least two."),
+    typer.Option("--serial", min=0, help="Hosts per batch after the canary. Default: a third, at least 2."),
 ]
-
-
-def register(commands: typer.Typer) -> None:
-    """Add the commands to ``clusterkit cluster``."""
-    commands.command("release", short_help="Build the app and roll it out, a canary host first.")(release)
-    commands.command("rollback", short_help="Go back to the release before, or a certain one.")(rollback)
-    commands.command("releases", short_help="List the releases, and where they run.")(list_releases)
 
 
 def release(
@@ -41,9 +35,10 @@ def release(
     allow_missing: AllowMissing = False,
     as_json: Json = False,
 ) -> None:
-    """Build the app and roll it out: a canary host first, then a share of the hosts at a time.
+    """Build the app and roll it out, starting with a canary host.
 
-    New worker nodes run beside the old ones until they serve; running tasks end on the release they began on.
+    The other hosts follow in batches. Old worker nodes keep running until the new ones are ready. Running
+    tasks finish on the release they started on.
 
     \b
     Examples:
@@ -53,21 +48,25 @@ def release(
     """
     from clusterkit.ops.operations import rollout
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     options = rollout.RolloutOptions(canary, serial, allow_missing)
     rolled = rollout.release(loaded, stderr, source=source, options=options)
     _show(rolled, as_json=as_json)
 
 
 def rollback(
-    release_id: Annotated[str, typer.Argument(metavar="[RELEASE]", help="Default: the one before.")] = "",
+    release_id: Annotated[
+        str, typer.Argument(metavar="[RELEASE]", help="Release ID. Default: the previous one.")
+    ] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
     canary: Canary = "",
     serial: Serial = 0,
     allow_missing: AllowMissing = False,
     as_json: Json = False,
 ) -> None:
-    """Go back to the release before, or to a certain one, in the same way; nothing is built.
+    """Roll back to the previous release, or to a given one.
+
+    Uses the same rollout as `cluster release`, without a build.
 
     \b
     Examples:
@@ -76,14 +75,14 @@ def rollback(
     """
     from clusterkit.ops.operations import rollout
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     options = rollout.RolloutOptions(canary, serial, allow_missing)
     rolled = rollout.rollback(loaded, stderr, release_id=release_id, options=options)
     _show(rolled, as_json=as_json)
 
 
-def list_releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """List the releases: when, by whom, how many tasks, and which hosts run them.
+def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+    """List the releases and the hosts that run them.
 
     \b
     Examples:
@@ -93,7 +92,7 @@ def list_releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False)
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations import rollout
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     found = rollout.known(loaded)
     if as_json:
         print_json([asdict(one) for one in found])

@@ -1,4 +1,4 @@
-"""``clusterkit cluster scale``: more or fewer tasks at once."""
+"""``clusterkit cluster scale``."""
 
 from __future__ import annotations
 
@@ -6,24 +6,25 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def scale(
-    node: Annotated[str, typer.Argument(help="The worker node, as the inventory names it.")],
-    size: Annotated[int, typer.Argument(min=1, metavar="N", help="Tasks at once on each of its hosts.")],
+    node: Annotated[str, typer.Argument(help="Worker node name from the inventory.")],
+    size: Annotated[int, typer.Argument(min=1, metavar="N", help="Concurrency on each host.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     timeout: Annotated[
-        int, typer.Option(min=1, help="Seconds to wait; running tasks go on in any case.")
+        int, typer.Option(min=1, help="Seconds to wait. Running tasks are never killed.")
     ] = 300,
     as_json: Json = False,
 ) -> None:
-    """Let a worker node run N tasks at once, from now on and in the inventory; nothing is restarted.
+    """Change a worker node's concurrency without a restart.
 
-    Fewer: idle processes end at once, a busy one after its task. The exit code is 7 when that was not all
-    within the timeout; it goes on by itself.
+    Also updates the inventory. When scaling down, idle processes exit at once and busy ones after their task.
+    Exits with 7 if the timeout expires first; scaling then continues in the background.
 
     \b
     Examples:
@@ -32,7 +33,7 @@ def scale(
     """
     from clusterkit.ops.operations import scale as scaling
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     done = scaling.scale(loaded, node, size, stderr, timeout=timeout)
     if as_json:
         print_json(done.to_json())
@@ -41,6 +42,6 @@ def scale(
     if not done.complete:
         late = ", ".join(one.node for one in done.nodes if not one.done)
         raise ClusterUnhealthyError(
-            f"not yet at {size} after {timeout} s: {late}",
-            next_step="a busy process goes when its task has ended, by itself; make cluster-status shows it",
+            f"concurrency {size} not reached after {timeout} s: {late}",
+            next_step="busy processes exit when their tasks finish; check with make cluster-status",
         )

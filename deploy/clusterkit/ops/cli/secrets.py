@@ -1,25 +1,24 @@
-"""``clusterkit secrets``: which secrets the app has. No command shows a value."""
+"""``clusterkit secrets``."""
 
 from __future__ import annotations
 
-import typer
-
-from clusterkit.ops.cli.options import ClusterName, Json, load, print_json, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
-commands = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="The app's secrets, without values.")
+commands = command_group("List the app's secrets, without their values.")
 
 
 @commands.callback()
 def _group() -> None:
-    pass  # with one command alone, typer would make it the group's
+    pass  # without a callback, typer turns a group with one command into that command
 
 
-@commands.command("list", short_help="List the app's secrets: source, who gets them, last change.")
+@commands.command("list")
 def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """List the app's secrets: where each value comes from, which services get it, and when it last changed.
+    """List each secret's source, services and last change.
 
-    No value is read or shown.
+    Values are never read or shown.
 
     \b
     Examples:
@@ -35,4 +34,4 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     elif found:
         views.show_secrets(loaded, found, stdout)
     else:
-        stdout.print(f"the app has no secrets on cluster {loaded.name}", highlight=False)
+        print_line(f"the app has no secrets on cluster {loaded.name}")

@@ -1,4 +1,4 @@
-"""The screen of `make cluster-top`: asks for figures and problems, shows them, and hears keys."""
+"""The Textual app behind `make cluster-top`."""
 
 from __future__ import annotations
 
@@ -37,59 +37,59 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds between two looks for problems, for which every host is asked.
-_LOOK: Final = 20.0
-#: What has the focus unless somebody moves it.
-_FIRST: Final = "#queues VerticalScroll"
+#: Seconds between status checks, each of which queries every host.
+_STATUS_INTERVAL: Final = 20.0
+#: Selector of the widget that has the focus by default.
+_DEFAULT_FOCUS: Final = "#queues VerticalScroll"
 _STYLES: Final = {"problem": "bold red", "warning": "yellow", "drained": "yellow", "remark": "yellow"}
 _HELP: Final = """\
-s           sort the table by its next column: the one that is underlined
-Tab         go to the next table, or the problems; arrows, Page Up, Page Down scroll
-/           show only names with some letters; Escape shows all again
-p           pause, and go on
+s           sort by the next column (the sort column is underlined)
+Tab         focus the next table or the problems; arrows, Page Up and Page Down scroll
+/           filter by name; Escape clears the filter
+p           pause or resume
 q, Ctrl-C   quit
 
-ready       tasks that wait; celery.dead has the dead letters
-unacked     tasks that worker nodes have taken and not finished
-in/s out/s  tasks that came, and that were finished, each second
-busy        slots of the worker node that run a task, of all it has
-wait 95%    within this time 95 of 100 tasks began
-state       full for 5m: all slots are taken, and no task has begun since
-failed      since the worker nodes started; +3: of them in the last half minute
-ran         how long each task took, on average
-trend       of ready, busy and tasks/s; ten minutes at most
+ready       messages waiting for a worker; celery.dead holds the dead letters
+unacked     messages delivered to a worker node and not yet acknowledged
+in/s out/s  tasks published and finished per second
+busy        slots running a task / all slots of the worker node
+wait 95%    95th percentile of the time until a task starts
+state       "full for 5m": all slots are busy and no task has started for 5 minutes
+failed      total since the worker nodes started; +3 means 3 in the last 30 s
+ran         mean run time
+trend       history of ready, busy or tasks/s, up to 10 minutes
 
-Rates and times are of the last half minute.
+Rates and times cover the last 30 s.
 """
 
 
 @dataclass(frozen=True)
 class Line:
-    """What there is to say: a word, as `cluster-status` has it, and a sentence."""
+    """A status line: a label such as "problem" or "warning", and its message."""
 
-    word: str
+    label: str
     text: str
 
 
 class Section(Vertical):
-    """A table with a heading that stays while its rows are scrolled."""
+    """A scrollable table with a fixed heading."""
 
     def __init__(self, name: str, table: Table[Any], by: int) -> None:
         super().__init__(id=name)
         self._table, self._by = table, by
 
     def compose(self) -> ComposeResult:
-        """Make its parts."""
+        """Create the heading and the scrollable rows."""
         yield Static(classes="heading")
         with VerticalScroll():
             yield Static(classes="rows")
 
     def sort(self) -> None:
-        """Sort by the next column from now on."""
+        """Sort by the next column."""
         self._by = (self._by + 1) % (len(self._table.columns) + 1)
 
     def show(self, rows: Sequence[Any], longest: int) -> None:
-        """Show ``rows``; the longest name of all tables has so many cells."""
+        """Render ``rows``. ``longest`` is the width of the longest name in any table."""
         width = self.size.width - 1  # a scroll bar has the last
         self.query_one(".heading", Static).update(self._table.heading(self._by, width, longest))
         lines = [self._table.line(row, width, longest) for row in self._table.sorted(rows, self._by)]
@@ -97,10 +97,10 @@ class Section(Vertical):
 
 
 class Top(App[None]):
-    """Watches ``cluster`` until somebody quits."""
+    """A full-screen live view of ``cluster``."""
 
     TITLE = "make cluster-top"
-    AUTO_FOCUS = _FIRST
+    AUTO_FOCUS = _DEFAULT_FOCUS
     ENABLE_COMMAND_PALETTE = False
     CSS = """
     #head, .heading { height: 1; }
@@ -124,109 +124,107 @@ class Top(App[None]):
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(ansi_color=True)  # the terminal's own colours, and none with NO_COLOR
         self._cluster = cluster
-        self._whole = loader.load(str(cluster.directory), ROOT)
-        #: For the metrics; None until it was read, and after an error: it may be another one since.
+        self._with_drained = loader.load(str(cluster.directory), ROOT)
+        #: Metrics credentials. Reset after an error, because the password may have changed.
         self._login: tuple[str, str] | None = None
         self._watch = Watch()
-        self._figures = ClusterRates()
+        self._metrics = ClusterRates()
         self._read_at = ""
         self._paused = False
-        #: What was said last of figures and of problems; None until somebody has looked.
-        self._said: dict[str, list[Line] | None] = {"figures": [], "problems": None}
+        #: The latest status lines from each source; None until its first check completes.
+        self._lines: dict[str, list[Line] | None] = {"metrics": [], "problems": None}
 
     def compose(self) -> ComposeResult:
-        """Make its parts, from top to bottom."""
+        """Create the widgets, from top to bottom."""
         yield Static(id="head")
         with VerticalScroll(id="problems"):
-            yield Static(id="said")
+            yield Static(id="status")
         with Vertical(id="tables"):
             yield Section("queues", QUEUES, 1)
             yield Section("nodes", NODES, len(NODES.columns))
             yield Section("tasks", TASKS, 1)
         yield VerticalScroll(Static(_HELP, markup=False), id="help")
-        yield Input(id="filter", placeholder="letters of a name", compact=True)
+        yield Input(id="filter", placeholder="filter by name", compact=True)
         yield Footer()
 
     def on_mount(self) -> None:
-        """Begin to ask."""
+        """Start polling the metrics and the cluster status."""
         self.theme = "ansi-dark"
-        for ask, pause in ((self._read, INTERVAL), (self._look, _LOOK)):
-            # Not Textual's workers: who quits would wait for an answer.
-            Thread(target=self._repeat, args=(ask, pause), daemon=True).start()
+        for poll, pause in ((self._poll_metrics, INTERVAL), (self._poll_status, _STATUS_INTERVAL)):
+            # Daemon threads, because Textual's workers would delay quitting until a request returns.
+            Thread(target=self._repeat, args=(poll, pause), daemon=True).start()
 
-    def _repeat(self, ask: Callable[[], None], pause: float) -> None:
+    def _repeat(self, poll: Callable[[], None], pause: float) -> None:
         while self.is_running:
-            ask()
+            poll()
             time.sleep(pause)
 
-    def _read(self) -> None:
-        """Ask for the metrics."""
+    def _poll_metrics(self) -> None:
         try:
-            drained = {mark.host for mark in drain_marks.marks(self._whole)}
-            nodes = [name for name, _ in self._whole.expected_nodes() if name.partition("@")[2] in drained]
+            drained = {mark.host for mark in drain_marks.marks(self._with_drained)}
+            nodes = [
+                name for name, _ in self._with_drained.expected_nodes() if name.partition("@")[2] in drained
+            ]
             self._login = self._login or metrics.login(self._cluster)
             text = metrics.read(self._cluster, self._login)
             found = self._watch.take(text, time.monotonic(), nodes)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is said, and tried again
+        except Exception as error:  # noqa: BLE001 - shown on screen, then retried
             self._login = None
-            self.call_later(self._tell, "figures", [_problem(self._cluster, error)])
+            self.call_later(self._update, "metrics", [_problem(self._cluster, error)])
             return
-        silent = [
-            Line("problem", source_down_message(self._cluster, source)) for source in found.sources_down
-        ]
-        self.call_later(self._tell, "figures", silent, found)
+        down = [Line("problem", source_down_message(self._cluster, source)) for source in found.sources_down]
+        self.call_later(self._update, "metrics", down, found)
 
-    def _look(self) -> None:
-        """Ask what is wrong."""
-        self.call_later(self._tell, "problems", problems(self._cluster))
+    def _poll_status(self) -> None:
+        self.call_later(self._update, "problems", problems(self._cluster))
 
-    def _tell(self, kind: str, lines: list[Line], figures: ClusterRates | None = None) -> None:
-        self._said[kind] = lines
-        if figures and not self._paused:
-            self._figures, self._read_at = figures, f"{datetime.now().astimezone():%H:%M:%S}"
-        with suppress(NoMatches):  # somebody quits, and its parts go one by one
+    def _update(self, kind: str, lines: list[Line], latest: ClusterRates | None = None) -> None:
+        self._lines[kind] = lines
+        if latest and not self._paused:
+            self._metrics, self._read_at = latest, f"{datetime.now().astimezone():%H:%M:%S}"
+        with suppress(NoMatches):  # widgets are removed during shutdown
             self.show()
 
     def on_resize(self) -> None:
-        """Use the new size."""
+        """Redraw for the new terminal size."""
         self.call_after_refresh(self.show)
 
     def show(self) -> None:
-        """Show what is known."""
+        """Redraw the screen with the latest data."""
         self.query_one("#head", Static).update(self._head())
         grid = Grid.grid(padding=(0, 1))
-        for line in [line for lines in self._said.values() for line in lines or ()]:
-            grid.add_row(Text(line.word, _STYLES[line.word]), Text(line.text))
-        self.query_one("#said", Static).update(grid)
-        letters = self.query_one("#filter", Input).value.lower()
+        for line in [line for lines in self._lines.values() for line in lines or ()]:
+            grid.add_row(Text(line.label, _STYLES[line.label]), Text(line.text))
+        self.query_one("#status", Static).update(grid)
+        pattern = self.query_one("#filter", Input).value.lower()
         shown = {
-            name: [row for row in getattr(self._figures, name) if letters in row.name.lower()]
+            name: [row for row in getattr(self._metrics, name) if pattern in row.name.lower()]
             for name in ("queues", "nodes", "tasks")
         }
         longest = max((cell_len(row.name) for rows in shown.values() for row in rows), default=0)
-        room = self.query_one("#tables").size.height - len(shown)
-        # One more than there are: a line between the tables, if there is room.
-        heights = shares([len(rows) + 1 for rows in shown.values()], room)
+        available = self.query_one("#tables").size.height - len(shown)
+        # One extra line per table separates the tables, if there is space.
+        heights = shares([len(rows) + 1 for rows in shown.values()], available)
         for (name, rows), height in zip(shown.items(), heights, strict=True):
             section = self.query_one(f"#{name}", Section)
             section.styles.height = height + 1
             section.show(rows, longest)
 
     def _head(self) -> Text:
-        found = self._said["problems"]
-        wrong = sum(line.word == "problem" for lines in self._said.values() for line in lines or ())
+        found = self._lines["problems"]
+        count = sum(line.label == "problem" for lines in self._lines.values() for line in lines or ())
         parts = [Text(f"Cluster {self._cluster.name}", "bold"), Text(self._read_at)]
-        if wrong:
-            parts.append(Text(f"{wrong} problem{'s' if wrong > 1 else ''}", "bold red"))
+        if count:
+            parts.append(Text(f"{count} problem{'s' if count > 1 else ''}", "bold red"))
         else:
-            parts.append(Text("looking for problems", "dim") if found is None else Text("healthy", "green"))
-        if letters := self._figures.dead_letters:
-            lately = self._figures.recent_dead_letters
-            parts.append(Text(f"dead letters: {letters}{f' +{lately}' if lately else ''}", "yellow"))
+            parts.append(Text("checking status", "dim") if found is None else Text("healthy", "green"))
+        if dead := self._metrics.dead_letters:
+            recent = self._metrics.recent_dead_letters
+            parts.append(Text(f"dead letters: {dead}{f' +{recent}' if recent else ''}", "yellow"))
         if self._paused:
             parts.append(Text("paused", "reverse"))
         if only := self.query_one("#filter", Input).value:
-            parts.append(Text(f"only names with {only!r}", "reverse"))
+            parts.append(Text(f"filter: {only!r}", "reverse"))
         return Text("   ").join(parts)
 
     def action_sort(self) -> None:
@@ -237,70 +235,70 @@ class Top(App[None]):
             self.show()
 
     def action_pause(self) -> None:
-        """Keep the figures as they are, or go on."""
+        """Pause or resume updates of the metrics."""
         self._paused = not self._paused
         self.show()
 
     def action_filter(self) -> None:
-        """Ask for letters of names."""
+        """Open the name filter."""
         field = self.query_one("#filter", Input)
         field.display = True
         field.focus()
 
     def on_input_changed(self) -> None:
-        """Show only the names that have the letters."""
+        """Apply the name filter."""
         self.show()
 
     def on_input_submitted(self) -> None:
-        """Go back to the tables."""
+        """Close the filter field and focus the tables."""
         self.query_one("#filter").display = False
-        self.query_one(_FIRST).focus()
+        self.query_one(_DEFAULT_FOCUS).focus()
         self.on_resize()
 
     def action_show_all(self) -> None:
-        """Forget the letters."""
+        """Clear the name filter."""
         self.query_one("#filter", Input).value = ""
         self.on_input_submitted()
 
     def action_help(self) -> None:
-        """Explain keys and columns, or show the tables again."""
+        """Toggle between the help text and the tables."""
         tables, explained = self.query_one("#tables"), self.query_one("#help")
         tables.display, explained.display = explained.display, tables.display
         self.on_resize()
 
 
-def shares(wanted: Sequence[int], room: int) -> list[int]:
-    """Return how many lines each gets that wants so many, when there is ``room`` for all or not."""
+def shares(wanted: Sequence[int], available: int) -> list[int]:
+    """Divide ``available`` lines evenly among tables, giving none more than it has ``wanted``."""
     given = [0] * len(wanted)
-    while room > 0 and given != [*wanted]:
-        for number, most in enumerate(wanted):
-            if room > 0 and given[number] < most:
+    while available > 0 and given != [*wanted]:
+        for number, limit in enumerate(wanted):
+            if available > 0 and given[number] < limit:
                 given[number] += 1
-                room -= 1
+                available -= 1
     return given
 
 
 def problems(cluster: Cluster) -> list[Line]:
-    """Return what `cluster-status` has to say.
+    """Return the problems, warnings and remarks that `cluster status` reports.
 
-    It runs in a process of its own: one that quits would leave a playbook and its files behind.
+    It runs as a subprocess, so that quitting does not leave a playbook and its temporary files behind.
     """
     noun = "compose" if cluster.service_backend == "compose" else "cluster"
     command = [sys.executable, "-m", "clusterkit", noun, "status", "--cluster", cluster.typed, "--json"]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     try:
-        said = json.loads(done.stdout)
-    except ValueError:  # it could not even begin, and says why
+        status = json.loads(done.stdout)
+    except ValueError:  # the command failed before printing JSON
         return [Line("problem", " ".join(done.stderr.split()))]
     return [
-        *(Line("problem", text) for text in said["problems"]),
-        *(Line("warning", f"{text}: unknown") for text in said["unknown"]),
-        *(Line("drained", str(DrainMark(**mark))) for mark in said["drained"]),
-        *(Line("remark", text) for text in said["remarks"]),
+        *(Line("problem", text) for text in status["problems"]),
+        *(Line("warning", f"{text}: unknown") for text in status["unknown"]),
+        *(Line("drained", str(DrainMark(**mark))) for mark in status["drained"]),
+        *(Line("remark", text) for text in status["remarks"]),
     ]
 
 
 def _problem(cluster: Cluster, error: Exception) -> Line:
     if isinstance(error, ClusterkitError):
         return Line("problem", f"{error}: {cluster.named(error.next_step)}")
-    return Line("problem", f"no figures: {error!r}")
+    return Line("problem", f"cannot read metrics: {error!r}")

@@ -1,4 +1,4 @@
-"""The tables of `make cluster-top`: as many columns as there are, as wide as the terminal."""
+"""The tables of `make cluster-top`, fitted to the terminal width."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 Row = TypeVar("Row", QueueRates, NodeRates, TaskRates)
 
 _BARS: Final = "▁▂▃▄▅▆▇█"
-#: Cells that a name and a trend have at least.
-_SHORTEST_NAME: Final = 12
-_SHORTEST_TREND: Final = 9
+#: Minimum widths of the name and trend columns, in terminal cells.
+_MIN_NAME: Final = 12
+_MIN_TREND: Final = 9
 
 
 @dataclass(frozen=True)
 class Column(Generic[Row]):
-    """A column of figures; ``value`` is what rows are sorted by, and ``text`` what is shown of it."""
+    """A table column. ``value`` returns the sort key of a row, and ``text`` its cell."""
 
     title: str
     width: int
@@ -35,23 +35,23 @@ class Column(Generic[Row]):
 
 @dataclass(frozen=True)
 class Table(Generic[Row]):
-    """A table whose rows begin with a name and end with a trend.
+    """A table with a name column first and a sparkline last.
 
-    The columns of each take as many cells, all together: so trends of several tables stand below each other.
+    The ``columns`` of every table have the same total width, so that the sparklines align.
     """
 
     name: str
     columns: tuple[Column[Row], ...]
 
     def sorted(self, rows: Sequence[Row], by: int) -> list[Row]:
-        """Return ``rows``, the largest of column ``by`` first; 0 are the names, from A to Z."""
+        """Return ``rows`` in descending order of column ``by``, or by name if ``by`` is 0."""
         rows = sorted(rows, key=lambda row: row.name)
         if by:
             rows.sort(key=lambda row: self.columns[by - 1].value(row) or 0, reverse=True)
         return rows
 
     def heading(self, by: int, width: int, longest: int) -> Text:
-        """Return the titles, that of column ``by`` underlined; the longest name has ``longest`` cells."""
+        """Return the header with column ``by`` underlined. ``longest`` is the width of the longest name."""
         name, _ = self._widths(width, longest)
         line = Text(no_wrap=True, style="bold")
         line.append(self.name, "underline" if not by else "").append(" " * (name - len(self.name)))
@@ -61,32 +61,32 @@ class Table(Generic[Row]):
         return line.append("  trend")
 
     def line(self, row: Row, width: int, longest: int) -> Text:
-        """Return a row."""
+        """Render ``row`` as one line of at peak ``width`` cells."""
         name, trend = self._widths(width, longest)
         line = Text(_shortened(row.name, name), no_wrap=True)
         for column in self.columns:
             line.append(column.text(row).rjust(column.width), "bold red" if column.is_bad(row) else "")
-        return line.append(f"  {_drawn(row.trend, trend)}", "cyan")
+        return line.append(f"  {_sparkline(row.trend, trend)}", "cyan")
 
     def _widths(self, width: int, longest: int) -> tuple[int, int]:
-        """Return the cells for names, and for trends."""
-        room = width - sum(column.width for column in self.columns) - 2
-        name = max(min(longest, room - _SHORTEST_TREND), _SHORTEST_NAME)
-        return name, max(room - name, 0)
+        """Return the widths of the name column and the sparkline."""
+        free = width - sum(column.width for column in self.columns) - 2
+        name = max(min(longest, free - _MIN_TREND), _MIN_NAME)
+        return name, max(free - name, 0)
 
 
 def _shortened(name: str, cells: int) -> str:
-    """Return ``name`` in so many cells: names that are alike differ at their ends."""
+    """Fit ``name`` into ``cells`` by eliding its middle, because similar names differ at the end."""
     if cell_len(name) > cells:
         name = f"{name[: cells // 3]}…{name[cells // 3 + 1 - cells :]}"
     return set_cell_size(name, cells)
 
 
-def _drawn(points: Sequence[float], cells: int) -> str:
-    """Return the last ``points`` as bars, the largest as the highest."""
+def _sparkline(points: Sequence[float], cells: int) -> str:
+    """Return a sparkline of the last ``cells`` points, scaled to their maximum."""
     shown = points[-cells:] if cells else ()
-    most = max(shown, default=0) or 1
-    return "".join(_BARS[round(point / most * (len(_BARS) - 1))] for point in shown)
+    peak = max(shown, default=0) or 1
+    return "".join(_BARS[round(point / peak * (len(_BARS) - 1))] for point in shown)
 
 
 def _rate(rate: float | None) -> str:
@@ -97,8 +97,8 @@ def _seconds(seconds: float | None) -> str:
     return "" if seconds is None else brief(seconds)
 
 
-def _counted(ever: int, lately: int) -> str:
-    return f"{ever} +{lately}" if lately else str(ever)
+def _counted(total: int, recent: int) -> str:
+    return f"{total} +{recent}" if recent else str(total)
 
 
 QUEUES: Final = Table[QueueRates](

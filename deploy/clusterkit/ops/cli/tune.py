@@ -1,4 +1,4 @@
-"""``clusterkit cluster discover`` and ``tune``: what hosts have, and what worker nodes should have."""
+"""``clusterkit cluster discover`` and ``tune``."""
 
 from __future__ import annotations
 
@@ -6,19 +6,20 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.options import ClusterName, Json, brought_up, load, print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 
 def discover(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    seconds: Annotated[float, typer.Option(min=0.1, help="How long to look at what is used.")] = 3.0,
+    seconds: Annotated[float, typer.Option(min=0.1, help="Seconds to sample usage.")] = 3.0,
     as_json: Json = False,
 ) -> None:
-    """Show what the hosts have, what of it is used, and what the worker nodes leave; changes nothing.
+    """Show each host's CPU and memory: total, used and spare.
 
-    Cores and memory are what affinity and control groups leave of them. The cluster need not be up.
+    Totals respect CPU affinity and cgroup limits. Changes nothing, and the cluster need not be running.
 
     \b
     Examples:
@@ -37,19 +38,19 @@ def discover(
 
 def tune(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    seconds: Annotated[float, typer.Option(min=1, help="How long to look at the tasks that run.")] = 30.0,
-    task: Annotated[str, typer.Option(help="Send this task meanwhile, when there is no other work.")] = "",
+    seconds: Annotated[float, typer.Option(min=1, help="Seconds to observe the tasks.")] = 30.0,
+    task: Annotated[str, typer.Option(help="Task to submit as sample load on an idle cluster.")] = "",
     arguments: Annotated[
-        str, typer.Option("--args", help="Its arguments: JSON, a list or an object.")
+        str, typer.Option("--args", help="Task arguments, as a JSON list or object.")
     ] = "[]",
-    number: Annotated[int, typer.Option("-n", "--number", min=1, help="So many of it at a time.")] = 200,
-    apply: Annotated[bool, typer.Option("--apply", help="Write the proposals into the inventory.")] = False,
+    number: Annotated[int, typer.Option("-n", "--number", min=1, help="Sample tasks in flight.")] = 200,
+    apply: Annotated[bool, typer.Option("--apply", help="Save the advice in the inventory.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Measure what the worker nodes' tasks do, and propose concurrency and prefetch, with the figures.
+    """Measure running tasks and recommend concurrency and prefetch.
 
-    It listens to the tasks' events, so nothing is seen of worker nodes with `task_events: false`.
-    With --task up to --number of it are still under way at the end, and run on.
+    Uses task events, so it skips worker nodes with `task_events: false`. With --task, up to --number sample
+    tasks are still pending at the end, and run to completion.
 
     \b
     Examples:
@@ -60,13 +61,13 @@ def tune(
     from clusterkit.ops.operations import tune as tuning
     from clusterkit.ops.remote.session import operator_app
 
-    loaded = brought_up(cluster)
+    loaded = load_deployed(cluster)
     if arguments != "[]" and not task:
-        raise BadInputError("ARGS= are a task's arguments: say which with TASK=")
+        raise BadInputError("ARGS= needs TASK=", next_step="name the task with TASK=, or omit ARGS=")
     app = operator_app(loaded)
     sample = tuning.Sample.of(app, task, arguments, number) if task else None
     if not as_json:
-        stderr.print(f"looking at cluster {loaded.name} for {seconds:g} s", highlight=False)
+        stderr.print(f"measuring cluster {loaded.name} for {seconds:g} s", highlight=False)
     found = tuning.tune(loaded, app, seconds=seconds, sample=sample)
     better = [one for one in found.proposals if one.better]
     if as_json:
@@ -78,5 +79,5 @@ def tune(
     if as_json or not better:
         return
     again = loaded.make("cluster-up")
-    ends = f"written; {again} brings it to the hosts" if apply else f"APPLY=1 writes it; then {again}"
-    stdout.print(f"[green]next[/]      {ends}", highlight=False, soft_wrap=True)
+    hint = f"inventory updated; deploy it with {again}" if apply else f"save with APPLY=1, then {again}"
+    print_line(f"[green]next[/]      {hint}")

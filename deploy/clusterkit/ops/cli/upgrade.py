@@ -1,4 +1,4 @@
-"""``clusterkit cluster upgrade``: another release of Debian on every host."""
+"""``clusterkit cluster upgrade``."""
 
 from __future__ import annotations
 
@@ -7,33 +7,25 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.options import (
-    ClusterName,
-    Json,
-    Yes,
-    brought_up,
-    confirm_steps,
-    print_json,
-    stderr,
-    stdout,
-)
+from clusterkit.ops.cli.console import confirm_steps, print_json, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
 def upgrade(
-    to: Annotated[Release, typer.Option(help=f"Debian's next release, as {RELEASES[-1]}.")],
+    to: Annotated[Release, typer.Option(help=f"The next Debian release, e.g. {RELEASES[-1]}.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     force: Annotated[
-        bool, typer.Option("--force", help="Also when a queue is left without a consumer.")
+        bool, typer.Option("--force", help="Proceed even if a queue loses its last consumer.")
     ] = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Bring every host to the next release of Debian, one after the other, without losing a task.
+    """Upgrade the hosts to the next Debian release, one at a time.
 
-    It shows what it would do, and asks. Each host is drained, stopped, upgraded, and works again before the
-    next one's turn. From Debian 13 to 14 all brokers stop at once before that. Interrupted, it goes on when
-    it is run again.
+    Each host is drained, stopped, upgraded and returned to service before the next, so no task is lost. From
+    Debian 13 to 14, all brokers first stop at once. Shows its plan and asks for confirmation. If interrupted,
+    run it again to resume.
 
     \b
     Examples:
@@ -41,12 +33,12 @@ def upgrade(
     """
     from clusterkit.ops.operations import host_upgrade
 
-    loaded = brought_up(cluster)
-    wanted = host_upgrade.plan(loaded, to, stderr, force=force)
-    if wanted.turns:
-        steps = host_upgrade.steps(loaded, wanted)
-        confirm_steps(steps, "there is no way back from this upgrade", yes=yes)
-    done = host_upgrade.upgrade(loaded, wanted, stderr, force=force)
+    loaded = load_deployed(cluster)
+    plan = host_upgrade.plan(loaded, to, stderr, force=force)
+    if plan.turns:
+        steps = host_upgrade.steps(loaded, plan)
+        confirm_steps(steps, "this upgrade cannot be undone", yes=yes)
+    done = host_upgrade.upgrade(loaded, plan, stderr, force=force)
     if as_json:
         print_json(done.to_json())
     else:

@@ -1,4 +1,4 @@
-"""What the command prints of a cluster: its state, its hosts, releases, probes and certificates."""
+"""Terminal output for cluster status, hosts, releases, probes and certificates."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.variable_changes import Secret
 
 _UNKNOWN: Final = "unknown"
-#: A task of the default app that anybody can try.
+#: A task of the example app, suggested after a deployment.
 _SAMPLE: Final = "tasks.compute.fibonacci"
-#: How the doctor's severities look.
+#: Rich style for each severity of a doctor finding.
 _SEVERITIES: Final = {"danger": "red", "warning": "yellow", "note": "bold"}
 
 
 def show(status: Status, console: Console) -> None:
-    """Print the status as tables, and lines below them."""
+    """Print the service, node and queue tables, followed by summary lines and problems."""
     if status.services:
         console.print(_service_table(status))
     if status.nodes:
@@ -47,19 +47,19 @@ def show(status: Status, console: Console) -> None:
     if status.queues:
         console.print(_queue_table(status))
     if status.unknown:
-        _say(console, "unknown", ", ".join(status.unknown), "yellow")
+        _print(console, "unknown", ", ".join(status.unknown), "yellow")
     for name, text in _facts(status):
-        _say(console, name, text)
+        _print(console, name, text)
     show_drained(status.drained, console)
-    for line in stuck_lines(status.nodes):
-        _say(console, "stuck", line, "yellow")
+    for line in leak_lines(status.nodes):
+        _print(console, "stuck", line, "yellow")
     for remark in status.remarks:
-        _say(console, "remark", remark, "yellow")
+        _print(console, "remark", remark, "yellow")
     for problem in status.problems:
-        _say(console, "problem", problem, "red")
+        _print(console, "problem", problem, "red")
     if not status.problems:
         serving = sum(not node.retiring for node in status.nodes)
-        _say(console, "healthy", f"{serving} worker nodes, RabbitMQ {status.broker_version}", "green")
+        _print(console, "healthy", f"{serving} worker nodes, RabbitMQ {status.broker_version}", "green")
 
 
 def _facts(status: Status) -> Iterator[tuple[str, str]]:
@@ -73,49 +73,49 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
     if status.backup:
         age = datetime.now(UTC) - datetime.fromisoformat(status.backup)
         yield "backup", f"{duration(int(age.total_seconds()))} ago"
-    elif status.certificates:  # of a private cluster nobody expects one
+    elif status.certificates:  # private clusters have no certificates and need no backup
         yield "backup", "none was made on this machine"
     if status.outbox:
         since = f", the oldest for {duration(int(status.outbox.oldest))}" if status.outbox.tasks else ""
-        yield "outbox", f"{status.outbox.tasks} tasks wait{since}"
+        yield "outbox", f"{status.outbox.tasks} tasks waiting{since}"
 
 
-def _say(console: Console, word: str, text: str, style: str = "bold") -> None:
-    """Print a line that begins with ``word``; brackets in ``text``, which may be a person's, stay."""
-    console.print(Text.assemble((f"{word:9}", style), " ", text), soft_wrap=True)
+def _print(console: Console, label: str, text: str, style: str = "bold") -> None:
+    """Print ``text`` after a styled ``label``. Brackets in ``text`` are not parsed as Rich markup."""
+    console.print(Text.assemble((f"{label:9}", style), " ", text), soft_wrap=True)
 
 
-def stuck_lines(found: Iterable[NodeStatus]) -> list[str]:
-    """Return a line per worker node that held messages or slots for nothing; they were given back."""
+def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
+    """Return one line for each worker node that recovered leaked messages or slots."""
     lines = []
     for node in found:
         messages, slots = node.stuck.get("messages", 0), node.stuck.get("slots", 0)
         if messages or slots:
             last = [f"{one['task']}[{one['id']}]" for one in node.stuck.get("last", ())[-1:]]
             lines.append(
-                f"{node.name} held {messages} messages and {slots} slots for nothing, and gave them back"
-                f"{': the last was ' if last else ''}{''.join(last)}; its log says when"
+                f"{node.name} recovered {messages} leaked messages and {slots} leaked slots"
+                f"{', most recently ' if last else ''}{''.join(last)}; see its log"
             )
     return lines
 
 
 def sizing_lines(found: Iterable[NodeStatus]) -> Iterator[str]:
-    """Yield a line per worker node that sizes itself: what it has, since when, and why."""
+    """Yield the concurrency of each autosizing worker node, with the age and reason of its last change."""
     for node in found:
-        said = node.sizing
-        if said and not node.retiring:
-            needs = f", needs {said['need']}" if said["need"] > node.concurrency else ""
-            size = f"in a dry run; would run {said['size']}" if said.get("dry_run") else node.concurrency
+        sizing = node.sizing
+        if sizing and not node.retiring:
+            needs = f", needs {sizing['need']}" if sizing["need"] > node.concurrency else ""
+            size = f"would be {sizing['size']} (dry run)" if sizing.get("dry_run") else node.concurrency
             yield (
-                f"{node.name}: {size} tasks at once, of {said['min']} to {said['max']}{needs};"
-                f" for {duration(max(int(time.time() - said['since']), 0))}, because {said['why']}"
+                f"{node.name}: concurrency {size} (range {sizing['min']} to {sizing['max']}{needs})"
+                f" for {duration(max(int(time.time() - sizing['since']), 0))}, because {sizing['why']}"
             )
 
 
 def show_drained(marks: Iterable[DrainMark], console: Console) -> None:
-    """Print which hosts run no worker nodes, by whose wish."""
+    """Print each drained host and the user who drained it."""
     for mark in marks:
-        _say(console, "drained", str(mark), "yellow")
+        _print(console, "drained", str(mark), "yellow")
 
 
 def _service_table(status: Status) -> Table:
@@ -140,17 +140,17 @@ def _node_table(status: Status) -> Table:
         table.add_row(
             node.name,
             node.pool,
-            _figure(node.concurrency, known=node.answers),
+            _count(node.concurrency, known=node.answers),
             ", ".join(node.queues),
-            _figure(node.running, known=node.answers),
-            _figure(node.done, known=node.answers),
+            _count(node.running, known=node.answers),
+            _count(node.done, known=node.answers),
             duration(node.uptime) if node.answers else _UNKNOWN,
-            _coloured(_word_for(node), good=not node.problem),
+            _coloured(_node_state(node), good=not node.problem),
         )
     return table
 
 
-def _word_for(node: NodeStatus) -> str:
+def _node_state(node: NodeStatus) -> str:
     if node.retiring:
         return f"retiring as {node.celery_name}, {node.running} tasks running"
     return node.problem or "ok"
@@ -160,13 +160,13 @@ def _queue_table(status: Status) -> Table:
     numbers = ("ready", "unacked", "consumers")
     table = new_table("Queues", "queue", "type", "ready", "unacked", "consumers", right=numbers)
     for queue in status.queues:
-        figures = (queue.ready, queue.unacknowledged, queue.consumers)
-        table.add_row(queue.name, queue.type, *(_figure(one, known=queue.counted) for one in figures))
+        counts = (queue.ready, queue.unacknowledged, queue.consumers)
+        table.add_row(queue.name, queue.type, *(_count(one, known=queue.counted) for one in counts))
     return table
 
 
-def _figure(figure: int, *, known: bool) -> str:
-    return str(figure) if known else _UNKNOWN
+def _count(count: int, *, known: bool) -> str:
+    return str(count) if known else _UNKNOWN
 
 
 def _coloured(text: str, *, good: bool) -> str:
@@ -174,7 +174,7 @@ def _coloured(text: str, *, good: bool) -> str:
 
 
 def show_secrets(cluster: Cluster, found: Iterable[Secret], console: Console) -> None:
-    """Print the app's secrets: all but their values."""
+    """Print the app's secrets without their values."""
     columns = ("secret", "value from", "services", "last changed")
     table = new_table(f"Secrets of the app on cluster {cluster.name}", *columns, whole=("last changed",))
     for one in found:
@@ -186,18 +186,18 @@ def show_secrets(cluster: Cluster, found: Iterable[Secret], console: Console) ->
 
 
 def show_producers(cluster: Cluster, console: Console) -> None:
-    """Print the producers with their rights."""
+    """Print the producers and their permissions."""
     columns = ("producer", "may send to", "reads results", "revokes")
     table = new_table(f"Producers of cluster {cluster.name}", *columns)
     for one in cluster.all_producers:
         queues = "all queues" if set(one.queues) == set(cluster.queues) else ", ".join(one.queues)
-        rights = ("yes" if right else "no" for right in (one.results, one.revoke))
-        table.add_row(one.name, queues, *rights)
+        allowed = ("yes" if flag else "no" for flag in (one.results, one.revoke))
+        table.add_row(one.name, queues, *allowed)
     console.print(table)
 
 
 def duration(seconds: int) -> str:
-    """Return ``seconds`` as a person says it: 45s, 12m, 3h 20m, 2d 4h."""
+    """Format ``seconds`` as 45s, 12m, 3h 20m or 2d 4h."""
     minutes, hours, days = seconds // 60, seconds // 3600, seconds // 86_400
     if days:
         return f"{days}d {hours % 24}h"
@@ -207,14 +207,14 @@ def duration(seconds: int) -> str:
 
 
 def brief(seconds: float) -> str:
-    """Return a time in few letters: 96 ms, 9.62 s, 12m."""
+    """Format a short duration as 96 ms, 9.62 s or 12m."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     return f"{seconds:.3g} s" if seconds < 100 else duration(int(seconds))  # noqa: PLR2004 - three digits
 
 
 def show_preflight(cluster: Cluster, found: dict[str, HostFacts], console: Console) -> None:
-    """Print what was found on hosts that are fit for the cluster."""
+    """Print the facts of hosts that passed the preflight checks."""
     table = new_table(
         f"Hosts of cluster {cluster.name}", "host", "groups", "address", "Python", "machine", "to install"
     )
@@ -223,14 +223,14 @@ def show_preflight(cluster: Cluster, found: dict[str, HostFacts], console: Conso
         host = cluster.hosts[name]
         table.add_row(name, ", ".join(host.groups), host.address, facts.python, facts.machine, missing)
     console.print(table)
-    console.print("[green]fit[/]       nothing was changed", highlight=False)
+    console.print("[green]ready[/]     all checks passed; nothing was changed", highlight=False)
 
 
-def show_certificates(ends: dict[str, datetime], console: Console) -> None:
-    """Print until when each host's certificate is good."""
-    table = new_table("Certificates", "host", "good until")
-    for name, end in ends.items():
-        table.add_row(name, f"{end:%Y-%m-%d}")
+def show_certificates(expiry: dict[str, datetime], console: Console) -> None:
+    """Print the expiry date of each host's certificate."""
+    table = new_table("Certificates", "host", "expires")
+    for name, date in expiry.items():
+        table.add_row(name, f"{date:%Y-%m-%d}")
     console.print(table)
 
 
@@ -264,13 +264,13 @@ def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Cons
 
 
 def show_findings(cluster: Cluster, found: list[Finding], console: Console) -> None:
-    """Print what the doctor found, each with its evidence, what helps and how it is known."""
+    """Print each doctor finding with its evidence, fix and source."""
     for one in found:
-        _say(console, one.severity, one.what, _SEVERITIES[one.severity])
-        for word, text in (("seen", one.seen), ("fix", one.fix), ("source", one.source)):
-            _say(console, f"  {word}", text, "dim")
+        _print(console, one.severity, one.what, _SEVERITIES[one.severity])
+        for label, text in (("seen", one.seen), ("fix", one.fix), ("source", one.source)):
+            _print(console, f"  {label}", text, "dim")
     if not found:
-        _say(console, "healthy", f"nothing was found that will hurt cluster {cluster.name}", "green")
+        _print(console, "healthy", f"no risks found on cluster {cluster.name}", "green")
 
 
 def show_probes(probes: Probes, console: Console) -> None:
@@ -287,7 +287,7 @@ def show_probes(probes: Probes, console: Console) -> None:
 
 
 def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> None:
-    """Print what runs now, where to look, and what to type next."""
+    """Print the deployed worker nodes, the cluster's URLs and suggested next commands."""
     table = new_table(
         f"Cluster {cluster.name}", "node", "pool", "slots", "queues", "probes answered in", right=("slots",)
     )
@@ -297,15 +297,15 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
         table.add_row(node.name, node.pool, str(node.concurrency), ", ".join(node.queues), ", ".join(answers))
     console.print(table)
     for name, url in urls.pages(cluster).items():
-        _say(console, name, url)
+        _print(console, name, url)
     changes = f"{deployed.changes} changes" if deployed.changes else "no change"
-    _say(console, "up", f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}", "green")
+    _print(console, "up", f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}", "green")
     show_next(cluster, "cluster-status", console)
 
 
 def show_next(cluster: Cluster, status: str, console: Console) -> None:
-    """Print what to type after an `up`; ``status`` is the target that shows what runs."""
-    # Not by the name of the app: one of your own may be called tasks.app:app, too.
+    """Print suggested commands after a deployment. ``status`` is the make target that shows the status."""
+    # Check the task list, not the app name: a user's app may also be called tasks.app:app.
     tasks = ClusterFile.load(cluster.state_dir / "client.json").tasks
     sample = {"TASK": _SAMPLE, "ARGS": "[30]"} if _SAMPLE in tasks else {"LIST": "yes"}
     console.print(f"next      {cluster.make('submit', **sample)}", highlight=False, soft_wrap=True)

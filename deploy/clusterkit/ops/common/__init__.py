@@ -1,1 +1,1 @@
-"""What every room uses: errors, progress, tables."""
+"""Errors, progress output and tables shared by all `ops` packages."""

@@ -1,4 +1,4 @@
-"""The operator's errors: branches of the kit's one tree, each with its exit code."""
+"""Errors raised by the `clusterkit` command, each with its own exit code."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class _ProblemsError(ClusterkitError):
-    """A check that found any number of problems, all told at once."""
+    """An error that lists several problems below one summary line."""
 
     def __init__(self, summary: str, problems: Iterable[object] = (), *, next_step: str = "") -> None:
         self.summary = summary
@@ -20,34 +20,31 @@ class _ProblemsError(ClusterkitError):
 
 
 class InventoryError(_ProblemsError):
-    """The inventory is wrong; each mistake is listed with its file and line.
-
-    Nothing was changed anywhere: the inventory is read before everything else.
-    """
+    """The inventory is invalid. Each mistake is listed with its file and line; nothing was changed."""
 
     exit_code = 3
 
 
 class PreflightError(_ProblemsError):
-    """The machine, a host or a secrets file is not fit for the cluster; nothing was changed."""
+    """This machine, a host or a secrets file does not meet a requirement. Nothing was changed."""
 
     exit_code = 4
 
 
 class DeployError(ClusterkitError):
-    """A playbook failed; what it had done stays, and the next run goes on from there."""
+    """A deployment step failed. Completed steps are kept, and the next run continues from there."""
 
     exit_code = 5
 
 
 class ClusterUnhealthyError(ClusterkitError):
-    """The cluster answers, but not all of it is as the inventory says."""
+    """The cluster is reachable, but part of it is down or differs from the inventory."""
 
     exit_code = 7
 
 
 class ReleaseError(ClusterkitError):
-    """The user's app could not be built, installed or imported, or a hook of its release failed."""
+    """The app could not be built, installed or imported, or a release hook failed."""
 
     exit_code = 8
 

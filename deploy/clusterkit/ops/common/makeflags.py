@@ -1,4 +1,4 @@
-"""What was typed after a target of make, as it was typed."""
+"""Parse the variables on make's command line."""
 
 from __future__ import annotations
 
@@ -7,19 +7,18 @@ import re
 from clusterkit.runtime.errors import BadInputError
 
 
-def given(flags: str) -> dict[str, str]:
-    """Return the variables typed on make's command line, from ``MAKEFLAGS``.
+def command_line_variables(flags: str) -> dict[str, str]:
+    """Return the command-line variables in ``flags``, the value of ``MAKEFLAGS``.
 
-    make writes them behind ``--``, with a backslash before each blank and each backslash of a value, and with
-    each dollar sign twice.
+    make lists them after ``--``, escapes spaces and backslashes with a backslash, and doubles dollar signs.
 
     Raises:
-        BadInputError: they are not there.
+        BadInputError: make was run with ``-e``, which hides them.
     """
     _, _, typed = f" {flags}".partition(" -- ")
-    if typed.startswith("$(MAKEOVERRIDES)"):  # make -e up to 4.3 hands over the name, not the variables
+    if typed.startswith("$(MAKEOVERRIDES)"):  # `make -e` up to 4.3 leaves this unexpanded
         raise BadInputError(
-            "make -e does not say what was typed", next_step="leave -e out, of $MAKEFLAGS too"
+            "cannot read command-line variables under make -e", next_step="remove -e, also from $MAKEFLAGS"
         )
     found: dict[str, str] = {}
     for word in re.findall(r"(?:\\.|[^\\ ])+", typed, re.DOTALL):

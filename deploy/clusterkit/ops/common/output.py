@@ -1,10 +1,10 @@
-"""What is shown of the output of a command that failed."""
+"""Shorten the output of a failed command for an error message."""
 
 from __future__ import annotations
 
 
 def end_of(text: str, count: int) -> list[str]:
-    """Return the last ``count`` lines of ``text``; more if there is a traceback, which is whole."""
+    """Return the last ``count`` lines of ``text``, or more to include a whole Python traceback."""
     lines = text.strip().splitlines()
     tracebacks = (number for number, line in enumerate(lines) if "Traceback (most recent call last)" in line)
     return lines[min(next(tracebacks, len(lines)), max(len(lines) - count, 0)) :]

@@ -1,9 +1,7 @@
-"""What a person sees while the kit works: phases, what each is doing, and for how long.
+"""Progress output for long-running commands.
 
-On a terminal the table is drawn again and again in place; elsewhere each step is one plain line, so that
-a log stays readable. A step that takes long says so: in the table, or in a line from time to time.
-
-Two threads are at it: the one that works, and one that draws, or says what takes long.
+A terminal gets a table of phases that is redrawn in place. Other outputs get one plain line per step.
+A background thread redraws the table or reports slow steps, so shared state is guarded by a lock.
 """
 
 from __future__ import annotations
@@ -27,25 +25,25 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
 REFRESHES_PER_SECOND = 8
-#: How often it is looked whether a step takes long, in seconds.
-_LOOK = 1.0
+#: Seconds between checks for slow steps.
+_POLL_INTERVAL = 1.0
 
 
 @dataclass
 class _Phase:
     name: str
     started: float | None = None
-    ended: float | None = None
+    finished: float | None = None
     failed: bool = False
     changes: int = 0
     doing: str = ""
 
     def seconds(self, now: float) -> float:
-        return 0.0 if self.started is None else (self.ended or now) - self.started
+        return 0.0 if self.started is None else (self.finished or now) - self.started
 
 
 class Progress:
-    """Phases in the order they run; use as a context manager around the work."""
+    """A context manager that displays the progress of ``phases``, given in the order they run."""
 
     def __init__(
         self,
@@ -57,14 +55,14 @@ class Progress:
         self._clock = clock
         self._lock = threading.RLock()
         self._waits = Waits()
-        self._silence = Waits()
-        """The time since the last line, for work that no host does, such as a build."""
-        self._over = threading.Event()
-        self._teller = threading.Thread(target=self._tell_waits, name="waits", daemon=True)
+        self._idle_timer = Waits()
+        """Times the gap since the last output, to report slow local work such as a build."""
+        self._closed = threading.Event()
+        self._reporter = threading.Thread(target=self._report_loop, name="waits", daemon=True)
         self._title = title
         self._phases = [_Phase(name) for name in phases]
         self._console = console
-        self._began = clock()
+        self._started = clock()
         self._current: _Phase | None = None
         self._spinner = Spinner("dots")
         self._live: Live | None = None
@@ -76,112 +74,112 @@ class Progress:
             self._live.start()
         else:
             self._print(self._title)
-            self._teller.start()
+            self._reporter.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.idle()
-        self._over.set()
+        self._closed.set()
         if self._current:
-            self._end(failed=kind is not None)
+            self._finish_phase(failed=kind is not None)
         if self._live:
             self._live.stop()
         else:
-            self._teller.join()
+            self._reporter.join()
 
     @property
     def seconds(self) -> float:
-        """Seconds since the work began."""
-        return self._clock() - self._began
+        """Seconds since this object was created."""
+        return self._clock() - self._started
 
     @property
     def changes(self) -> int:
-        """How many steps changed something so far."""
+        """The number of steps that have changed something so far."""
         return sum(phase.changes for phase in self._phases)
 
     def start(self, name: str) -> None:
-        """Begin the phase ``name``, which ends the one before; go on with it when it is the current one."""
+        """Finish the current phase and start ``name``. Does nothing if ``name`` is already current."""
         if self._current and self._current.name == name:
-            return  # a play that takes its hosts one by one begins once for each
+            return  # a serial play starts once per host
         with self._lock:
-            self._end()
+            self._finish_phase()
             phase = next((phase for phase in self._phases if phase.name == name), None)
             if phase is None:
                 phase = _Phase(name)
                 place = self._phases.index(self._current) + 1 if self._current else 0
                 self._phases.insert(place, phase)
-            # One that comes again, for other hosts, goes on.
-            phase.started, phase.ended = phase.started or self._clock(), None
+            # A phase that is repeated for other hosts keeps its start time.
+            phase.started, phase.finished = phase.started or self._clock(), None
             self._current = phase
-            self._restart_silence()
+            self._reset_idle_timer()
             if not self._live:
-                self._print(f"{name}")
+                self._print(name)
 
     def doing(self, what: str) -> None:
-        """Say what the current phase is at; as a line of its own only `done` tells it."""
+        """Set the current phase's activity text, without printing a line."""
         if self._current:
             self._current.doing = what
 
     def done(self, what: str, *, changed: bool = False) -> None:
-        """Say that a step is through, and count it if it changed something."""
+        """Report a completed step, and count it if it ``changed`` something."""
         with self._lock:
             if self._current and changed:
                 self._current.changes += 1
-            self._restart_silence()
+            self._reset_idle_timer()
             if not self._live:
                 self._print(f"  {'changed' if changed else 'ok':7} {what}")
 
     def tell(self, *remarks: str) -> None:
-        """Print what somebody has to read who looks when all is over."""
+        """Print notices that stay visible after the command finishes."""
         for remark in remarks:
             text = Text.assemble(("note ", "yellow"), remark)
             self._console.print(text, highlight=False, soft_wrap=True)
 
     def show(self, command: str, output: str) -> None:
-        """Print a command of the user's and what it printed."""
+        """Print a user-defined command and its output."""
         lines = [f"  {line}" for line in output.splitlines()]
         self._console.print(Text("\n".join([f"$ {command}", *lines])), highlight=False, soft_wrap=True)
 
     def begin(self, host: str, task: str, hint: str = "") -> None:
-        """Say that ``host`` has begun a step, and with ``hint`` what it waits for, should it take long."""
+        """Record that ``host`` started a step. ``hint`` is shown if the step is slow."""
         with self._lock:
             self.doing(f"{host}: {task}")
-            self._waits.begin(host, task, self._clock(), hint)
+            self._waits.start(host, task, self._clock(), hint)
 
     def end(self, host: str) -> None:
-        """Say that the step of ``host`` has ended, whatever came of it."""
+        """Record that ``host``'s step finished, successfully or not."""
         with self._lock:
-            self._waits.end(host)
-            self._restart_silence()
+            self._waits.finish(host)
+            self._reset_idle_timer()
 
     def idle(self) -> None:
-        """Say that no step is under way any more."""
+        """Record that no step is running on any host."""
         with self._lock:
             self._waits.clear()
 
-    def say_waits(self) -> None:
-        """Print a line of each step that takes long, when it is time for one."""
+    def report_slow_steps(self) -> None:
+        """Print a line for each slow step that is due for a reminder."""
         with self._lock:
-            for wait in self._waits.to_say(self._clock()):
-                self._print(f"  {'waits':7} {wait}{f': {wait.hint}' if wait.hint else ''}")
+            for wait in self._waits.pop_due(self._clock()):
+                self._print(f"  waiting {wait}{f': {wait.hint}' if wait.hint else ''}")
             if self._current and not self._waits:
-                for wait in self._silence.to_say(self._clock()):
-                    self._print(f"  {'waits':7} {self._current.doing or wait.task} ({wait.seconds:.0f} s)")
+                for wait in self._idle_timer.pop_due(self._clock()):
+                    self._print(f"  waiting {self._current.doing or wait.task} ({wait.seconds:.0f} s)")
 
-    def _restart_silence(self) -> None:
-        self._silence.clear()
+    def _reset_idle_timer(self) -> None:
+        self._idle_timer.clear()
         if self._current:
-            self._silence.begin("", self._current.name, self._clock())
+            self._idle_timer.start("", self._current.name, self._clock())
 
-    def _tell_waits(self) -> None:
-        while not self._over.wait(_LOOK):
-            self.say_waits()
+    def _report_loop(self) -> None:
+        while not self._closed.wait(_POLL_INTERVAL):
+            self.report_slow_steps()
 
-    def _end(self, *, failed: bool = False) -> None:
-        if self._current and self._current.ended is None:
-            self._current.ended = self._clock()
+    def _finish_phase(self, *, failed: bool = False) -> None:
+        if self._current and self._current.finished is None:
+            self._current.finished = self._clock()
             self._current.failed = failed
 
     def _print(self, line: str) -> None:
@@ -201,7 +199,7 @@ class Progress:
         for phase in self._phases:
             table.add_row(*self._row(phase, now))
             if phase is self._current:
-                for wait in self._waits.long(now):
+                for wait in self._waits.slow(now):
                     table.add_row("", "", "", _one_line(str(wait), "yellow"))
                     if wait.hint:
                         table.add_row("", "", "", Text(wait.hint, style="dim"))
@@ -211,12 +209,12 @@ class Progress:
         if phase.started is None:
             return Text(" "), Text(phase.name, style="dim"), Text(""), Text("")
         took = Text(f"{phase.seconds(now):.1f} s")
-        if phase.ended is None:
+        if phase.finished is None:
             return self._spinner, Text(phase.name, style="bold"), took, _one_line(phase.doing, "cyan")
         if phase.failed:
             return Text("✘", style="red"), Text(phase.name), took, _one_line(phase.doing, "red")
-        note = f"{phase.changes} changed" if phase.changes else "unchanged"
-        return Text("✔", style="green"), Text(phase.name), took, Text(note, style="dim")
+        summary = f"{phase.changes} changed" if phase.changes else "unchanged"
+        return Text("✔", style="green"), Text(phase.name), took, Text(summary, style="dim")
 
 
 def _one_line(text: str, style: str) -> Text:

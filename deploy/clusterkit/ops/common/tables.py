@@ -1,4 +1,4 @@
-"""The look of the tables that the command prints."""
+"""The table style of the `clusterkit` command."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from rich.table import Table
 
 
 def new_table(title: str, *columns: str, right: tuple[str, ...] = (), whole: tuple[str, ...] = ()) -> Table:
-    """Return a table as all of the kit's are; columns in ``right`` are aligned there.
+    """Return a borderless table. Columns named in ``right`` are right-aligned.
 
-    What does not fit goes on in the next line, last of all in columns in ``whole``. Nothing is cut off.
+    Long cells wrap instead of being truncated. Columns named in ``whole`` wrap last.
     """
     table = Table(
         title=title,

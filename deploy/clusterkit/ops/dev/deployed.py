@@ -1,4 +1,4 @@
-"""The deployed services that run the app, as the cluster's supervisor defines them."""
+"""Read and control the app's services in a local cluster's supervisord."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _ALREADY: Final = {Faults.NOT_RUNNING, Faults.ALREADY_STARTED}
 class Service:
     """How to run a deployed service from the source folder.
 
-    ``program`` is its name at the supervisor, with its slot. ``arguments`` are those of `launcher`.
+    ``program`` is its supervisord name, including the slot suffix. ``arguments`` are those of `launcher`.
     ``stop_timeout`` is in seconds.
     """
 
@@ -58,7 +58,7 @@ class Service:
 
 
 def service(program: str, options: Mapping[str, str], inherited: Mapping[str, str], root: Path) -> Service:
-    """Return the service of a supervisor ``program``, with the directory ``root`` first on Python's path.
+    """Build the `Service` for a supervisor ``program``, with the directory ``root`` first on Python's path.
 
     ``options`` are those of the program's section, ``inherited`` is the supervisor's own environment.
     """
@@ -88,7 +88,7 @@ def service(program: str, options: Mapping[str, str], inherited: Mapping[str, st
 
 
 class Supervisor:
-    """The supervisord of a local cluster. All methods raise `DeployError` if it does not answer."""
+    """Client for the supervisord of a local cluster. Methods raise `DeployError` if it is unreachable."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -137,6 +137,6 @@ class Supervisor:
             if isinstance(error, xmlrpc.client.Fault) and error.faultCode in _ALREADY:
                 return None
             raise DeployError(
-                f"{method} failed at the supervisor of cluster {self._cluster.name!r}: {error}",
+                f"supervisord call {method} failed on cluster {self._cluster.name!r}: {error}",
                 next_step=f"{self._cluster.make('cluster-up')} starts the deployed services",
             ) from error

@@ -22,7 +22,7 @@ import sys
 import traceback
 from typing import Final
 
-#: Stands for the slot in arguments and in $CLUSTERKIT_SERVICE.
+#: Placeholder for the slot in arguments and in $CLUSTERKIT_SERVICE.
 SLOT: Final = "{slot}"
 #: From prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
@@ -56,7 +56,7 @@ def check(name: str, source: str) -> None:
 
 
 def main() -> None:
-    """Run what the command line names, once standard input says so."""
+    """Preload Celery, wait for a line on standard input, then run the service named in ``argv``."""
     # If `make dev` is killed, the kernel sends SIGTERM: a warm shutdown.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
     kind, *arguments = sys.argv[1:]

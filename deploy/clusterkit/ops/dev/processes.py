@@ -18,10 +18,9 @@ if TYPE_CHECKING:
 
 
 class Process:
-    """A process of `launcher`. It does not import the app before `start`.
+    """A `launcher` subprocess, which imports the app only after `start`.
 
-    The output is appended to the service's log file, where `cluster-logs` finds it. With ``stdout``, only
-    standard error is.
+    Its output is appended to the service's log file. If ``stdout`` is given, standard output goes there.
     """
 
     def __init__(self, service: Service, stdout: IO[bytes] | None = None) -> None:
@@ -56,7 +55,7 @@ class Process:
         self._close_stdin(f"{slot}\n")
 
     def stop(self) -> None:
-        """Begin a warm shutdown. `poll` kills the process after the service's stop timeout."""
+        """Start a warm shutdown. `poll` kills the process after the service's stop timeout."""
         if not self.stopping:
             self._kill_at = time.monotonic() + self.service.stop_timeout
             self._child.terminate()
@@ -83,7 +82,7 @@ class Process:
 
 
 class Tail:
-    """Follows the file ``path`` from its present end."""
+    """Follows the file ``path`` from its current end, like `tail -F`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

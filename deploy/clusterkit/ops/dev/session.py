@@ -34,15 +34,15 @@ if TYPE_CHECKING:
     from clusterkit.ops.dev.deployed import Service
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds after a restart until the processes for the next one are launched: they would compete for the CPU.
+#: Seconds from a restart until standby processes are launched. Earlier, they would compete for the CPU.
 _STANDBY_DELAY: Final = 3.0
 #: Seconds between two polls during shutdown.
 _POLL_INTERVAL: Final = 0.1
-#: Number of changed files that a message names.
-_NAMED: Final = 3
+#: Maximum number of changed files listed in a message.
+_MAX_LISTED: Final = 3
 #: The first slot, which has no suffix, is left to the deployed nodes.
 _SLOTS: Final = tuple(f".{letter}" for letter in string.ascii_lowercase[1:])
-_ENDED: Final = {"STOPPED", "EXITED", "FATAL"}
+_NOT_RUNNING: Final = {"STOPPED", "EXITED", "FATAL"}
 #: Name of the process that imports the app before each restart.
 _CHECK: Final = "import"
 #: Touched after a build for `dev`. A build with an unchanged result leaves no trace in the release record.
@@ -121,8 +121,8 @@ class _Session:
             try:
                 for service in self._services:
                     self._supervisor.stop(service.program)
-                self._say(f"watching {self._source.folder}; Ctrl-C restores the deployed release")
-                self._say("; ".join(f"{name}: {url}" for name, url in urls.pages(self._cluster).items()))
+                self._log(f"watching {self._source.folder}; Ctrl-C restores the deployed release")
+                self._log("; ".join(f"{name}: {url}" for name, url in urls.pages(self._cluster).items()))
                 self._restart()
                 self._launch_standby()
                 for changed in watcher:
@@ -141,12 +141,12 @@ class _Session:
             sources.remove_bytecode(code)
             self._restart()
             names = sorted(str(path.relative_to(self._source.folder)) for path in code)
-            more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-            self._say(f"{', '.join(names[:_NAMED])}{more} changed: restarting")
+            more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+            self._log(f"{', '.join(names[:_MAX_LISTED])}{more} changed: restarting")
         if inventory:
-            self._say("the inventory changed: to apply it, press Ctrl-C and run this command again")
+            self._log("the inventory changed: to apply it, press Ctrl-C and run this command again")
         if changed & self._source.dependency_files():
-            self._say(
+            self._log(
                 "dependencies may have changed: to deploy them, press Ctrl-C and run this command again"
             )
 
@@ -176,31 +176,31 @@ class _Session:
         self._manifest.seek(0)
         manifest = b"" if status else self._manifest.read()
         if not manifest:
-            self._say("the app cannot be imported; tasks wait in their queues until the next save")
+            self._log("the app cannot be imported; tasks wait in their queues until the next save")
             return
         self._start(json.loads(manifest))
 
     def _start(self, manifest: dict[str, Any]) -> None:
         if refusal := routes.refusal(self._cluster, manifest):
-            self._say("the app names queues that the inventory does not have:")
-            self._say(*str(refusal).splitlines()[1:], refusal.next_step)
-            self._say("tasks wait in their queues until the next save")
+            self._log("the app uses queues that are not in the inventory:")
+            self._log(*str(refusal).splitlines()[1:], refusal.next_step)
+            self._log("tasks wait in their queues until the next save")
             return
         self._announce(manifest["tasks"])
         taken = {*self._supervisor.states(), *(process.name for process in self._running)}
         for service in self._services:
             free = [slot for slot in _SLOTS if service.name + slot not in taken]
             if not free:
-                self._say(f"{service.name} not started: too many old processes run tasks; save again later")
+                self._log(f"{service.name} not started: too many old processes run tasks; save again later")
                 continue
             process = self._take(service)
             process.start(free[0] if service.is_worker else "")
             self._running.append(process)
         self._record()
-        self._say(f"started {', '.join(one.name for one in self._running if not one.stopping)}")
+        self._log(f"started {', '.join(one.name for one in self._running if not one.stopping)}")
 
     def _announce(self, tasks: dict[str, str | None]) -> None:
-        """Write the task names, with their queues, into the files that clients connect with."""
+        """Write the task names, with their queues, into the clients' cluster files."""
         if tasks != self._tasks:
             self._keys.write_cluster_files(self._cluster, tasks)
             self._tasks = tasks
@@ -224,7 +224,7 @@ class _Session:
         for process, status in exited.items():
             self._running.remove(process)
             if not process.stopping:
-                self._say(f"{process.name} exited with status {status}; the next save restarts it")
+                self._log(f"{process.name} exited with status {status}; the next save restarts it")
         self._record()
 
     def _record(self) -> None:
@@ -246,7 +246,7 @@ class _Session:
             process.kill()
         for process in self._running:
             process.stop()
-        self._say("stopping; running tasks finish first. Press Ctrl-C again to kill them: they are requeued")
+        self._log("stopping; running tasks finish first. Press Ctrl-C again to kill them: they are requeued")
         self._announce(self._deployed_tasks)
         pending = {service.program for service in self._services}
         while pending or self._running:
@@ -256,7 +256,7 @@ class _Session:
             self._poll()
             time.sleep(_POLL_INTERVAL)
         dev_session.remove(self._cluster)
-        self._say("the deployed release serves again")
+        self._log("the deployed release is running again")
 
     def _kill_all(self) -> None:
         for process in self._running:
@@ -271,7 +271,7 @@ class _Session:
         """
         states = self._supervisor.states()
         for program in pending:
-            if states[program] in _ENDED:
+            if states[program] in _NOT_RUNNING:
                 self._supervisor.start(program)
             elif states[program] == "BACKOFF":
                 raise DeployError(
@@ -283,7 +283,7 @@ class _Session:
     def _print_logs(self) -> None:
         self._show([(name, tail.lines()) for name, tail in self._tails.items()])
 
-    def _say(self, *lines: str) -> None:
+    def _log(self, *lines: str) -> None:
         self._show([("dev", list(lines)), *((name, []) for name in self._tails)])  # aligned with the logs
 
     def _show(self, logs: list[tuple[str, list[str]]]) -> None:

@@ -1,4 +1,4 @@
-"""The app's source folder: where it is, which of its files count, and when they change."""
+"""Locate the app's source folder and watch it for changes."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ _DEPENDENCY_FILES: Final = (
     *("pyproject.toml", "setup.py", "setup.cfg"),
     *("requirements*.txt", "requirements/*.txt"),
 )
-#: Milliseconds between two yields of `changes`, and at most for collecting a burst of file events.
+#: Milliseconds between yields of `changes`, and the maximum time to debounce file events.
 _TICK, _BURST = 100, 500
 
 
 @dataclass(frozen=True)
 class Source:
-    """A project ``folder``, and the directory in it (itself or, say, ``src``) that goes on Python's path."""
+    """A project ``folder``, and the directory in it (itself or e.g. ``src``) that goes on Python's path."""
 
     folder: Path
     import_root: Path
@@ -47,7 +47,7 @@ class Source:
         """
         named = app_source(override, cluster.root) if override else cluster.app
         folder = Path(named.location)
-        advice = f"name your checkout of the app: {cluster.make('dev', APP_SOURCE='../mycompany')}"
+        advice = f"point to your checkout of the app: {cluster.make('dev', APP_SOURCE='../mycompany')}"
         if named.kind != "path" or not folder.is_dir():
             raise BadInputError(f"the app's source {named.location} is not a folder", next_step=advice)
         module = re.split("[.:]", cluster.celery_app)[0]

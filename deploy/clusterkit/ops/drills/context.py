@@ -96,7 +96,7 @@ class FaultContext:
     def switch_on(self, host: str) -> None:
         """Start a lab's host that was stopped."""
         container = machines.containers(self.lab)[host]
-        machines.revive(self.lab, container, self.cluster.hosts[host].address)
+        machines.resume(self.lab, container, self.cluster.hosts[host].address)
 
 
 def prefork_nodes(cluster: Cluster) -> list[tuple[str, WorkerNode]]:

@@ -1,1 +1,1 @@
-"""Blank hosts on this machine, as containers."""
+"""Labs: local containers that act as blank test hosts."""

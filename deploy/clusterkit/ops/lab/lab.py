@@ -1,11 +1,7 @@
-"""Labs: blank hosts on this machine, as containers that boot systemd and sshd on a network of their own.
+"""Create, inspect and delete labs: containers that run systemd and sshd on a private Docker network.
 
-    lab = Lab("lab", root)
-    up(lab, hosts=7, release="trixie", progress=progress)
-    status(lab), down(lab)
-
-What there is, Docker knows: containers and network are found by their labels. On disk are only the key
-pair, the hosts' pinned keys and the inventory.
+Containers and networks are found by their Docker labels. Only the SSH key pair, known_hosts and the inventory
+are stored on disk.
 """
 
 from __future__ import annotations
@@ -38,92 +34,91 @@ if TYPE_CHECKING:
 
 __all__ = ["PHASES", "HostStatus", "Lab", "Up", "address", "down", "remove", "status", "up"]
 
-#: The parts of `lab-up`, in order.
+#: The progress phases of `up`, in order.
 PHASES: Final = ("engine", "image", "hosts", "ssh")
-#: Hosts started at once. More make each slower, and none earlier.
-_AT_ONCE: Final = 4
+#: Hosts started in parallel. A higher number does not reduce the total time.
+_PARALLEL: Final = 4
 
 
 @dataclass(frozen=True)
 class HostStatus:
-    """One host, as `lab-status` shows it."""
+    """The state of one lab host."""
 
     host: str
     address: str
     groups: list[Group]
     release: str
     state: str
-    """Docker's word (running, paused, exited); `disconnected` from the lab's network, or `missing`."""
+    """The Docker state (running, paused, exited), or `disconnected` from the network, or `missing`."""
     systemd: str
-    """systemd's word (running, degraded, starting); empty when nobody can be asked."""
+    """The systemd state (running, degraded, starting); empty if it cannot be queried."""
     uptime: float
-    """Seconds since it was started; 0 when it does not run."""
+    """Seconds since the container started; 0 if it is stopped."""
 
     @property
-    def well(self) -> bool:
-        """Whether the host and all of its units run."""
+    def healthy(self) -> bool:
+        """Whether the container and all its systemd units are running."""
         return self.state == self.systemd == "running"
 
 
 @dataclass(frozen=True)
 class Up:
-    """What `up` found and did."""
+    """The result of `up`. Field names are the keys of `lab up --json`."""
 
     addresses: dict[str, str]
     """IP address of every host."""
     added: list[str]
-    """Hosts that are new, and blank."""
+    """Newly created hosts."""
     started: list[str]
-    """Hosts that were there and did not run, or not on the network."""
+    """Existing hosts that were started, unpaused or reconnected."""
     surplus: list[str]
-    """Hosts beyond the number asked for; they stay."""
+    """Hosts in excess of the requested number; they are kept."""
     moved: list[str]
-    """Hosts that were there and now belong to other groups."""
+    """Existing hosts whose inventory groups changed."""
     seconds: float
-    """From the call until every host answered by SSH."""
+    """Time until every host was reachable by SSH."""
 
 
 def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> Up:
-    """Make the lab's missing hosts, start those that stand still, and wait until all answer by SSH.
+    """Create missing hosts, start stopped ones, and wait until all are reachable by SSH.
 
-    ``hosts`` and ``release`` default to what the lab has, else to seven hosts of Debian 13. A host that was
-    removed is made anew, blank, as long as the inventory has it. ``release`` is for the hosts that are made
-    now: so a lab gets another one host by host.
+    ``hosts`` and ``release`` default to the lab's current values, or 7 hosts with Debian 13. A deleted host
+    is recreated if it is still in the inventory. ``release`` applies only to newly created hosts.
 
     Raises:
-        PreflightError: no Docker engine, or the name is taken by something else.
-        DeployError: a host could not be made or does not answer; the message has its log.
+        PreflightError: Docker is unavailable, or the lab's name is in use.
+        DeployError: a host could not be created or reached. The message includes its log.
     """
 
-    def tell(what: str) -> None:
+    def report(what: str) -> None:
         progress.doing(what)
         progress.done(what, changed=True)
 
     if not sys.platform.startswith("linux"):
-        raise PreflightError("a lab needs Linux: elsewhere Docker keeps its containers' addresses to itself")
+        raise PreflightError("a lab needs Linux: on other systems, container IP addresses are unreachable")
     _check_inventory_is_ours(lab)
     progress.start("engine")
-    ssh.ensure_client(tell)
-    images.ensure_engine(lab.root / ".cluster" / "docker.log", tell)
-    there = machines.containers(lab)
-    _check_key_is_there(lab, there)
-    before = _size(lab, there)
+    ssh.ensure_client(report)
+    images.ensure_engine(lab.root / ".cluster" / "docker.log", report)
+    existing = machines.containers(lab)
+    _check_key_exists(lab, existing)
+    before = _size(lab, existing)
     wanted = hosts or before or plan.DEFAULT_HOSTS
-    names = plan.host_names(max(wanted, _highest(there)))
-    added = [host for host in names if host not in there]
-    release = _release(lab, there, release, adds=bool(added))
-    stood = [host for host in there if not there[host].well]
+    names = plan.host_names(max(wanted, _highest(existing)))
+    added = [host for host in names if host not in existing]
+    release = _release(lab, existing, release, adds=bool(added))
+    stopped = [host for host in existing if not existing[host].healthy]
 
     progress.start("image")
-    image = images.ensure_image(lab.root, "host", release, tell) if added else ""
+    image = images.ensure_image(lab.root, "host", release, report) if added else ""
 
     progress.start("hosts")
-    machines.raise_limits(tell)
+    machines.raise_limits(report)
     ssh.ensure_key(lab)
     network = machines.ensure_network(lab)
     addresses = {host: plan.address(network, host) for host in names}
-    _each(added, lambda host: machines.make(lab, host, addresses[host], image, release), tell)
-    _each(stood, lambda host: machines.revive(lab, there[host], addresses[host]), tell)
+    _each(added, lambda host: machines.create(lab, host, addresses[host], image, release), report)
+    _each(stopped, lambda host: machines.resume(lab, existing[host], addresses[host]), report)
     _write_inventory(lab, addresses)
 
     progress.start("ssh")
@@ -132,7 +127,7 @@ def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> 
     return Up(
         addresses=addresses,
         added=added,
-        started=stood,
+        started=stopped,
         surplus=names[wanted:],
         moved=plan.moved(before, len(names)),
         seconds=progress.seconds,
@@ -140,25 +135,25 @@ def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> 
 
 
 def status(lab: Lab) -> list[HostStatus]:
-    """Return the state of every host that the lab has or had.
+    """Return the state of each host, including hosts whose container was deleted.
 
     Raises:
-        NoClusterError: there is no such lab.
+        NoClusterError: the lab does not exist.
     """
-    there = _existing(lab)
+    existing = _existing(lab)
     network = machines.subnet(lab)
-    names = plan.host_names(_size(lab, there))
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
-        systemd = dict(zip(there, pool.map(_systemd_state, there.values()), strict=True))
+    names = plan.host_names(_size(lab, existing))
+    with ThreadPoolExecutor(_PARALLEL) as pool:
+        systemd = dict(zip(existing, pool.map(_systemd_state, existing.values()), strict=True))
     return [
         HostStatus(
             host=host,
             address=plan.address(network, host) if network else "",
             groups=plan.groups_of(host, len(names)),
-            release=there[host].release if host in there else "",
-            state=_state(there[host]) if host in there else "missing",
+            release=existing[host].release if host in existing else "",
+            state=_state(existing[host]) if host in existing else "missing",
             systemd=systemd.get(host, ""),
-            uptime=_uptime(there[host]) if host in there else 0,
+            uptime=_uptime(existing[host]) if host in existing else 0,
         )
         for host in names
     ]
@@ -168,49 +163,46 @@ def address(lab: Lab, host: str) -> str:
     """Return the IP address of ``host``.
 
     Raises:
-        NoClusterError: there is no such lab.
-        BadInputError: it has no such host.
+        NoClusterError: the lab does not exist.
+        BadInputError: the lab has no such host.
     """
-    there = _existing(lab)
+    existing = _existing(lab)
     network = machines.subnet(lab)
-    if host not in there or not network:
-        raise BadInputError(f"lab {lab.name!r} has no host {host!r}. Hosts: {', '.join(there)}")
+    if host not in existing or not network:
+        raise BadInputError(f"lab {lab.name!r} has no host {host!r}. Hosts: {', '.join(existing)}")
     return plan.address(network, host)
 
 
 def down(lab: Lab) -> list[str]:
-    """Remove the lab's hosts, network, keys and inventory; return the names of the hosts.
+    """Delete the lab's hosts, network, keys and inventory, and return the host names.
 
     Raises:
-        PreflightError: no Docker engine answers, or the lab is another checkout's.
+        PreflightError: Docker is unreachable, or the lab belongs to another checkout.
     """
     _need_engine()
     _check_inventory_is_ours(lab)
-    there = machines.containers(lab)
-    machines.remove(there.values())
+    existing = machines.containers(lab)
+    machines.remove(existing.values())
     if machines.subnet(lab):
         docker("network", "rm", lab.network)
     shutil.rmtree(lab.directory, ignore_errors=True)
-    # The next lab's hosts are in the middle of nothing, and run no release.
+    # This state describes the deleted hosts and must not apply to the next lab.
     for name in (broker_upgrade.FILE, drain_marks.FILE, releases.FILE):
         (lab.directory.parent / name).unlink(missing_ok=True)
     _remove_inventory(lab)
-    return list(there)
+    return list(existing)
 
 
 def remove(lab: Lab, host: str) -> bool:
-    """Remove one host; return True if it stays in the inventory, where lab-up makes it anew, blank.
+    """Delete ``host``. Return True if it stays in the inventory, so that `up` will recreate it.
 
-    It is dropped only if it has the highest number and that changes no other host's groups.
-
-    Raises:
-        NoClusterError: there is no such lab.
-        BadInputError: it has no such host.
+    Only the highest-numbered host leaves the inventory, and only if no other host's groups change as a
+    result. Raises the same errors as `address`.
     """
     address(lab, host)
-    there = machines.containers(lab)
-    size, network = _size(lab, there), machines.ensure_network(lab)
-    machines.remove([there[host]])
+    existing = machines.containers(lab)
+    size, network = _size(lab, existing), machines.ensure_network(lab)
+    machines.remove([existing[host]])
     if plan.number(host) < size or plan.moved(size, size - 1):
         return True
     _write_inventory(lab, {name: plan.address(network, name) for name in plan.host_names(size - 1)})
@@ -219,66 +211,70 @@ def remove(lab: Lab, host: str) -> bool:
 
 def _existing(lab: Lab) -> dict[str, Container]:
     _need_engine()
-    there = machines.containers(lab)
-    if not there:
-        raise NoClusterError(f"there is no lab {lab.name!r}", next_step=f"make lab-up LAB={lab.name}")
-    return there
+    existing = machines.containers(lab)
+    if not existing:
+        raise NoClusterError(f"lab {lab.name!r} does not exist", next_step=f"make lab-up LAB={lab.name}")
+    return existing
 
 
 def _need_engine() -> None:
     if problem := images.engine_problem():
-        raise PreflightError("Docker does not answer", [problem], next_step="make lab-up starts it, as root")
+        raise PreflightError(
+            "cannot connect to Docker",
+            [problem],
+            next_step="start Docker, or run make lab-up as root to start it",
+        )
 
 
 def _check_inventory_is_ours(lab: Lab) -> None:
     file = lab.inventory / "hosts.yml"
     if file.exists() and not file.read_text(encoding="utf-8").startswith(plan.GENERATED):
         raise PreflightError(
-            f"{file} was not written by lab-up: {lab.name!r} is the name of a cluster of your own",
-            next_step="choose another name: LAB=...",
+            f"{file} was not written by lab-up: {lab.name!r} is a cluster of your own",
+            next_step="choose another lab name with LAB=...",
         )
 
 
-def _check_key_is_there(lab: Lab, there: dict[str, Container]) -> None:
-    if there and not lab.key.exists():
+def _check_key_exists(lab: Lab, existing: dict[str, Container]) -> None:
+    if existing and not lab.key.exists():
         raise PreflightError(
-            f"lab {lab.name!r} has hosts, but {lab.key}, which opens them, is gone",
-            next_step=f"make lab-down LAB={lab.name}, then lab-up",
+            f"lab {lab.name!r} has hosts, but their SSH key {lab.key} is missing",
+            next_step=f"recreate the lab: make lab-down LAB={lab.name}, then lab-up",
         )
 
 
-def _release(lab: Lab, there: dict[str, Container], asked: str | None, *, adds: bool) -> str:
-    """Return the release for the hosts that are to be made: if none is asked for, that of the last one."""
-    has = {each.release for each in there.values()}
-    if asked and not adds and has != {asked}:
+def _release(lab: Lab, existing: dict[str, Container], requested: str | None, *, adds: bool) -> str:
+    """Return the Debian release for new hosts: ``requested``, or else that of the highest-numbered host."""
+    installed = {each.release for each in existing.values()}
+    if requested and not adds and installed != {requested}:
         raise PreflightError(
-            f"the hosts of lab {lab.name!r} have {', '.join(sorted(has))}, not {asked}",
-            next_step=f"make lab-down LAB={lab.name} first (HOST=... for one host), or a second lab:"
-            f" LAB=... DEBIAN={asked}",
+            f"the hosts of lab {lab.name!r} run Debian {', '.join(sorted(installed))}, not {requested}",
+            next_step=f"run make lab-down LAB={lab.name} first (HOST=... for one host), or create a second"
+            f" lab with LAB=... DEBIAN={requested}",
         )
-    return asked or (there[max(there, key=plan.number)].release if there else images.RELEASES[0])
+    return requested or (existing[max(existing, key=plan.number)].release if existing else images.RELEASES[0])
 
 
-def _size(lab: Lab, there: dict[str, Container]) -> int:
-    """Return how many hosts the lab has by its inventory, and by what is there."""
+def _size(lab: Lab, existing: dict[str, Container]) -> int:
+    """Return the number of hosts in the inventory or the highest container number, whichever is larger."""
     file = lab.inventory / "hosts.yml"
     written = yaml.safe_load(file.read_text(encoding="utf-8"))["all"]["hosts"] if file.exists() else ()
-    return max(len(written), _highest(there))
+    return max(len(written), _highest(existing))
 
 
-def _highest(there: dict[str, Container]) -> int:
-    return max(map(plan.number, there), default=0)
+def _highest(existing: dict[str, Container]) -> int:
+    return max(map(plan.number, existing), default=0)
 
 
 def _state(container: Container) -> str:
-    return container.state if container.well or container.state != "running" else "disconnected"
+    return container.state if container.healthy or container.state != "running" else "disconnected"
 
 
 def _systemd_state(container: Container) -> str:
     if container.state != "running":
         return ""
     try:
-        # Its exit code says the same in other words; `degraded` is an answer, not a failure.
+        # `degraded` has a non-zero exit code, but is a valid answer.
         return docker(
             "exec", container.name, "sh", "-c", "systemctl is-system-running || true", deadline=15
         ).strip()
@@ -296,7 +292,7 @@ def _write_inventory(lab: Lab, addresses: dict[str, str]) -> None:
     settings = lab.inventory / "group_vars" / "all.yml"
     settings.parent.mkdir(parents=True, exist_ok=True)
     (lab.inventory / "hosts.yml").write_text(plan.hosts_file(lab.name, addresses), encoding="utf-8")
-    (lab.inventory / ".gitignore").write_text("*\n", encoding="ascii")  # addresses of this machine alone
+    (lab.inventory / ".gitignore").write_text("*\n", encoding="ascii")  # the addresses are machine-specific
     if not settings.exists():
         settings.write_text(plan.settings_file(lab.name), encoding="utf-8")
 
@@ -305,14 +301,14 @@ def _remove_inventory(lab: Lab) -> None:
     for name in ("hosts.yml", SCALED_FILE, "group_vars/all.yml", ".gitignore"):
         (lab.inventory / name).unlink(missing_ok=True)
     for folder in (lab.inventory / "group_vars", lab.inventory, lab.directory.parent):
-        with contextlib.suppress(OSError):  # something of the user's is in it, or it never was
+        with contextlib.suppress(OSError):  # it contains user files, or does not exist
             folder.rmdir()
 
 
-def _each(hosts: Iterable[str], work: Callable[[str], None], tell: Callable[[str], None]) -> None:
-    """Do ``work`` for several hosts at a time."""
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
+def _each(hosts: Iterable[str], work: Callable[[str], None], report: Callable[[str], None]) -> None:
+    """Run ``work`` for each host in parallel, and ``report`` each host when it is done."""
+    with ThreadPoolExecutor(_PARALLEL) as pool:
         started = {host: pool.submit(work, host) for host in hosts}
         for host, future in started.items():
             future.result()
-            tell(host)
+            report(host)

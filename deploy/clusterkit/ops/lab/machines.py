@@ -1,4 +1,4 @@
-"""A lab's hosts as Docker has them: containers and a network, found by their labels."""
+"""Manage a lab's Docker containers and network."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-#: Ceiling of one host's memory: a leak ends that host's processes, not the machine's.
+#: Memory limit per host, so that a leak cannot exhaust the real machine.
 MEMORY: Final = "4g"
 
 _LAB_LABEL: Final = "clusterkit.lab"
@@ -28,17 +28,17 @@ _HOST_LABEL: Final = "clusterkit.host"
 _RELEASE_LABEL: Final = "clusterkit.debian"
 _CHECKOUT_LABEL: Final = "clusterkit.checkout"
 
-#: Each systemd takes five or six of them, and all hosts share the limit of the machine's root; with Linux's
-#: default of 128 the units of the twentieth host fail for no visible reason.
+#: Each systemd uses 5 or 6 inotify instances, and all hosts share root's limit. With the Linux default of
+#: 128, units on the 20th host fail without a clear error.
 _INOTIFY_INSTANCES: Final = 1024
 _INOTIFY_LIMIT = Path("/proc/sys/fs/inotify/max_user_instances")
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,18}[a-z0-9])?")
-#: What systemd needs to be the first process of a container. `--privileged` would give it the machine, too,
-#: and fails on machines that are themselves not allowed everything.
+#: What systemd needs to run as PID 1. `--privileged` would expose the whole machine, and fails where the
+#: machine itself lacks some capabilities.
 _BOOTS_SYSTEMD: Final = (
     *("--env=container=docker", "--cap-add=SYS_ADMIN", "--cap-add=NET_ADMIN", "--cgroupns=private"),
-    # On a machine of its own root may look at every process; preflight asks whose a taken port is.
+    # Preflight needs this to find the process that holds a port.
     "--cap-add=SYS_PTRACE",
     *("--security-opt=seccomp=unconfined", "--security-opt=apparmor=unconfined"),
     *("--tmpfs=/run", "--tmpfs=/run/lock", "--tmpfs=/tmp:exec"),
@@ -47,7 +47,7 @@ _BOOTS_SYSTEMD: Final = (
 
 @dataclass(frozen=True)
 class Lab:
-    """A lab of the checkout ``root``, whether it exists yet or not."""
+    """The name and paths of a lab in the checkout ``root``. The lab need not exist yet."""
 
     name: str
     root: Path
@@ -55,22 +55,22 @@ class Lab:
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):
             raise BadInputError(
-                f"{self.name!r} is no name for a lab: at most 20 lower-case letters, digits and dashes"
+                f"invalid lab name {self.name!r}: use at most 20 lower-case letters, digits and dashes"
             )
 
     @property
     def directory(self) -> Path:
-        """Directory with the lab's keys, for its owner alone."""
+        """The directory with the lab's SSH keys, readable only by its owner."""
         return self.root / ".cluster" / self.name / "lab"
 
     @property
     def key(self) -> Path:
-        """Private key that opens the hosts."""
+        """The private SSH key for logging in to the hosts."""
         return self.directory / "key"
 
     @property
     def known_hosts(self) -> Path:
-        """The hosts' own keys, as read from them when they were made."""
+        """The known_hosts file with the hosts' SSH keys."""
         return self.directory / "known_hosts"
 
     @property
@@ -84,32 +84,32 @@ class Lab:
         return f"clusterkit-{self.name}"
 
     def container(self, host: str) -> str:
-        """Return the name of the container that is ``host``."""
+        """Return the container name of ``host``."""
         return f"clusterkit-{self.name}-{host}"
 
 
 @dataclass(frozen=True)
 class Container:
-    """What Docker says about one host."""
+    """The container of one host, as reported by `docker inspect`."""
 
     host: str
     name: str
     release: str
     checkout: str
     state: str
-    """Docker's word: created, running, paused, exited, dead."""
+    """The Docker state: created, running, paused, exited or dead."""
     connected: bool
     """Whether it is on the lab's network."""
     started: datetime
 
     @property
-    def well(self) -> bool:
-        """Whether it runs and can be reached."""
+    def healthy(self) -> bool:
+        """Whether the container is running and connected to the lab's network."""
         return self.state == "running" and self.connected
 
 
-def raise_limits(tell: Callable[[str], None]) -> None:
-    """Let the machine's kernel carry many systemds, until its next boot; without root only say what to do."""
+def raise_limits(report: Callable[[str], None]) -> None:
+    """Raise the kernel's inotify limit until the next reboot. Without root, report the command instead."""
     now = int(_INOTIFY_LIMIT.read_text(encoding="ascii"))
     if now >= _INOTIFY_INSTANCES:
         return
@@ -117,9 +117,9 @@ def raise_limits(tell: Callable[[str], None]) -> None:
     try:
         _INOTIFY_LIMIT.write_text(str(_INOTIFY_INSTANCES), encoding="ascii")
     except OSError:
-        tell(f"many hosts need more inotify instances than {now}: sudo sysctl {setting}")
+        report(f"many hosts need more inotify instances than {now}: sudo sysctl {setting}")
     else:
-        tell(f"sysctl {setting}, was {now}")
+        report(f"sysctl {setting}, was {now}")
 
 
 def containers(lab: Lab) -> dict[str, Container]:
@@ -131,31 +131,31 @@ def containers(lab: Lab) -> dict[str, Container]:
     ids = docker("ps", "--all", "--quiet", "--filter", f"label={_LAB_LABEL}={lab.name}").split()
     if not ids:
         return {}
-    found = [_container(lab, said) for said in json.loads(docker("inspect", *ids))]
+    found = [_container(lab, inspected) for inspected in json.loads(docker("inspect", *ids))]
     for each in found:
         if each.checkout != str(lab.root) and Path(each.checkout).exists():
             raise PreflightError(
                 f"the lab {lab.name!r} belongs to the checkout {each.checkout}",
-                next_step="take another name (LAB=...), or make lab-down there",
+                next_step="choose another name with LAB=..., or run make lab-down in that checkout",
             )
     return {each.host: each for each in sorted(found, key=lambda each: plan.number(each.host))}
 
 
-def _container(lab: Lab, said: dict[str, Any]) -> Container:
-    labels = said["Config"]["Labels"]
+def _container(lab: Lab, inspected: dict[str, Any]) -> Container:
+    labels = inspected["Config"]["Labels"]
     return Container(
         host=labels[_HOST_LABEL],
-        name=said["Name"].removeprefix("/"),
+        name=inspected["Name"].removeprefix("/"),
         release=labels[_RELEASE_LABEL],
         checkout=labels[_CHECKOUT_LABEL],
-        state=said["State"]["Status"],
-        connected=lab.network in said["NetworkSettings"]["Networks"],
-        started=datetime.fromisoformat(said["State"]["StartedAt"]),
+        state=inspected["State"]["Status"],
+        connected=lab.network in inspected["NetworkSettings"]["Networks"],
+        started=datetime.fromisoformat(inspected["State"]["StartedAt"]),
     )
 
 
 def subnet(lab: Lab) -> ipaddress.IPv4Network | None:
-    """Return the addresses of the lab's network, if there is one."""
+    """Return the subnet of the lab's network, or None if the network does not exist."""
     names = docker("network", "ls", "--quiet", "--filter", f"label={_LAB_LABEL}={lab.name}").split()
     return _subnets(names)[0] if names else None
 
@@ -167,10 +167,10 @@ def _subnets(networks: list[str]) -> list[ipaddress.IPv4Network]:
 
 
 def ensure_network(lab: Lab) -> ipaddress.IPv4Network:
-    """Return the addresses of the lab's network, which is made of a free range when there is none.
+    """Return the subnet of the lab's network, creating the network if needed.
 
     Raises:
-        PreflightError: no range is free.
+        PreflightError: no subnet is free.
     """
     if found := subnet(lab):
         return found
@@ -185,11 +185,11 @@ def ensure_network(lab: Lab) -> ipaddress.IPv4Network:
                 raise
         else:
             return network
-    raise DeployError(f"no network could be made for lab {lab.name!r}")
+    raise DeployError(f"could not create a Docker network for lab {lab.name!r}: every subnet is in use")
 
 
-def make(lab: Lab, host: str, ip: str, image: str, release: str) -> None:
-    """Make and start the container that is ``host``: blank, and open to the lab's key."""
+def create(lab: Lab, host: str, ip: str, image: str, release: str) -> None:
+    """Create and start a blank container for ``host`` that accepts the lab's SSH key."""
     labels = {
         _LAB_LABEL: lab.name,
         _HOST_LABEL: host,
@@ -198,31 +198,25 @@ def make(lab: Lab, host: str, ip: str, image: str, release: str) -> None:
     }
     name = lab.container(host)
     docker(
-        *(
-            "run",
-            "--detach",
-            f"--name={name}",
-            f"--hostname={host}",
-            f"--network={lab.network}",
-            f"--ip={ip}",
-        ),
+        *("run", "--detach", f"--name={name}", f"--hostname={host}"),
+        *(f"--network={lab.network}", f"--ip={ip}"),
         *(f"--label={label}={value}" for label, value in labels.items()),
         *(f"--memory={MEMORY}", "--restart=no", *_BOOTS_SYSTEMD, image),
-        # To labinit:
+        # Arguments of the image's entry point, labinit:
         *(name, lab.key.with_suffix(".pub").read_text(encoding="ascii").strip(), *_nameservers()),
     )
 
 
 def _nameservers() -> list[str]:
-    """Return the machine's name servers; none when only it can reach them, and Docker must pass on."""
+    """Return this machine's non-loopback name servers. If existing are none, Docker forwards DNS queries."""
     for file in (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf")):
         if file.exists() and (found := plan.nameservers(file.read_text(encoding="utf-8"))):
             return found
     return []
 
 
-def revive(lab: Lab, container: Container, ip: str) -> None:
-    """Undo what may have been done to a host: taken off the network, paused, stopped."""
+def resume(lab: Lab, container: Container, ip: str) -> None:
+    """Reconnect, unpause or start a container, as needed."""
     if not container.connected:
         docker("network", "connect", "--ip", ip, lab.network, container.name)
     if container.state == "paused":
@@ -231,16 +225,16 @@ def revive(lab: Lab, container: Container, ip: str) -> None:
         docker("start", container.name)
 
 
-def remove(gone: Iterable[Container]) -> None:
-    """Remove containers with all that is in them, however they are."""
-    names = [each.name for each in gone]
+def remove(targets: Iterable[Container]) -> None:
+    """Force-remove containers and their volumes."""
+    names = [each.name for each in targets]
     if names:
         docker("rm", "--force", "--volumes", *names)
         _remove_control_groups(names)
 
 
 def _remove_control_groups(names: list[str]) -> None:
-    """Remove the groups `labinit` made on a machine with version 1, where Docker does not know them."""
+    """Remove the cgroups that `labinit` creates on cgroup v1 machines, which Docker does not clean up."""
     for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines():
         _, mounted_on, kind, *_ = line.split()
         if kind != "cgroup2":

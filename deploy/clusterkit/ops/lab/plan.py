@@ -1,8 +1,4 @@
-"""Which host of a lab does what, where it is on the network, and the inventory that says so.
-
-groups_of("h4", 7)            # ("workers", "schedulers")
-address(free_networks("lab", taken)[0], "h1")  # 198.18.N.11
-"""
+"""Compute a lab's host groups, IP addresses and inventory files."""
 
 from __future__ import annotations
 
@@ -16,24 +12,22 @@ from clusterkit.ops.inventory.model import GROUPS, Group
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-#: Hosts of a lab, unless said otherwise.
 DEFAULT_HOSTS: Final = 7
-#: What the addresses of a lab's network have room for, and more than one machine carries.
-MOST_HOSTS: Final = 99
-#: Labs' networks are cut from this half of 198.18.0.0/15, which is reserved for benchmarks (RFC 2544): no
-#: network that a machine is really connected to has these addresses.
+#: Fits in a /24 subnet, and is more than one machine can run.
+MAX_HOSTS: Final = 99
+#: Lab subnets come from this half of 198.18.0.0/15, which RFC 2544 reserves for benchmarks, so they do not
+#: collide with real networks.
 LAB_NETWORKS: Final = ipaddress.IPv4Network("198.18.0.0/16")
-#: The host hN has the lab network's address 10 + N; the machine itself has .1.
+#: Host hN gets address 10 + N in the subnet; this machine has .1.
 _FIRST_ADDRESS: Final = 10
-#: From this size on three hosts do nothing but keep data, and the last of the first seven watches.
+#: From this size on, h1 to h3 run only brokers and result stores, and h7 is the monitor.
 _FULL: Final = 7
 _MAJORITY: Final = 3
-_SMALLEST_WITH_MAJORITY: Final = 3
 
-#: How every hosts.yml begins that a lab may write over.
+#: A lab overwrites only a hosts.yml that starts with this text.
 GENERATED: Final = "# Written by `make lab-up`"
 _HOSTS_FILE: Final = """\
-{generated}, anew each time: a change made here is lost. `make lab-down LAB={lab}` removes it.
+{generated}, which overwrites any edits. `make lab-down LAB={lab}` deletes it.
 all:
   vars:
     ansible_user: admin
@@ -49,12 +43,12 @@ all:
 """
 
 _SETTINGS_FILE: Final = """\
-# The cluster on the lab `{lab}`. Written by the first `make lab-up` and yours to change from then on, until
-# `make lab-down LAB={lab}` removes it. Every key: docs/reference/inventory.md.
+# Settings of the lab `{lab}`. Created by the first `make lab-up`; your edits are kept until
+# `make lab-down LAB={lab}` deletes the file. All keys: docs/reference/inventory.md.
 celery_app: tasks.app:app
 app_source: .
 service_backend: systemd
-# `make drill` may kill, stop and cut off what runs here.
+# Allow `make drill` to kill, stop and disconnect services.
 drills: true
 
 queues:
@@ -76,28 +70,28 @@ def host_names(count: int) -> list[str]:
 def layout(count: int) -> dict[Group, list[str]]:
     """Return the hosts of each group in a lab of ``count`` hosts.
 
-    From seven hosts on every further one is a worker, so that adding it moves nothing.
+    Every host after the seventh is a worker, so adding one does not change the others' groups.
     """
     names = host_names(count)
-    majority = names[: _MAJORITY if count >= _SMALLEST_WITH_MAJORITY else 1]
-    watching = names[min(count, _FULL) - 1]
-    workers = _workers(names, majority, watching)
-    # Two schedulers, so that one can take over; the second is not on the first worker's host.
-    second = watching if watching != workers[0] else names[max(count - 2, 0)]
+    majority = names[: _MAJORITY if count >= _MAJORITY else 1]
+    monitor = names[min(count, _FULL) - 1]
+    workers = _workers(names, majority, monitor)
+    # Two schedulers on different hosts, so that one can take over.
+    second = monitor if monitor != workers[0] else names[max(count - 2, 0)]
     schedulers = sorted({workers[0], second}, key=names.index)
     return {
         "brokers": majority,
         "results": majority,
         "workers": workers,
         "schedulers": schedulers,
-        "monitors": [watching],
+        "monitors": [monitor],
     }
 
 
-def _workers(names: list[str], majority: list[str], watching: str) -> list[str]:
+def _workers(names: list[str], majority: list[str], monitor: str) -> list[str]:
     others = [name for name in names if name not in majority]
     if len(names) >= _FULL:
-        others.remove(watching)
+        others.remove(monitor)
     return others or names
 
 
@@ -108,28 +102,28 @@ def groups_of(host: str, count: int) -> list[Group]:
 
 
 def moved(before: int, now: int) -> list[str]:
-    """Return the hosts that belong to other groups in a lab of ``now`` hosts than in one of ``before``."""
+    """Return the hosts whose groups change when a lab goes from ``before`` to ``now`` hosts."""
     both = host_names(min(before, now))
     return [host for host in both if groups_of(host, before) != groups_of(host, now)]
 
 
 def number(host: str) -> int:
-    """Return 4 for `h4`."""
+    """Return the number in a host name: 4 for `h4`."""
     return int(host.removeprefix("h"))
 
 
 def address(network: ipaddress.IPv4Network, host: str) -> str:
-    """Return the IP address that ``host`` always has in its lab's ``network``."""
+    """Return the fixed IP address of ``host`` in the lab's ``network``."""
     return str(network[_FIRST_ADDRESS + number(host)])
 
 
 def free_networks(name: str, taken: Iterable[ipaddress.IPv4Network]) -> list[ipaddress.IPv4Network]:
-    """Return the networks a lab may have: of 256 addresses each, none overlapping one of ``taken``.
+    """Return the /24 lab subnets that do not overlap ``taken``.
 
-    They begin at one that follows from the lab's ``name``: made anew, it has the addresses that it had.
+    The order depends on the lab's ``name``, so a recreated lab gets the same addresses.
 
     Raises:
-        PreflightError: none is left.
+        PreflightError: no subnet is free.
     """
     others = list(taken)
     every = list(LAB_NETWORKS.subnets(new_prefix=24))
@@ -138,42 +132,42 @@ def free_networks(name: str, taken: Iterable[ipaddress.IPv4Network]) -> list[ipa
     if not free:
         using = ", ".join(str(net) for net in others if net.overlaps(LAB_NETWORKS))
         raise PreflightError(
-            f"no network is left for a lab: {LAB_NETWORKS} is taken by {using}",
-            next_step="take down a lab (make lab-down LAB=...), or what else has these addresses",
+            f"no free subnet for a lab: {LAB_NETWORKS} is taken by {using}",
+            next_step="delete a lab (make lab-down LAB=...), or remove the network that uses these addresses",
         )
     return free
 
 
 def routed_networks(route_table: str) -> list[ipaddress.IPv4Network]:
-    """Return the networks this machine has routes to; ``route_table`` is what /proc/net/route says."""
+    """Return the networks in ``route_table``, the content of /proc/net/route, except the default route."""
     found = []
     for line in route_table.splitlines()[1:]:
         columns = line.split()
         network, mask = (int.from_bytes(bytes.fromhex(columns[at])[::-1], "big") for at in (1, 7))
-        if mask:  # the default route leads everywhere
+        if mask:
             found.append(ipaddress.IPv4Network((network, mask.bit_count())))
     return found
 
 
 def nameservers(resolv_conf: str) -> list[str]:
-    """Return the name servers of a resolv.conf that a lab reaches as well: none on this machine itself."""
+    """Return the IPv4 name servers in a resolv.conf, except loopback ones, which containers cannot reach."""
     servers = []
     for line in resolv_conf.splitlines():
         match line.split():
-            case ["nameserver", server, *_] if _is_elsewhere(server):
+            case ["nameserver", server, *_] if _is_remote(server):
                 servers.append(server)
     return servers
 
 
-def _is_elsewhere(server: str) -> bool:
+def _is_remote(server: str) -> bool:
     try:
         return not ipaddress.IPv4Address(server).is_loopback
-    except ValueError:  # IPv6, which a lab's network has not
+    except ValueError:  # lab networks have no IPv6
         return False
 
 
 def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
-    """Return the inventory's hosts.yml; ``addresses`` has every host, in order."""
+    """Return the text of hosts.yml. ``addresses`` maps every host, in order, to its IP address."""
     groups = layout(len(addresses))
     return _HOSTS_FILE.format(
         generated=GENERATED,
@@ -187,5 +181,5 @@ def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
 
 
 def settings_file(lab: str) -> str:
-    """Return the inventory's group_vars/all.yml, as a new lab gets it."""
+    """Return the initial text of group_vars/all.yml."""
     return _SETTINGS_FILE.format(lab=lab)

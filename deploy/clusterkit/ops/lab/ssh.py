@@ -1,4 +1,4 @@
-"""The way into a lab's hosts: its key pair, their pinned keys, and whether they answer."""
+"""SSH access to lab hosts: key pair, known_hosts and readiness checks."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.lab.machines import Lab
 
-#: The hosts' administrator, who may use sudo.
+#: The login user on lab hosts; has passwordless sudo.
 ADMIN: Final = "admin"
-#: Seconds a host may take from its start to an answer by SSH; usually 1 or 2.
+#: Seconds a host may take to boot and accept SSH; usually 1 or 2.
 BOOT_DEADLINE: Final = 120
-#: Seconds one answer may take.
-_ANSWER: Final = 15
+#: Timeout of one SSH attempt, in seconds.
+_SSH_TIMEOUT: Final = 15
 _HOST_KEY: Final = "/etc/ssh/ssh_host_ed25519_key.pub"
 
 
 def command(lab: Lab, address: str) -> list[str]:
-    """Return the command that logs in at ``address``; options and a command for the host may follow it."""
+    """Return the ssh command line for ``address``. Options and a remote command may be appended."""
     settings = {
         "IdentitiesOnly": "yes",
         "StrictHostKeyChecking": "yes",
@@ -36,25 +36,27 @@ def command(lab: Lab, address: str) -> list[str]:
         "ConnectTimeout": "5",
     }
     given = [part for name, value in settings.items() for part in ("-o", f"{name}={value}")]
-    # No configuration file: a lab works the same for everybody.
+    # Ignore the user's SSH configuration, so that labs behave the same everywhere.
     return ["ssh", "-F", "none", "-i", str(lab.key), *given, "-l", ADMIN, address]
 
 
-def ensure_client(tell: Callable[[str], None]) -> None:
-    """See to it that this machine has an SSH client: root gets it installed.
+def ensure_client(report: Callable[[str], None]) -> None:
+    """Install the OpenSSH client if it is missing.
 
     Raises:
-        PreflightError: it is missing, and not ours to install.
+        PreflightError: the client is missing and the user is not root.
     """
     if shutil.which("ssh") and shutil.which("ssh-keygen"):
         return
     if os.geteuid() != 0:
-        raise PreflightError("ssh is missing", next_step="sudo apt-get install openssh-client")
-    images.install("openssh-client", tell=tell)
+        raise PreflightError(
+            "the ssh client is not installed", next_step="sudo apt-get install openssh-client"
+        )
+    images.install("openssh-client", tell=report)
 
 
 def ensure_key(lab: Lab) -> None:
-    """Make the lab's key pair when there is none yet."""
+    """Generate the lab's SSH key pair if it does not exist."""
     lab.directory.mkdir(parents=True, exist_ok=True)
     lab.directory.chmod(0o700)
     if not lab.key.exists():
@@ -65,17 +67,17 @@ def ensure_key(lab: Lab) -> None:
 
 
 def pin_host_keys(lab: Lab, addresses: Mapping[str, str]) -> None:
-    """Write known_hosts with keys read inside the hosts, where nobody can answer in their place.
+    """Write known_hosts with keys read through `docker exec`, which cannot be spoofed over the network.
 
     Raises:
-        DeployError: a host has none; the message has its log.
+        DeployError: a host has no key. The message includes its log.
     """
     lines = [f"{ip} {_host_key(lab, host)}\n" for host, ip in addresses.items()]
     write_private(lab.known_hosts, "".join(lines).encode("ascii"))  # atomic: a playbook may be connecting
 
 
 def _host_key(lab: Lab, host: str) -> str:
-    """Return type and key of ``host``, as known_hosts has them."""
+    """Return the key type and public key of ``host`` in known_hosts format."""
     found: list[str] = []
 
     def read() -> bool:
@@ -84,40 +86,40 @@ def _host_key(lab: Lab, host: str) -> str:
         return bool(found) or not _runs(lab, host)
 
     if not images.until(read, BOOT_DEADLINE) or not found:
-        raise _failed(lab, host, "made no host key")
+        raise _failed(lab, host, "did not generate an SSH host key")
     return " ".join(found)
 
 
 def wait(lab: Lab, host: str, address: str, *, boots: bool) -> None:
-    """Wait until ``host`` answers by SSH; when it ``boots``, until systemd has started all units as well.
+    """Wait until ``host`` accepts SSH and, if it ``boots``, until systemd has started all units.
 
     Raises:
-        DeployError: it does not within BOOT_DEADLINE; the message has the host's log.
+        DeployError: the host is not ready within BOOT_DEADLINE. The message includes its log.
     """
-    # Not with --wait: now and then that misses the end of the boot, and hangs (systemd 257).
-    question = "systemctl is-system-running" if boots else "echo running"
-    said = ""
+    # Polled, because --wait sometimes misses the end of the boot and hangs (systemd 257).
+    check_command = "systemctl is-system-running" if boots else "echo running"
+    output = ""
 
-    def answers() -> bool:
-        nonlocal said
+    def finished() -> bool:
+        nonlocal output
         try:
             done = subprocess.run(
-                [*command(lab, address), "-o", "BatchMode=yes", question],
+                [*command(lab, address), "-o", "BatchMode=yes", check_command],
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
-                timeout=_ANSWER,
+                timeout=_SSH_TIMEOUT,
                 check=False,
             )
         except subprocess.TimeoutExpired:
             return False
-        said = done.stdout.strip() or done.stderr.strip()
-        there = bool(done.stdout.strip()) and said not in {"initializing", "starting"}
-        return there or not _runs(lab, host)
+        output = done.stdout.strip() or done.stderr.strip()
+        booted = bool(done.stdout.strip()) and output not in {"initializing", "starting"}
+        return booted or not _runs(lab, host)
 
-    # A unit of Debian's own that failed (degraded) keeps nobody from using the host; lab-status shows it.
-    if not images.until(answers, BOOT_DEADLINE) or said not in {"running", "degraded"}:
-        raise _failed(lab, host, f"does not answer on {address}: {said}")
+    # A host with a failed Debian unit (degraded) is still usable; lab-status shows it.
+    if not images.until(finished, BOOT_DEADLINE) or output not in {"running", "degraded"}:
+        raise _failed(lab, host, f"is not reachable by SSH at {address}: {output}")
 
 
 def _runs(lab: Lab, host: str) -> bool:
@@ -125,18 +127,18 @@ def _runs(lab: Lab, host: str) -> bool:
 
 
 def _failed(lab: Lab, host: str, what: str) -> DeployError:
-    """Return an error with what Docker and the host itself have to say."""
+    """Return an error that includes the container's state, logs and failed units."""
     name = lab.container(host)
-    said = []
-    for asked in (
+    details = []
+    for query in (
         ("inspect", "--format", "container: {{.State.Status}} {{.State.ExitCode}} {{.State.Error}}", name),
         ("logs", "--tail", "15", name),
         ("exec", name, "systemctl", "--failed", "--no-legend", "--plain"),
         ("exec", name, "journalctl", "--quiet", "--no-pager", "--lines", "15"),
     ):
         with contextlib.suppress(DeployError):
-            said += docker(*asked, deadline=15).splitlines()
+            details += docker(*query, deadline=15).splitlines()
     return DeployError(
-        "\n  ".join([f"{host} {what}", *filter(str.strip, said)]),
-        next_step=f"make lab-up LAB={lab.name} tries again; make lab-down LAB={lab.name} removes all of it",
+        "\n  ".join([f"{host} {what}", *filter(str.strip, details)]),
+        next_step=f"retry with make lab-up LAB={lab.name}, or delete the lab: make lab-down LAB={lab.name}",
     )

@@ -1,4 +1,4 @@
-"""The command line itself: usage, exit codes, help."""
+"""Usage errors, exit codes and help of the `clusterkit` command."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "said"),
+    ("arguments", "code", "output"),
     [
         (("cluster", "upp"), 2, "upp"),
         (("cluster", "up", "--colour"), 2, "--colour"),
@@ -35,12 +35,10 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
         (("cluster", "logs", "--lines", "0"), 2, "greater than or equal to 1"),
     ],
 )
-def test_a_mistake_in_the_call_is_told_without_a_traceback(
-    arguments: tuple[str, ...], code: int, said: str
-) -> None:
+def test_usage_error_has_no_traceback(arguments: tuple[str, ...], code: int, output: str) -> None:
     done = clusterkit(*arguments)
     assert done.returncode == code
-    assert said in done.stderr
+    assert output in done.stderr
     assert "Traceback" not in done.stderr
 
 
@@ -52,9 +50,7 @@ def test_a_mistake_in_the_call_is_told_without_a_traceback(
         (("cluster", "status", "--cluster", "nowhere"), 13),
     ],
 )
-def test_a_command_ends_quietly_when_nobody_reads_what_it_prints(
-    arguments: tuple[str, ...], code: int
-) -> None:
+def test_exits_quietly_when_stdout_is_closed(arguments: tuple[str, ...], code: int) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     done = subprocess.run(
@@ -67,13 +63,13 @@ def test_a_command_ends_quietly_when_nobody_reads_what_it_prints(
     )
     os.close(writing)
     assert done.returncode == code, done.stderr
-    assert bool(done.stderr) == bool(code), "an error is still told"
+    assert bool(done.stderr) == bool(code), "errors are still reported"
 
 
-def test_work_goes_on_when_nobody_reads_of_its_progress() -> None:
+def test_keeps_working_when_stderr_is_closed() -> None:
     reading, writing = os.pipe()
     os.close(reading)
-    work = "from clusterkit.ops.cli.options import stderr; stderr.print(1); stderr.print(2); print('done')"
+    work = "from clusterkit.ops.cli.console import stderr; stderr.print(1); stderr.print(2); print('done')"
     done = subprocess.run(
         [sys.executable, "-c", work], stdout=subprocess.PIPE, stderr=writing, text=True, check=False
     )
@@ -81,7 +77,7 @@ def test_work_goes_on_when_nobody_reads_of_its_progress() -> None:
     assert (done.returncode, done.stdout) == (0, "done\n")
 
 
-def test_no_command_waits_for_packages_that_only_some_need() -> None:
+def test_startup_does_not_import_heavy_packages() -> None:
     code = (
         "import sys, clusterkit.ops.cli.make;"
         " print({'ansible', 'celery', 'cryptography', 'httpx', 'redis'} & set(sys.modules))"
@@ -92,19 +88,21 @@ def test_no_command_waits_for_packages_that_only_some_need() -> None:
 
 @pytest.mark.parametrize("command", ["up", "status", "logs", "restart", "down", "destroy"])
 def test_every_command_has_help_with_examples(command: str) -> None:
-    said = clusterkit("cluster", command, "--help").stdout
-    assert f"\n    clusterkit cluster {command}" in said
+    output = clusterkit("cluster", command, "--help").stdout
+    assert f"\n    clusterkit cluster {command}" in output
 
 
 @pytest.mark.parametrize(
-    ("group", "first"), [("", "cluster broker"), ("cluster", "preflight up status"), ("broker", "restart")]
+    ("group", "first"),
+    [("", "cluster broker"), ("cluster", "preflight up status"), ("broker", "restart")]
+    + [(group, "") for group in ("dlq", "queue", "secrets", "producer", "lab", "compose")],
 )
-def test_the_help_lists_first_what_is_needed_first_and_cuts_nothing_off(group: str, first: str) -> None:
-    said = clusterkit(*group.split(), "--help").stdout
-    listed = said.partition("Commands:\n")[2].splitlines()
+def test_help_lists_common_commands_first_and_truncates_no_summary(group: str, first: str) -> None:
+    output = clusterkit(*group.split(), "--help").stdout
+    listed = output.partition("Commands:\n")[2].splitlines()
     assert " ".join(line.split()[0] for line in listed).startswith(first)
     assert [line for line in listed if line.endswith("...")] == []
 
 
-def test_the_exit_codes_are_in_the_help() -> None:
-    assert "7 it answers but is not well" in " ".join(clusterkit("--help").stdout.split())
+def test_help_lists_exit_codes() -> None:
+    assert "7 cluster unhealthy" in " ".join(clusterkit("--help").stdout.split())

@@ -1,4 +1,4 @@
-"""What commands refuse before they ask a cluster, and what they print of what they found."""
+"""Input validation and output of commands, without a running cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from clusterkit.ops.cli import backup, dlq, options, release
+from clusterkit.ops.cli import backup, console, dlq, options, release
 from clusterkit.ops.cli.main import app
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.operations import backup as backups
@@ -31,7 +31,7 @@ Call = Callable[..., Result]
 
 @pytest.fixture
 def call(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Call:
-    """Type a command of `clusterkit` in the checkout that has the inventory `test`."""
+    """Return a function that runs `clusterkit` in a checkout with the inventory `test`."""
     monkeypatch.setattr(options, "ROOT", inventory.root)
     monkeypatch.setattr(backup, "ROOT", inventory.root)
     monkeypatch.setenv("CLUSTER", "test")
@@ -70,41 +70,41 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "producer rotate client",
     ],
 )
-def test_a_cluster_that_never_came_up_gets_no_secrets_from_another_command(
+def test_commands_reject_undeployed_cluster_without_creating_secrets(
     command: str, call: Call, inventory: Inventory
 ) -> None:
     (inventory.root / "group_vars").touch()
     error = refused(call(*command.split()), NoClusterError)
-    assert str(error) == "cluster 'test' was never brought up from this checkout"
+    assert str(error) == "cluster 'test' was never deployed from this checkout"
     assert error.next_step.startswith("if it was deployed from another checkout")
     assert error.next_step.endswith("for a new cluster: make cluster-up CLUSTER=test")
     assert not (inventory.root / ".cluster").exists()
 
 
 @pytest.mark.parametrize("command", ["replay", "drop"])
-def test_all_dead_letters_are_meant_only_when_that_is_said(command: str, call: Call) -> None:
+def test_dlq_commands_require_a_selection(command: str, call: Call) -> None:
     error = refused(call("dlq", command), BadInputError)
-    assert "--all means all of them" in error.next_step
+    assert "--all for all of them" in error.next_step
 
 
-def test_nobody_who_cannot_be_asked_drops_dead_letters_unless_told_to(inventory: Inventory) -> None:
-    with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as asked:
+def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
+    with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as refusal:
         dlq._confirm_drop(inventory.load(), Survey(9, meant=3), yes=False)
-    assert "--yes" in asked.value.next_step
+    assert "--yes" in refusal.value.next_step
     dlq._confirm_drop(inventory.load(), Survey(9, meant=3), yes=True)
 
 
-def test_no_drill_runs_on_a_cluster_that_is_not_marked(call: Call) -> None:
+def test_drill_requires_drills_enabled(call: Call) -> None:
     assert "not marked" in str(refused(call("drill", "poison"), PreflightError))
 
 
-def test_arguments_without_a_task_are_refused(call: Call, inventory: Inventory) -> None:
+def test_tune_rejects_args_without_task(call: Call, inventory: Inventory) -> None:
     secrets.of(inventory.load())
     error = refused(call("cluster", "tune", "--args", "[30]"), BadInputError)
-    assert "say which with TASK=" in str(error)
+    assert "ARGS= needs TASK=" in str(error)
 
 
-def letter(**headers: Any) -> Letter:
+def dead_letter(**headers: Any) -> Letter:
     death = {"queue": "cpu", "reason": "delivery_limit", "count": 1}
     headers = {
         "task": "shop.ping",
@@ -116,20 +116,18 @@ def letter(**headers: Any) -> Letter:
 
 
 @pytest.mark.parametrize("number", [0, 1, 3])
-def test_dead_letters_are_one_json_document_however_many_there_are(
-    number: int, capsys: pytest.CaptureFixture[str]
-) -> None:
-    dlq._print_list(((7, letter()) for _ in range(number)), redact=True)
+def test_dlq_list_streams_one_json_document(number: int, capsys: pytest.CaptureFixture[str]) -> None:
+    dlq._print_list(((7, dead_letter()) for _ in range(number)), redact=True)
     printed = capsys.readouterr().out
     found = json.loads(printed)
     assert (len(found["letters"]), found["shown"], found["total"]) == (number, number, 7 if number else 0)
     assert "Ann" not in printed
 
 
-def test_a_dead_letter_is_shown_with_its_arguments_unless_they_are_to_be_hidden(
+def test_dlq_shows_arguments_unless_redacted(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    one = letter(argsrepr="('secret of Ann',)")
+    one = dead_letter(argsrepr="('secret of Ann',)")
     dlq._show(one, redact=False)
     assert "secret of Ann" in capsys.readouterr().out
     dlq._show(one, redact=True)
@@ -140,31 +138,31 @@ def test_a_dead_letter_is_shown_with_its_arguments_unless_they_are_to_be_hidden(
     assert not any("Ann" in cell.plain for cell in dlq._row(one, redact=True))
 
 
-def test_what_a_replay_left_is_told_with_the_reason(capsys: pytest.CaptureFixture[str]) -> None:
+def test_dlq_replay_reports_skipped_messages_with_reason(capsys: pytest.CaptureFixture[str]) -> None:
     dlq._show_replayed(
         Replayed(Counter(cpu=2), Counter({"queue old is not in the inventory: --to QUEUE": 1}))
     )
     assert capsys.readouterr().out.splitlines() == [
-        "2 put into queue cpu",
-        "1 left: queue old is not in the inventory: --to QUEUE",
+        "2 replayed to queue cpu",
+        "1 skipped: queue old is not in the inventory: --to QUEUE",
     ]
 
 
-def test_a_release_is_told_to_programs_as_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_release_prints_json(capsys: pytest.CaptureFixture[str]) -> None:
     node = NodeStatus("cpu@h1", "prefork", 2, ("cpu",), 2, 0, 0, 0, "")
     release._show(RolloutResult("two", "one", (("h1",), ("h2", "h3")), 9.5, (node,)), as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert (found["release"], found["before"], found["batches"]) == ("two", "one", [["h1"], ["h2", "h3"]])
 
 
-# What people wrote is printed as they wrote it: to rich, words in brackets are styles.
+# User input must be printed verbatim, although Rich treats brackets as markup.
 
 
-def test_the_record_shows_each_command_as_it_was_typed_and_the_one_that_runs(
+def test_audit_shows_commands_verbatim_including_the_running_one(
     call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(options.stdout, "width", 200)  # a narrow table breaks the command's line
-    assert call("cluster", "audit").output == "nothing was changed on cluster test from this checkout\n"
+    monkeypatch.setattr(console.stdout, "width", 200)  # a narrow table breaks the command's line
+    assert call("cluster", "audit").output == "no changes to cluster test were made from this checkout\n"
     for typed in (["cluster", "release", "--source", "shop[redis]"], ["cluster", "drain", "h1"]):
         monkeypatch.setattr("sys.argv", ["clusterkit", *typed])
         with lock.cluster_lock(inventory.load()):
@@ -179,9 +177,7 @@ def test_the_record_shows_each_command_as_it_was_typed_and_the_one_that_runs(
     ]
 
 
-def test_secrets_are_listed_without_their_values(
-    call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_secrets_list_omits_values(call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
     assert call("secrets", "list").output == "the app has no secrets on cluster test\n"
     monkeypatch.setenv("SHOP_KEY", "of the shop")
     inventory.settings(secrets="secrets: {DJANGO_KEY: {variable: SHOP_KEY}}")
@@ -193,7 +189,7 @@ def test_secrets_are_listed_without_their_values(
     assert "of the shop" not in printed
 
 
-def test_a_producers_rights_are_listed(call: Call, inventory: Inventory) -> None:
+def test_producer_list_shows_permissions(call: Call, inventory: Inventory) -> None:
     inventory.settings(producers="producers: [{name: web, queues: [cpu], results: false}]")
     (web,) = [line.split() for line in call("producer", "list").output.splitlines() if line.startswith("web")]
     assert web == ["web", "cpu", "no", "no"]
@@ -206,7 +202,7 @@ def test_a_producers_rights_are_listed(call: Call, inventory: Inventory) -> None
 
 @pytest.fixture
 def backup_of_test(inventory: Inventory, tmp_path: Path) -> list[str]:
-    """Options with a backup of the cluster and its password."""
+    """Return the arguments for restoring a backup of the cluster `test`."""
     (tmp_path / "password").write_text("open sesame")
     secrets.ensure(tmp_path / "then" / "secrets.yml")
     content = backups.Backup(
@@ -222,7 +218,7 @@ def backup_of_test(inventory: Inventory, tmp_path: Path) -> list[str]:
     return [str(file), "--password-file", str(tmp_path / "password")]
 
 
-def test_a_backup_is_not_put_over_another_cluster_s_passwords(
+def test_restore_does_not_overwrite_different_secrets(
     call: Call, inventory: Inventory, backup_of_test: list[str]
 ) -> None:
     secrets.of(inventory.load())
@@ -234,11 +230,11 @@ def test_a_backup_is_not_put_over_another_cluster_s_passwords(
     assert file.read_bytes() == before
 
 
-def test_a_backup_is_restored_only_where_its_cluster_is_meant(call: Call, backup_of_test: list[str]) -> None:
+def test_restore_rejects_backup_of_another_cluster(call: Call, backup_of_test: list[str]) -> None:
     error = refused(call("cluster", "restore", *backup_of_test, "--cluster", "prod"), BadInputError)
     assert str(error) == "this is a backup of cluster 'test', not of 'prod'"
 
 
-def test_a_password_that_nobody_can_type_has_to_be_in_a_file(call: Call, backup_of_test: list[str]) -> None:
+def test_restore_requires_password_file_without_a_terminal(call: Call, backup_of_test: list[str]) -> None:
     error = refused(call("cluster", "restore", backup_of_test[0]), BadInputError)
     assert VAULT_VARIABLE in error.next_step

@@ -1,4 +1,4 @@
-"""What is typed behind `make` arrives at the command as it was typed, or is refused with what was meant."""
+"""Translation of make targets and variables into `clusterkit` arguments."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from clusterkit.ops.cli import make
 from clusterkit.ops.cli.reference import ROOT
 from clusterkit.runtime.errors import BadInputError
 
-#: Takes the place of .venv/bin/python: tells with which arguments and environment make calls it. The tests go
-#: on from there in their own process, which has the commands imported already.
-TELLS = """#!{python} -IS
+#: Replaces .venv/bin/python and prints its arguments and environment. The tests then call `make.run` in
+#: their own process, which avoids importing the commands for each case.
+STUB_PYTHON = """#!{python} -IS
 import json, os, sys
 print(json.dumps([sys.argv[2:], dict(os.environ)]))
 """
@@ -29,7 +29,7 @@ print(json.dumps([sys.argv[2:], dict(os.environ)]))
 
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The front door alone."""
+    """Return a minimal checkout with the Makefile and a stub interpreter."""
     folder = tmp_path_factory.mktemp("checkout")
     shutil.copy(ROOT / "Makefile", folder)
     for file in ("requirements/bootstrap.txt", "requirements/control.txt", "pyproject.toml"):
@@ -38,7 +38,7 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for file in ("deploy/pyproject.toml", "deploy/bootstrap", ".venv/bin/python"):
         (folder / file).parent.mkdir(parents=True, exist_ok=True)
         (folder / file).touch()
-    (folder / ".venv/bin/python").write_text(TELLS.format(python=sys.executable))
+    (folder / ".venv/bin/python").write_text(STUB_PYTHON.format(python=sys.executable))
     (folder / ".venv/bin/python").chmod(0o755)
     (folder / ".venv/.ready").touch()
     return folder
@@ -49,7 +49,7 @@ Typed = Callable[..., list[list[str]]]
 
 @pytest.fixture
 def typed(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> Typed:
-    """Runs make; returns the arguments of each command that follows, or ends as the command would."""
+    """Return a function that runs make and returns the `clusterkit` arguments of each goal."""
     commands: list[list[str]] = []
     monkeypatch.setattr(make, "main", lambda: commands.append(sys.argv[1:]))
 
@@ -73,10 +73,10 @@ def typed(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> Typed:
 
 
 def refused(typed: Typed, capsys: pytest.CaptureFixture[str], *words: str) -> str:
-    """Return why make refuses what is typed."""
-    with pytest.raises(SystemExit) as ended:
+    """Return the error message for an invalid make command line."""
+    with pytest.raises(SystemExit) as stop:
         typed(*words)
-    assert ended.value.code == BadInputError.exit_code
+    assert stop.value.code == BadInputError.exit_code
     return capsys.readouterr().err
 
 
@@ -94,7 +94,7 @@ def refused(typed: Typed, capsys: pytest.CaptureFixture[str], *words: str) -> st
         "größer",
     ],
 )
-def test_a_value_arrives_as_it_was_typed(typed: Typed, value: str) -> None:
+def test_passes_values_verbatim(typed: Typed, value: str) -> None:
     [drain] = typed("cluster-drain", "HOST=h4", f"REASON={value}")
     assert drain == ["cluster", "drain", "--reason", value, "h4"]
     [restore] = typed("cluster-restore", f"FILE={value}")
@@ -121,29 +121,27 @@ def test_variables_are_options_and_arguments(typed: Typed, words: list[str], arg
     assert command[: len(arguments)] == arguments
 
 
-def test_nothing_of_the_environment_gets_in(typed: Typed) -> None:
+def test_ignores_environment_variables(typed: Typed) -> None:
     environment = {"HOST": "laptop", "FORCE": "1", "TASK": "x", "N": "4", "ALL": "1", "REASON": "full"}
     assert typed("lab-down", environment=environment) == [["lab", "down"]]
     assert typed("dlq-replay", environment=environment) == [["dlq", "replay"]]
     assert typed("compare", environment=environment) == [["compare"]]
 
 
-def test_make_e_hands_over_what_was_typed_or_is_refused(
-    typed: Typed, capsys: pytest.CaptureFixture[str]
-) -> None:
-    # make 4.4, which Debian 14 has, does the one, and 4.3 the other.
+def test_make_e_passes_variables_or_fails(typed: Typed, capsys: pytest.CaptureFixture[str]) -> None:
+    # make 4.4 (Debian 14) passes the variables; make 4.3 hides them.
     try:
         assert typed("-e", "cluster-drain", "HOST=h4") == [["cluster", "drain", "h4"]]
     except SystemExit:
-        assert "make -e does not say what was typed" in capsys.readouterr().err
+        assert "cannot read command-line variables under make -e" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
-        (["cluster-up", "BUNDEL=x"], "make cluster-up takes no BUNDEL\nnext:  Did you mean 'BUNDLE'?"),
-        (["cluster-status", "FORCE=1"], "it takes: CLUSTER, WATCH, PROBE, DEADLINE, JSON"),
-        (["cluster-scale", "N=8"], "NODE is missing (The worker node, as the inventory names it)"),
+        (["cluster-up", "BUNDEL=x"], "make cluster-up does not accept BUNDEL\nnext:  Did you mean 'BUNDLE'?"),
+        (["cluster-status", "FORCE=1"], "it accepts: CLUSTER, WATCH, PROBE, DEADLINE, JSON"),
+        (["cluster-scale", "N=8"], "NODE is missing (Worker node name from the inventory)"),
         (["cluster-scale"], "next:  make cluster-scale NODE=... N=..."),
         (["queue-dump", "FILE=x.q"], "QUEUE is missing"),
         (["cluster-drain", "HOST=h4", "FORCE=perhaps"], "FORCE=perhaps is neither yes nor no"),
@@ -151,13 +149,13 @@ def test_make_e_hands_over_what_was_typed_or_is_refused(
         (["dlq-replay", "ID=it's"], "No closing quotation"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(
-    typed: Typed, capsys: pytest.CaptureFixture[str], words: list[str], said: str
+def test_rejects_invalid_variables(
+    typed: Typed, capsys: pytest.CaptureFixture[str], words: list[str], message: str
 ) -> None:
-    assert said in refused(typed, capsys, *words)
+    assert message in refused(typed, capsys, *words)
 
 
-def test_another_makes_variables_do_not_keep_this_one_from_working(
+def test_ignores_variables_of_a_parent_make(
     checkout: Path, typed: Typed, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rule = "ship: ; @$(MAKE) --no-print-directory -f Makefile cluster-up TIMES=1\n"
@@ -166,14 +164,14 @@ def test_another_makes_variables_do_not_keep_this_one_from_working(
     assert "Did you mean 'BUNDLE'?" in refused(typed, capsys, "-f", "outer.mk", "ship", "BUNDEL=x")
 
 
-def test_each_of_several_targets_takes_its_own(typed: Typed) -> None:
+def test_each_goal_gets_only_its_own_variables(typed: Typed) -> None:
     assert typed("cluster-up", "cluster-status", "TIMES=1", "JSON=1") == [
         ["cluster", "up", "--times", "--json"],
         ["cluster", "status", "--json"],
     ]
 
 
-def test_a_home_directory_is_found_whatever_the_shell(typed: Typed) -> None:
+def test_expands_tilde_in_paths(typed: Typed) -> None:
     [command] = typed("cluster-backup", "FILE=~/lab.backup", environment={"HOME": "/home/me"})
     assert command[-1] == "/home/me/lab.backup"
 
@@ -192,14 +190,14 @@ def test_removed_target_names_its_replacement(typed: Typed, old: str, new: str) 
     assert f"{old} is now: make {new}" in failure.value.stderr
 
 
-def test_every_command_has_its_target_and_every_target_its_command() -> None:
+def test_makefile_targets_match_commands() -> None:
     text = (ROOT / "Makefile").read_text()
     listed = re.search(r"^COMMANDS := (.*?[^\\])$", text, re.MULTILINE | re.DOTALL)
     assert listed
     assert sorted(listed[1].replace("\\\n", " ").split()) == sorted(make.targets())
 
 
-def test_make_alone_lists_a_few_of_the_targets_that_make_help_lists() -> None:
+def test_bare_make_lists_a_subset_of_make_help() -> None:
     def listed(*goals: str) -> list[str]:
         done = subprocess.run(["make", *goals], cwd=ROOT, capture_output=True, text=True, check=True)
         return re.findall(r"^  ([a-z-]+) ", done.stdout, re.MULTILINE)
@@ -210,12 +208,12 @@ def test_make_alone_lists_a_few_of_the_targets_that_make_help_lists() -> None:
     assert {*everyday, *make.targets()} <= others
 
 
-#: A target with its variables, as texts have them; not the ends of sentences.
+#: Matches a make target in prose or code, and the rest of its line.
 MENTION = re.compile(r"\bmake ((?:[a-z]+-)+[a-z]+|submit|flower|compare|drill)\b((?: +[A-Z][A-Z_]+=)?[^\n]*)")
 TEXTS = ("*.md", "docs/**/*.md", "deploy/**/*.py", "ansible/**/*.yml", "ansible/**/*.py", "clients/*.py")
 
 
-def test_whatever_is_advised_exists() -> None:
+def test_mentioned_targets_and_variables_exist() -> None:
     commands = make.targets()
     own = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     wrong = []
@@ -229,7 +227,7 @@ def test_whatever_is_advised_exists() -> None:
             names = re.findall(r"(?:^| )([A-Z][A-Z_]+|N)=", words)
             known = {*make.variables(commands[target]), "PYTHON"}
             wrong += [f"{file.relative_to(ROOT)}: make {target} {n}=" for n in names if n not in known]
-        # Texts of the code that are made for a cluster: cluster.make("cluster-drain", HOST=host).
+        # Hints built in code, such as cluster.make("cluster-drain", HOST=host).
         made = re.findall(r"""\.make\(["']([a-z-]+)["']([^)]*)""", file.read_text(encoding="utf-8"))
         for target, rest in made:
             known = set(make.variables(commands[target])) if target in commands else set()
@@ -238,7 +236,7 @@ def test_whatever_is_advised_exists() -> None:
     assert wrong == []
 
 
-def test_what_is_printed_names_make_targets_and_not_the_command_behind_them() -> None:
+def test_messages_suggest_make_targets_not_cli_commands() -> None:
     wrong = []
     for file in sorted((ROOT / "deploy/clusterkit/ops").rglob("*.py")):
         tree = ast.parse(file.read_text(encoding="utf-8"))

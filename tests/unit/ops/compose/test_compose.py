@@ -349,7 +349,7 @@ def test_a_service_runs_when_its_container_is_healthy(
 
 
 def test_other_clusters_are_sent_to_their_own_commands() -> None:
-    with pytest.raises(BadInputError, match="no Compose project") as caught:
+    with pytest.raises(BadInputError, match="not a Compose project") as caught:
         cli._load("local")
     assert "make cluster-up CLUSTER=local" in str(caught.value.next_step)
 

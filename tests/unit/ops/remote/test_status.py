@@ -559,7 +559,7 @@ def test_shows_recovered_message_and_slot_leaks() -> None:
     out = io.StringIO()
     views.show(found, Console(file=out, width=200))
     assert (
-        "cpu@localhost held 2 messages and 1 slots for nothing, and gave them back: the last was shop.ping[1]"
+        "cpu@localhost recovered 2 leaked messages and 1 leaked slots, most recently shop.ping[1]"
         in out.getvalue()
     )
     node = next(node for node in found.to_json()["nodes"] if node["name"] == "cpu@localhost")

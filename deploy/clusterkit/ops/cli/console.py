@@ -1,0 +1,76 @@
+"""Terminal output and confirmation prompts shared by the commands."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from typing import TYPE_CHECKING, Any
+
+import typer
+from rich.console import Console
+from rich.markup import escape
+
+from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+
+
+class _PipeSafeConsole(Console):
+    """A console that lets the command continue after its pipe closes: `make cluster-up 2>&1 | head`."""
+
+    def on_broken_pipe(self) -> None:
+        """Discard all further output."""
+        os.dup2(os.open(os.devnull, os.O_WRONLY), self.file.fileno())
+
+
+stdout = Console()
+#: Standard output of a command that must keep running when its reader is gone.
+live_stdout = _PipeSafeConsole()
+stderr = _PipeSafeConsole(stderr=True)
+
+
+def print_json(value: Any) -> None:
+    """Print ``value`` as indented JSON."""
+    typer.echo(json.dumps(value, indent=2))
+
+
+def print_line(line: object, *, markup: bool = True) -> None:
+    """Print ``line`` without highlighting or wrapping. ``markup`` enables Rich's style tags."""
+    stdout.print(line, markup=markup, highlight=False, soft_wrap=True)
+
+
+def print_warnings(cluster: Cluster) -> None:
+    """Print the inventory's warnings to standard error."""
+    for warning in cluster.warnings:
+        stderr.print(f"[yellow]warning[/] {escape(str(warning))}", highlight=False, soft_wrap=True)
+
+
+def confirm(question: str, refusal: BadInputError, declined: str) -> None:
+    """Prompt for confirmation.
+
+    Raises:
+        BadInputError: ``refusal``, if standard input is not a terminal.
+        InterruptedByUserError: with the message ``declined``, if the user answers no.
+    """
+    if not sys.stdin.isatty():
+        raise refusal
+    if not typer.confirm(question, err=True):
+        raise InterruptedByUserError(declined)
+
+
+def confirm_steps(steps: str, warning: str, *, yes: bool) -> None:
+    """Print the planned ``steps``, then prompt for confirmation unless ``yes`` is true.
+
+    Raises:
+        BadInputError: including ``warning``, if standard input is not a terminal.
+        InterruptedByUserError: if the user answers no.
+    """
+    stderr.print(steps, highlight=False, soft_wrap=True)
+    if yes:
+        return
+    refusal = BadInputError(
+        f"nothing was changed: {warning}", next_step="to confirm, repeat the command with YES=yes or --yes"
+    )
+    confirm("Proceed?", refusal, "nothing was changed")
