@@ -348,7 +348,5 @@ def test_in_a_dry_run_a_node_says_which_size_it_would_take_and_keeps_its_largest
     def said() -> str:
         return " ".join(views.sizing_lines(status.nodes(cluster.model, operator_app(cluster.model))))
 
-    eventually(
-        lambda: "concurrency would be 1 (dry run)" in said(), what="it says so", cluster=cluster
-    )
+    eventually(lambda: "concurrency would be 1 (dry run)" in said(), what="it says so", cluster=cluster)
     eventually(lambda: children(cluster, "cpu") == 3, what="it has its largest size", cluster=cluster)

@@ -1,4 +1,4 @@
-"""The inventory in the documents is one that works: the lab deploys the same layout and settings."""
+"""The example inventory is valid and has the same layout as the lab."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from clusterkit.ops.lab import plan
 ROOT = Path(__file__).resolve().parents[4]
 
 
-def test_the_example_is_a_valid_inventory_without_a_warning() -> None:
+def test_example_inventory_loads_without_warnings() -> None:
     example = loader.load("example", ROOT)
     assert example.warnings == ()
     assert (example.tls, example.sentinel) == (True, True)
     assert example.listen_address("h6") == "192.0.2.6"
 
 
-def test_the_lab_deploys_the_examples_layout() -> None:
+def test_lab_layout_matches_example() -> None:
     example = loader.load("example", ROOT)
     layout = plan.layout(len(example.hosts))
     assert {group: tuple(hosts) for group, hosts in layout.items()} == example.members

@@ -10,7 +10,7 @@ from rich.console import Console
 from clusterkit.ops.cli import metrics
 
 
-def test_what_became_of_a_task_stands_on_one_line_of_80_columns() -> None:
+def test_task_row_fits_80_columns() -> None:
     task = {"task": "tasks.compute.fibonacci"}
     times = {
         "wait_seconds_count": 3,

@@ -1,4 +1,4 @@
-"""The generated documents are what the code says now."""
+"""The generated reference documents match the code."""
 
 from __future__ import annotations
 

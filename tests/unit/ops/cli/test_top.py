@@ -1,4 +1,4 @@
-"""The screen of `make cluster-top`, with figures and problems that were told to it."""
+"""The `make cluster-top` screen, with recorded metrics and problems."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from clusterkit.ops.remote import metrics
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 ROOT = Path(__file__).resolve().parents[4]
-#: What a real cluster said: `make cluster-metrics TEXT=yes`, without counters that are 0.
+#: Recorded from a real cluster with `make cluster-metrics TEXT=yes`, without counters that are 0.
 RECORDED = (Path(__file__).parent / "metrics.txt").read_text(encoding="utf-8")
 PROBLEM = "worker node cpu@h4: does not answer: make cluster-logs SERVICE=worker-cpu says why"
 
@@ -27,7 +27,7 @@ Use = Callable[[Pilot[None]], Awaitable[None]]
 
 @pytest.fixture
 def watch(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Open the screen, and have somebody ``use`` it."""
+    """Return a function that opens the screen and runs the coroutine ``use`` against it."""
     monkeypatch.setattr(metrics, "login", lambda _: ("prometheus", "a password"))
     monkeypatch.setattr(metrics, "read", lambda *_: RECORDED)
     monkeypatch.setattr(top_screen, "problems", lambda _: [Line("problem", PROBLEM)])
@@ -54,16 +54,16 @@ async def until(pilot: Pilot[Any], *texts: str) -> str:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (140, 50)])
-def test_all_that_counts_is_seen_at_once(watch: Callable[..., None], size: tuple[int, int]) -> None:
-    async def look(pilot: Pilot[None]) -> None:
+def test_shows_all_tables_and_problems(watch: Callable[..., None], size: tuple[int, int]) -> None:
+    async def check(pilot: Pilot[None]) -> None:
         shown = await until(pilot, "does not answer", "cpu@localhost", "tasks.probes.sleep", "Quit")
         assert {"ready", "consumers", "in/s", "busy", "state", "failed", "ran"} <= {*shown.split()}
 
-    watch(look, size)
+    watch(check, size)
 
 
-def test_a_table_is_sorted_by_the_next_column(watch: Callable[..., None]) -> None:
-    async def look(pilot: Pilot[None]) -> None:
+def test_sorts_by_next_column(watch: Callable[..., None]) -> None:
+    async def check(pilot: Pilot[None]) -> None:
         def first() -> str:
             lines = iter(lines_of(pilot.app))
             next(line for line in lines if "unacked" in line)
@@ -76,50 +76,50 @@ def test_a_table_is_sorted_by_the_next_column(watch: Callable[..., None]) -> Non
             found.append(first())
         assert len({*found}) > 1
 
-    watch(look)
+    watch(check)
 
 
-def test_only_names_with_some_letters_are_shown_until_escape(watch: Callable[..., None]) -> None:
-    async def look(pilot: Pilot[None]) -> None:
+def test_filters_by_name_until_escape(watch: Callable[..., None]) -> None:
+    async def check(pilot: Pilot[None]) -> None:
         await pilot.press("slash", *"sleep", "enter")
-        shown = await until(pilot, "only names with 'sleep'")
+        shown = await until(pilot, "filter: 'sleep'")
         assert "tasks.probes.sleep" in shown
         assert "cpu@localhost" not in shown
         await pilot.press("escape")
         await until(pilot, "cpu@localhost")
 
-    watch(look)
+    watch(check)
 
 
-def test_help_takes_the_place_of_the_tables_and_goes_again(watch: Callable[..., None]) -> None:
-    async def look(pilot: Pilot[None]) -> None:
+def test_toggles_help(watch: Callable[..., None]) -> None:
+    async def check(pilot: Pilot[None]) -> None:
         await pilot.press("h")
-        await until(pilot, "tasks that wait; celery.dead has the dead letters")
+        await until(pilot, "messages waiting for a worker; celery.dead holds the dead letters")
         await pilot.press("h")
         await until(pilot, "cpu@localhost")
 
-    watch(look)
+    watch(check)
 
 
-def test_without_metrics_it_says_so_and_comes_back_by_itself(
+def test_reports_missing_metrics_and_recovers(
     watch: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def silent(*_: object) -> str:
+    def unreachable(*_: object) -> str:
         raise ClusterUnreachableError("no monitor has metrics", next_step="make cluster-logs")
 
     monkeypatch.setattr(top_screen, "INTERVAL", 0.1)
 
-    async def look(pilot: Pilot[None]) -> None:
-        monkeypatch.setattr(metrics, "read", silent)
+    async def check(pilot: Pilot[None]) -> None:
+        monkeypatch.setattr(metrics, "read", unreachable)
         shown = await until(pilot, "2 problems", "no monitor has metrics: make cluster-logs")
-        assert "cpu@localhost" in shown, "the last figures stay"
+        assert "cpu@localhost" in shown, "the last metrics stay visible"
         monkeypatch.setattr(metrics, "read", lambda *_: RECORDED)
         await until(pilot, "1 problem ")
 
-    watch(look)
+    watch(check)
 
 
-def test_the_password_is_read_once_and_again_after_an_error(
+def test_rereads_password_only_after_an_error(
     watch: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     happened: list[str] = []
@@ -136,30 +136,30 @@ def test_the_password_is_read_once_and_again_after_an_error(
 
     monkeypatch.setattr(top_screen, "INTERVAL", 0.01)
 
-    async def look(pilot: Pilot[None]) -> None:
+    async def check(pilot: Pilot[None]) -> None:
         while len(happened) < 7:
             await pilot.pause(0.01)
 
     monkeypatch.setattr(metrics, "login", login)
     monkeypatch.setattr(metrics, "read", read)
-    watch(look)
+    watch(check)
     assert happened[:7] == ["login", "read", "read", "read", "login", "read", "read"]
 
 
-def test_without_colours_there_are_none(watch: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_respects_no_color(watch: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
 
-    async def look(pilot: Pilot[None]) -> None:
+    async def check(pilot: Pilot[None]) -> None:
         styles = [part.style for strip in pilot.app.screen._compositor.render_strips() for part in strip]
         filtered = [one for one in styles if one and one.color and not one.color.is_default]
         assert filtered == []
 
-    watch(look)
+    watch(check)
 
 
 @pytest.mark.parametrize(
-    ("wanted", "room", "given"),
+    ("wanted", "available", "given"),
     [([2, 3, 4], 20, [2, 3, 4]), ([9, 2, 9], 12, [5, 2, 5]), ([9, 9, 9], 2, [1, 1, 0]), ([1], -3, [0])],
 )
-def test_tables_share_the_lines_that_there_are(wanted: list[int], room: int, given: list[int]) -> None:
-    assert shares(wanted, room) == given
+def test_tables_share_available_lines(wanted: list[int], available: int, given: list[int]) -> None:
+    assert shares(wanted, available) == given

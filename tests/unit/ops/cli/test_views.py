@@ -1,4 +1,4 @@
-"""What is printed of a cluster."""
+"""Terminal output of cluster status and releases."""
 
 from __future__ import annotations
 
@@ -29,36 +29,36 @@ if TYPE_CHECKING:
         ("tasks.mail.send", "make submit CLUSTER=test LIST=yes"),
     ],
 )
-def test_only_a_task_that_the_app_has_is_advised(inventory: Inventory, task: str, advised: str) -> None:
+def test_suggests_sample_task_only_if_the_app_has_it(inventory: Inventory, task: str, advised: str) -> None:
     cluster = inventory.load()
     secrets = ensure(cluster.state_dir / "secrets.yml")
     file = cluster_files.cluster_file(cluster, secrets, "producer", {task: None})
     cluster_files.write(file, cluster.state_dir / "client.json")
-    said = io.StringIO()
-    views.show_next(cluster, "cluster-status", Console(file=said))
-    assert said.getvalue().splitlines()[0] == f"next      {advised}"
+    output = io.StringIO()
+    views.show_next(cluster, "cluster-status", Console(file=output))
+    assert output.getvalue().splitlines()[0] == f"next      {advised}"
 
 
-def test_words_in_brackets_are_text_and_no_style(inventory: Inventory) -> None:
+def test_brackets_are_not_parsed_as_markup(inventory: Inventory) -> None:
     cluster = inventory.load()
     cluster.state_dir.mkdir(parents=True)
     mark = drain_marks.mark(cluster, "h2", "full: see [/var/log] and [disk]")
     stuck = {"messages": 1, "slots": 0, "last": [{"task": "shop.ping", "id": "ab12"}]}
     node = NodeStatus("cpu@h1", "prefork", 1, ("cpu",), 1, 0, 0, 0, "", stuck=stuck)
     found = Status("test", "", (), (node,), (), (), {}, ("the disk [data] is full",), drained=(mark,))
-    said = io.StringIO()
-    views.show(found, Console(file=said))
-    assert "full: see [/var/log] and [disk]" in said.getvalue()
-    assert "the last was shop.ping[ab12]" in said.getvalue()
-    assert "problem   the disk [data] is full" in said.getvalue()
+    output = io.StringIO()
+    views.show(found, Console(file=output))
+    assert "full: see [/var/log] and [disk]" in output.getvalue()
+    assert "most recently shop.ping[ab12]" in output.getvalue()
+    assert "problem   the disk [data] is full" in output.getvalue()
     entry = releases.new_entry("two", "release", "dist/shop-1.0.whl[redis]", {})
-    views.show_releases(cluster, [KnownRelease(entry, (), (), current=True)], Console(file=said, width=200))
-    assert "dist/shop-1.0.whl[redis]" in said.getvalue()
+    views.show_releases(cluster, [KnownRelease(entry, (), (), current=True)], Console(file=output, width=200))
+    assert "dist/shop-1.0.whl[redis]" in output.getvalue()
 
 
-def test_a_node_that_sizes_itself_says_what_it_has_and_why() -> None:
+def test_shows_size_and_reason_of_autosizing_node() -> None:
     sizing = {"min": 1, "max": 4, "need": 7, "since": time.time() - 125, "why": "9 tasks waited, of 2 s each"}
     node = NodeStatus("cpu@h1", "prefork", 4, ("cpu",), 4, 4, 0, 0, "", sizing=sizing)
     assert list(views.sizing_lines([node, replace(node, retiring=True), replace(node, sizing={})])) == [
-        "cpu@h1: 4 tasks at once, of 1 to 4, needs 7; for 2m, because 9 tasks waited, of 2 s each"
+        "cpu@h1: concurrency 4 (range 1 to 4, needs 7) for 2m, because 9 tasks waited, of 2 s each"
     ]

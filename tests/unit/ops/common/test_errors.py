@@ -1,4 +1,4 @@
-"""The operator's errors: one tree, an exit code per kind."""
+"""Error classes and their exit codes."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ def kinds() -> list[type[ClusterkitError]]:
         if isinstance(kind, type)
         and issubclass(kind, ClusterkitError)
         and kind.__module__ == module.__name__
-        and "exit_code" in vars(kind)  # else it is a case of another kind
+        and "exit_code" in vars(kind)  # otherwise it inherits its parent's code
         and not kind.__name__.startswith("_")
     ]
 
 
-def test_every_kind_of_failure_has_its_own_exit_code() -> None:
+def test_exit_codes_are_unique() -> None:
     codes = [kind.exit_code for kind in kinds()]
     assert len(set(codes)) == len(codes)
     assert 0 not in codes
 
 
-def test_the_operator_s_codes() -> None:
+def test_ops_exit_codes_are_stable() -> None:
     assert {
         ops.InventoryError: 3,
         ops.PreflightError: 4,
@@ -41,13 +41,13 @@ def test_the_operator_s_codes() -> None:
     } == {kind: kind.exit_code for kind in kinds() if kind.__module__ == ops.__name__}
 
 
-def test_the_help_and_the_reference_list_the_codes_of_all_kinds() -> None:
+def test_help_and_reference_list_all_exit_codes() -> None:
     codes = sorted(kind.exit_code for kind in kinds() if kind is not ClusterkitError)
     assert [int(code) for code in re.findall(r"[:;]\s+(\d+) ", EXIT_CODES)] == [0, *codes]
     assert list(reference.errors()) == codes
 
 
-def test_problems_are_told_below_the_summary() -> None:
+def test_lists_problems_below_summary() -> None:
     error = ops.PreflightError(
         "two ports are taken:", ["24672 (amqp)", "24555 (flower)"], next_step="set port_base"
     )

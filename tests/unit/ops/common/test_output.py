@@ -1,4 +1,4 @@
-"""What is shown of the output of a command that failed."""
+"""Shortening the output of a failed command."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from clusterkit.ops.common.output import end_of
 TRACEBACK = ["Traceback (most recent call last):", *(f"  line {number}" for number in range(9)), "Error"]
 
 
-def test_the_last_lines_are_shown_and_a_traceback_is_whole() -> None:
+def test_keeps_last_lines_and_whole_traceback() -> None:
     before = [f"done {number}" for number in range(9)]
     assert end_of("\n".join(before), 3) == before[-3:]
     assert end_of("\n".join([*before, *TRACEBACK]), 3) == TRACEBACK

@@ -1,4 +1,4 @@
-"""What a person reads while the kit works."""
+"""Progress output on terminals and in logs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterkit.ops.common.progress import Progress
 
 
 class Clock:
-    """Time that passes when a test says so."""
+    """A clock that tests advance manually."""
 
     now = 0.0
 
@@ -38,7 +38,7 @@ def printed(*, terminal: bool, fail: bool = False) -> str:
     return output.getvalue()
 
 
-def test_lines_are_plain_where_there_is_no_terminal() -> None:
+def test_prints_plain_lines_without_a_terminal() -> None:
     lines = printed(terminal=False).splitlines()
     assert [line.split("] ")[1] for line in lines] == [
         "cluster x: up",
@@ -56,19 +56,19 @@ def test_a_terminal_shows_every_phase_with_its_state() -> None:
         assert words in shown
 
 
-def test_the_phase_that_failed_is_marked() -> None:
+def test_marks_failed_phase() -> None:
     assert "✘" in printed(terminal=True, fail=True)
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_a_phase_nobody_announced_is_shown_all_the_same(terminal: bool) -> None:
+def test_shows_undeclared_phase(terminal: bool) -> None:
     output = io.StringIO()
     with Progress("t", ["One"], Console(file=output, force_terminal=terminal, width=80)) as progress:
         progress.start("Another")
     assert "Another" in output.getvalue()
 
 
-def test_a_phase_nobody_announced_stands_behind_the_one_it_came_after() -> None:
+def test_inserts_undeclared_phase_after_current_one() -> None:
     output = io.StringIO()
     with Progress("x", ["First", "Second"], Console(file=output, force_terminal=True, width=100)) as progress:
         progress.start("First")
@@ -77,25 +77,25 @@ def test_a_phase_nobody_announced_stands_behind_the_one_it_came_after() -> None:
     assert last.index("Between") < last.index("Second")
 
 
-def test_a_step_that_takes_long_gets_a_line_from_time_to_time() -> None:
+def test_reports_slow_step_periodically() -> None:
     output, clock = io.StringIO(), Clock()
     with Progress("t", ["Stop"], Console(file=output, width=80), clock) as progress:
         progress.start("Stop")
         for host in ("h4", "h5"):
             progress.begin(host, "Stop the units", "to end: worker-cpu")
         for clock.now in (2, 3, 9, 12, 20, 45):
-            progress.say_waits()
+            progress.report_slow_steps()
         progress.end("h5")
         clock.now = 110
-        progress.say_waits()
+        progress.report_slow_steps()
         progress.end("h4")
         clock.now = 112
-        progress.say_waits()
-    assert [line for line in output.getvalue().splitlines() if "waits" in line] == [
-        "[   3.0 s]   waits   h4, h5: Stop the units (3 s): to end: worker-cpu",
-        "[  12.0 s]   waits   h4, h5: Stop the units (12 s): to end: worker-cpu",
-        "[  45.0 s]   waits   h4, h5: Stop the units (45 s): to end: worker-cpu",
-        "[ 110.0 s]   waits   h4: Stop the units (110 s): to end: worker-cpu",
+        progress.report_slow_steps()
+    assert [line for line in output.getvalue().splitlines() if "waiting" in line] == [
+        "[   3.0 s]   waiting h4, h5: Stop the units (3 s): to end: worker-cpu",
+        "[  12.0 s]   waiting h4, h5: Stop the units (12 s): to end: worker-cpu",
+        "[  45.0 s]   waiting h4, h5: Stop the units (45 s): to end: worker-cpu",
+        "[ 110.0 s]   waiting h4: Stop the units (110 s): to end: worker-cpu",
     ]
 
 
@@ -104,17 +104,17 @@ def test_long_work_on_the_control_machine_is_reported_too() -> None:
     with Progress("t", ["Build"], Console(file=output, width=80), clock) as progress:
         progress.start("Build")
         for clock.now in (2, 3, 4):
-            progress.say_waits()
+            progress.report_slow_steps()
         progress.doing("downloading wheels")
         clock.now = 10
-        progress.say_waits()
-    assert [line for line in output.getvalue().splitlines() if "waits" in line] == [
-        "[   3.0 s]   waits   Build (3 s)",
-        "[  10.0 s]   waits   downloading wheels (10 s)",
+        progress.report_slow_steps()
+    assert [line for line in output.getvalue().splitlines() if "waiting" in line] == [
+        "[   3.0 s]   waiting Build (3 s)",
+        "[  10.0 s]   waiting downloading wheels (10 s)",
     ]
 
 
-def test_a_terminal_shows_for_how_long_and_on_which_hosts_a_step_runs() -> None:
+def test_terminal_shows_duration_and_hosts_of_slow_step() -> None:
     clock = Clock()
     console = Console(file=io.StringIO(), force_terminal=True, width=100)
     with Progress("t", ["Stop"], console, clock) as progress:
@@ -131,29 +131,29 @@ def test_a_terminal_shows_for_how_long_and_on_which_hosts_a_step_runs() -> None:
     assert "to end: worker-cpu" in slow.get()
 
 
-def test_steps_may_begin_and_end_while_another_thread_tells_of_them() -> None:
+def test_step_tracking_is_thread_safe() -> None:
     clock = Clock()
     with Progress("t", ["Stop"], Console(file=io.StringIO(), width=80), clock) as progress:
         progress.start("Stop")
 
-        def tell() -> None:
+        def report() -> None:
             for _ in range(300):
-                progress.say_waits()
+                progress.report_slow_steps()
 
-        tellers = [threading.Thread(target=tell) for _ in "ab"]
-        for teller in tellers:
-            teller.start()
+        reporters = [threading.Thread(target=report) for _ in "ab"]
+        for reporter in reporters:
+            reporter.start()
         for number in range(3000):
             clock.now += 1
             progress.begin(f"h{number % 7}", "Stop")
             progress.end(f"h{(number + 3) % 7}")
-        for teller in tellers:
-            teller.join()
+        for reporter in reporters:
+            reporter.join()
         progress.idle()
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_a_remark_is_printed_whole_and_as_it_is(terminal: bool) -> None:
+def test_prints_notice_verbatim(terminal: bool) -> None:
     output = io.StringIO()
     remark = f"[bold] is no markup, {'and this is long, ' * 10}the end"
     with Progress("x", [], Console(file=output, force_terminal=terminal, width=60)) as progress:

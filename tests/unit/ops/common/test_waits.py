@@ -1,55 +1,55 @@
-"""A step that takes long says so, and less and less often."""
+"""Reminders about slow steps."""
 
 from __future__ import annotations
 
 from clusterkit.ops.common.waits import Waits
 
 
-def said(waits: Waits, until: int) -> list[int]:
-    """The seconds at which something was said, asked every second."""
-    return [now for now in range(until + 1) if waits.to_say(now)]
+def reminders(waits: Waits, until: int) -> list[int]:
+    """Poll every second and return the times at which a reminder was due."""
+    return [now for now in range(until + 1) if waits.pop_due(now)]
 
 
-def test_a_quick_step_says_nothing() -> None:
+def test_quick_step_is_not_reported() -> None:
     waits = Waits()
-    waits.begin("h1", "Look", 0)
-    assert said(waits, 2) == []
-    waits.end("h1")
-    assert said(waits, 500) == []
+    waits.start("h1", "Look", 0)
+    assert reminders(waits, 2) == []
+    waits.finish("h1")
+    assert reminders(waits, 500) == []
 
 
-def test_the_pauses_grow_to_a_minute() -> None:
+def test_reminder_interval_grows_to_a_minute() -> None:
     waits = Waits()
-    waits.begin("h1", "Stop", 0)
-    assert said(waits, 300) == [3, 10, 40, 100, 160, 220, 280]
+    waits.start("h1", "Stop", 0)
+    assert reminders(waits, 300) == [3, 10, 40, 100, 160, 220, 280]
 
 
-def test_hosts_at_the_same_step_share_a_line_until_each_has_ended() -> None:
+def test_groups_hosts_on_the_same_step() -> None:
     waits = Waits()
-    waits.begin("h4", "Stop", 0)
-    waits.begin("h5", "Stop", 2)
-    waits.begin("h6", "Look", 35)
-    assert [str(wait) for wait in waits.to_say(35)] == ["h4, h5: Stop (35 s)"]
-    waits.end("h4")
-    assert [str(wait) for wait in waits.long(37)] == ["h5: Stop (35 s)"]
+    waits.start("h4", "Stop", 0)
+    waits.start("h5", "Stop", 2)
+    waits.start("h6", "Look", 35)
+    assert [str(wait) for wait in waits.pop_due(35)] == ["h4, h5: Stop (35 s)"]
+    waits.finish("h4")
+    assert [str(wait) for wait in waits.slow(37)] == ["h5: Stop (35 s)"]
 
 
-def test_hosts_that_wait_for_something_else_have_lines_of_their_own() -> None:
+def test_separates_hosts_with_different_hints() -> None:
     waits = Waits()
-    waits.begin("h4", "Stop", 0, "to end: worker-cpu")
-    waits.begin("h5", "Stop", 0, "to end: flower")
-    assert [(wait.hosts, wait.hint) for wait in waits.to_say(10)] == [
+    waits.start("h4", "Stop", 0, "to end: worker-cpu")
+    waits.start("h5", "Stop", 0, "to end: flower")
+    assert [(wait.hosts, wait.hint) for wait in waits.pop_due(10)] == [
         (("h4",), "to end: worker-cpu"),
         (("h5",), "to end: flower"),
     ]
 
 
-def test_the_next_step_begins_anew() -> None:
+def test_next_step_restarts_the_timer() -> None:
     waits = Waits()
-    waits.begin("h1", "Stop", 0)
-    assert waits.to_say(60)
-    waits.begin("h1", "Remove", 61)
-    assert not waits.to_say(63)
-    assert waits.to_say(64)
+    waits.start("h1", "Stop", 0)
+    assert waits.pop_due(60)
+    waits.start("h1", "Remove", 61)
+    assert not waits.pop_due(63)
+    assert waits.pop_due(64)
     waits.clear()
-    assert not waits.long(1000)
+    assert not waits.slow(1000)
