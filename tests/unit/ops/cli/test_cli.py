@@ -99,7 +99,7 @@ def test_every_command_has_help_with_examples(command: str) -> None:
 )
 def test_help_lists_common_commands_first_and_truncates_no_summary(group: str, first: str) -> None:
     output = clusterkit(*group.split(), "--help").stdout
-    listed = output.partition("Commands:\n")[2].splitlines()
+    listed = output.partition("Commands:\n")[2].partition("\n\n")[0].splitlines()
     assert " ".join(line.split()[0] for line in listed).startswith(first)
     assert [line for line in listed if line.endswith("...")] == []
 

@@ -471,11 +471,11 @@ def test_every_problem_names_a_command() -> None:
 @pytest.mark.parametrize(
     ("reported", "shown", "problem"),
     [
-        ('{"tasks": 0, "oldest": 0.0}', "outbox    0 tasks wait\n", ""),
-        ('{"tasks": 7, "oldest": 4.2}', "outbox    7 tasks wait, the oldest for 4s", ""),
+        ('{"tasks": 0, "oldest": 0.0}', "outbox    0 tasks waiting\n", ""),
+        ('{"tasks": 7, "oldest": 4.2}', "outbox    7 tasks waiting, the oldest for 4s", ""),
         (
             '{"tasks": 7, "oldest": 130.0}',
-            "outbox    7 tasks wait, the oldest for 2m",
+            "outbox    7 tasks waiting, the oldest for 2m",
             (
                 "7 tasks wait in the outbox, the oldest for 130 s: check the relay's log with"
                 " `make cluster-logs SERVICE=outbox`"
