@@ -17,28 +17,23 @@ from typer.core import TyperGroup
 
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli import (
-    audit,
-    autoscale,
     backup,
     broker,
     compare,
     compose,
     dev,
+    diagnostics,
     dlq,
-    doctor,
     drain,
     drills,
     lab,
     metrics,
-    move,
     options,
     producer,
     queue,
     release,
     scale,
     secrets,
-    top,
-    tune,
     upgrade,
 )
 from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
@@ -253,9 +248,9 @@ def _print_status(found: Status, *, as_json: bool) -> None:
         views.show(found, stdout)
 
 
-cluster_commands.command()(doctor.doctor)
+cluster_commands.command()(diagnostics.doctor)
 cluster_commands.command()(metrics.metrics)
-cluster_commands.command()(top.top)
+cluster_commands.command()(diagnostics.top)
 
 
 def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
@@ -347,16 +342,16 @@ cluster_commands.command()(release.release)
 cluster_commands.command()(release.rollback)
 cluster_commands.command()(release.releases)
 cluster_commands.command()(scale.scale)
-cluster_commands.command()(autoscale.autoscale)
-cluster_commands.command()(tune.discover)
-cluster_commands.command()(tune.tune)
+cluster_commands.command()(scale.autoscale)
+cluster_commands.command()(scale.discover)
+cluster_commands.command()(scale.tune)
 cluster_commands.command()(drain.drain)
 cluster_commands.command()(drain.undrain)
 cluster_commands.command()(upgrade.upgrade)
-cluster_commands.command()(move.move)
+cluster_commands.command()(upgrade.move)
 cluster_commands.command()(backup.backup)
 cluster_commands.command()(backup.restore)
-cluster_commands.command()(audit.audit)
+cluster_commands.command()(diagnostics.audit)
 
 
 @cluster_commands.command()

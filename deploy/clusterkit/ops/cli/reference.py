@@ -110,7 +110,7 @@ _CLI = """\
 # Commands
 
 `make NOUN-VERB NAME=value` runs `clusterkit noun verb --name value`; `--help` explains each option and gives
-examples. `CLUSTER=` selects the cluster (default: `local`), and `JSON=yes` prints JSON where supported.
+examples. Most commands also take `CLUSTER=` to select the cluster and `JSON=yes` to print JSON.
 `NAME=...` is required; the other values shown are defaults. See also [exit codes](exit-codes.md).
 
 | target | purpose | variables |
@@ -120,7 +120,7 @@ examples. `CLUSTER=` selects the cluster (default: `local`), and `JSON=yes` prin
 
 def _cli() -> str:
     rows = []
-    for target, command in make.targets().items():
+    for target, command in sorted(make.targets().items(), key=lambda item: "-" not in item[0]):
         names = [
             f"`{_signature(one)}`" for one in make.variables(command).values() if one.name not in _COMMON
         ]

@@ -1,15 +1,21 @@
-"""``clusterkit cluster scale``."""
+"""Capacity commands: ``clusterkit cluster scale``, ``autoscale``, ``discover`` and ``tune``."""
 
 from __future__ import annotations
 
-from typing import Annotated
+import math
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, stderr, stdout
-from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from clusterkit.ops.operations.autoscale import Scaled
 
 
 def scale(
@@ -45,3 +51,130 @@ def scale(
             f"concurrency {size} not reached after {timeout} s: {late}",
             next_step="busy processes exit when their tasks finish; check with make cluster-status",
         )
+
+
+def autoscale(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    remove: Annotated[
+        str, typer.Option(metavar="HOST", help="Drain and remove this autoscaled host now.")
+    ] = "",
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show the decision without acting on it.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Add hosts even if one recently failed to join.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Add or remove worker hosts to match the load.
+
+    Samples the load for 30 s, then adds hosts if tasks wait too long or removes an idle one. Run it from a
+    timer. The commands under `autoscale` in the inventory create and delete the machines. A host is drained
+    before removal. Hosts listed in hosts.yml are never removed.
+
+    \b
+    Examples:
+      clusterkit cluster autoscale --cluster prod --dry-run
+      clusterkit cluster autoscale --cluster prod --remove auto2   # before a spot instance is reclaimed
+    """
+    from clusterkit.ops.operations.autoscale import Autoscaler
+
+    loaded = load_deployed(cluster)
+    scaler = Autoscaler(loaded, stderr, dry_run=dry_run)
+    done = scaler.remove(remove) if remove else scaler.run(force=force)
+    if as_json:
+        print_json({"cluster": loaded.name, "dry_run": dry_run, **done.to_json()})
+    else:
+        _show_autoscaled(loaded.name, done, dry_run=dry_run)
+
+
+def _show_autoscaled(cluster: str, done: Scaled, *, dry_run: bool) -> None:
+    from clusterkit.ops.cli.views import duration
+
+    numbers = ("hosts", "slots", "busy", "waiting", "wait")
+    table = new_table(f"Cluster {cluster}", "node", *numbers, right=numbers)
+    for one in done.nodes:
+        counts = (len(one.slots), sum(one.slots.values()), one.busy, one.waiting)
+        wait = duration(round(one.wait)) if one.wait < math.inf else "unknown"
+        table.add_row(one.node, *(f"{count:,.0f}" for count in counts), wait)
+    if done.nodes:
+        stdout.print(table)
+    hosts = {
+        "would remove" if dry_run else "removed": done.removed,
+        "would add" if dry_run else "added": done.added,
+        "draining": [f"{host} (a later run removes it)" for host in done.draining],
+    }
+    lines = {what: ", ".join(names) for what, names in hosts.items() if names} or {"hosts": "unchanged"}
+    for what, text in {**lines, "why": done.why}.items():
+        print_line(f"{what:13} {text}", markup=False)
+
+
+def discover(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    seconds: Annotated[float, typer.Option(min=0.1, help="Seconds to sample usage.")] = 3.0,
+    as_json: Json = False,
+) -> None:
+    """Show each host's CPU and memory: total, used and spare.
+
+    Totals respect CPU affinity and cgroup limits. Changes nothing, and the cluster need not be running.
+
+    \b
+    Examples:
+      clusterkit cluster discover --cluster lab
+      clusterkit cluster discover --seconds 60 --json | jq '.hosts[] | {name, unused}'
+    """
+    from clusterkit.ops.remote import discover as discovery
+
+    loaded = load(cluster)
+    found = discovery.discover(loaded, seconds)
+    if as_json:
+        print_json(found.to_json())
+    else:
+        discovery.show(loaded, found, stdout)
+
+
+def tune(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    seconds: Annotated[float, typer.Option(min=1, help="Seconds to observe the tasks.")] = 30.0,
+    task: Annotated[str, typer.Option(help="Task to submit as sample load on an idle cluster.")] = "",
+    arguments: Annotated[
+        str, typer.Option("--args", help="Task arguments, as a JSON list or object.")
+    ] = "[]",
+    number: Annotated[int, typer.Option("-n", "--number", min=1, help="Sample tasks in flight.")] = 200,
+    apply: Annotated[bool, typer.Option("--apply", help="Save the advice in the inventory.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Measure running tasks and recommend concurrency and prefetch.
+
+    Uses task events, so it skips worker nodes with `task_events: false`. With --task, up to --number sample
+    tasks are still pending at the end, and run to completion.
+
+    \b
+    Examples:
+      clusterkit cluster tune --cluster lab --seconds 300
+      clusterkit cluster tune --task tasks.compute.monte_carlo_pi --args '[200000]'
+      clusterkit cluster tune --apply && make cluster-up
+    """
+    from clusterkit.ops.operations import tune as tuning
+    from clusterkit.ops.remote.session import operator_app
+
+    loaded = load_deployed(cluster)
+    if arguments != "[]" and not task:
+        raise BadInputError("ARGS= needs TASK=", next_step="name the task with TASK=, or omit ARGS=")
+    app = operator_app(loaded)
+    sample = tuning.Sample.of(app, task, arguments, number) if task else None
+    if not as_json:
+        stderr.print(f"measuring cluster {loaded.name} for {seconds:g} s", highlight=False)
+    found = tuning.tune(loaded, app, seconds=seconds, sample=sample)
+    better = [one for one in found.proposals if one.better]
+    if as_json:
+        print_json(found.to_json())
+    else:
+        tuning.show(loaded, found, stdout)
+    if apply and better:
+        tuning.apply(loaded, found)
+    if as_json or not better:
+        return
+    again = loaded.make("cluster-up")
+    hint = f"inventory updated; deploy it with {again}" if apply else f"save with APPLY=1, then {again}"
+    print_line(f"[green]next[/]      {hint}")

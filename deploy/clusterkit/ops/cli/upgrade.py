@@ -1,15 +1,20 @@
-"""``clusterkit cluster upgrade``."""
+"""``clusterkit cluster upgrade`` and ``move``: change the Debian release in place or on new hosts."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.console import confirm_steps, print_json, stderr, stdout
+from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
+from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.operations.move import Moved
 
 
 def upgrade(
@@ -43,3 +48,62 @@ def upgrade(
         print_json(done.to_json())
     else:
         host_upgrade.show(loaded, done, stdout)
+
+
+def move(
+    to: Annotated[str, typer.Option(metavar="NAME|DIRECTORY", help="The destination cluster.")],
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    schedule_only: Annotated[bool, typer.Option("--schedule-only", help="Move only the schedule.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Proceed despite connected producers or missing tasks.")
+    ] = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Migrate all work to another cluster and stop this one.
+
+    Running tasks finish first. Then queued and delayed tasks, dead letters, results, revoked IDs and the
+    schedule are moved. The clusters may run different Debian releases. Shows its plan and asks for
+    confirmation. If interrupted, run it again to resume.
+
+    \b
+    Examples:
+      clusterkit cluster move --cluster blue --to green --schedule-only   # as soon as green is up
+      clusterkit cluster move --cluster blue --to green                   # when producers use green
+    """
+    from clusterkit.ops.operations import move as moving
+
+    new = load_deployed(to)
+    old = load_deployed(cluster)  # loaded last, so that error hints name this cluster
+    moving.check(old, new, schedule_only=schedule_only, force=force)
+    confirm_steps(moving.steps(old, new, schedule_only=schedule_only), "a move stops services", yes=yes)
+    done = moving.move(old, new, stderr, schedule_only=schedule_only)
+    if as_json:
+        print_json(done.to_json())
+    elif schedule_only:
+        print_line(f"[green]moved[/]     only {new.name} runs the schedule now")
+        print_line(f"next      point producers at {new.name}, then {old.make('cluster-move', TO=to)}")
+    else:
+        _show_moved(old, new, done)
+    if schedule_only:
+        return
+    moving.stop(old, stderr)
+    if not as_json:
+        if old.outbox:
+            print_line(
+                f"next      the outbox is paused: set `outbox` for {new.name}, then {new.make('cluster-up')}"
+            )
+        print_line(
+            f"next      {new.make('cluster-status')}; {old.make('cluster-destroy')} frees the old hosts"
+        )
+
+
+def _show_moved(old: Cluster, new: Cluster, done: Moved) -> None:
+    table = new_table("Tasks", "queue", "waiting", "delayed", right=("waiting", "delayed"))
+    for queue in new.queues:
+        table.add_row(queue, f"{done.waiting.get(queue, 0):,}", f"{done.delayed.get(queue, 0):,}")
+    stdout.print(table)
+    print_line(
+        f"[green]moved[/]     these tasks, {done.dead_letters:,} dead letters, {done.results:,} results"
+        f" and the schedule to {new.name}; {old.name} is empty"
+    )

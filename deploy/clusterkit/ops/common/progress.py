@@ -131,7 +131,7 @@ class Progress:
             if not self._live:
                 self._print(f"  {'changed' if changed else 'ok':7} {what}")
 
-    def tell(self, *remarks: str) -> None:
+    def notify(self, *remarks: str) -> None:
         """Print notices that stay visible after the command finishes."""
         for remark in remarks:
             text = Text.assemble(("note ", "yellow"), remark)
@@ -142,13 +142,13 @@ class Progress:
         lines = [f"  {line}" for line in output.splitlines()]
         self._console.print(Text("\n".join([f"$ {command}", *lines])), highlight=False, soft_wrap=True)
 
-    def begin(self, host: str, task: str, hint: str = "") -> None:
+    def start_step(self, host: str, task: str, hint: str = "") -> None:
         """Record that ``host`` started a step. ``hint`` is shown if the step is slow."""
         with self._lock:
             self.doing(f"{host}: {task}")
             self._waits.start(host, task, self._clock(), hint)
 
-    def end(self, host: str) -> None:
+    def finish_step(self, host: str) -> None:
         """Record that ``host``'s step finished, successfully or not."""
         with self._lock:
             self._waits.finish(host)

@@ -89,7 +89,7 @@ def up(
         debian = compose.release(debian)
         secrets = secret_store.of(cluster)
         built = release.build(cluster, {compose_images.target(debian)}, progress.doing)
-        progress.tell(*built.remarks)
+        progress.notify(*built.remarks)
         progress.start(_IMAGES)
         tags = compose_images.ensure(cluster, built, debian, progress.doing)
         manifest = compose_images.manifest(cluster, tags["worker"], built.id, environment)
@@ -99,7 +99,7 @@ def up(
         if not allow_missing:
             rollout.check_tasks(cluster, record.tasks(), manifest["tasks"])
         changes = variable_changes.compare(cluster, environment, secrets)
-        progress.tell(*changes.remarks())
+        progress.notify(*changes.remarks())
         planned = plan.services(project, secrets, environment, built.id, compose_images.cores())
         hooks = ReleaseHooks(
             cluster,
@@ -119,7 +119,7 @@ def up(
             compose.up(*cluster.group("results"))
             _apply_definitions(cluster, secrets)
             _wait_for_members(cluster)
-            progress.tell(*session.remarks(cluster, manifest))
+            progress.notify(*session.remarks(cluster, manifest))
             progress.start(_WORKERS)
             compose.up()
             changes.save()

@@ -337,7 +337,7 @@ class Autoscaler:
         environment = {b"CLUSTERKIT_CLUSTER": self._cluster.name.encode(), b"CLUSTERKIT_HOST": host.encode()}
         add_to_audit(hosts=[host])
         with self._progress(hook) as progress:
-            progress.begin(host, command)
+            progress.start_step(host, command)
             code, output = run_command(
                 command, os.environb | environment, self._settings.time_limit, self._cluster.root
             )

@@ -157,7 +157,7 @@ def _release(
     except ReleaseError:
         _raise_if_any([difference(before.hosts, _ask_hosts(cluster)[1])])
         raise
-    progress.tell(*built.remarks)
+    progress.notify(*built.remarks)
     # `undrain` deploys a release without running its hooks.
     if record.needs_hooks(built.id, cluster.hooks.steps()):
         raise ChangedError("the release's hooks have not run yet")

@@ -169,7 +169,7 @@ class _Run:
         held = self._holdings(outcome)
         lost = missing(self.state.held, held)
         if force and self.state.left and not missing(self.state.left, held):
-            self._progress.tell(*(f"accepted as lost: {line}" for line in lost))
+            self._progress.notify(*(f"accepted as lost: {line}" for line in lost))
         elif lost:
             replace(self.state, left=held).at(self._cluster, "exchange")
             raise ClusterUnhealthyError(

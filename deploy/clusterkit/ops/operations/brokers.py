@@ -157,7 +157,7 @@ def _check_versions(
 ) -> tuple[list[Offer], BrokerUpgrade | None]:
     """Return each broker's offer, and a full-stop upgrade plan if a rolling upgrade is impossible."""
     offers = _offers(playbook.run(cluster, _VERSIONS, variables, progress))
-    progress.tell(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))
+    progress.notify(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))
     if not broker_versions.at_once(offers):
         return offers, None
     if variables["broker_bundle"]:

@@ -212,7 +212,7 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
         stored = _move_results(old, new, progress)
         progress.start(_MESSAGES)
         shovel = Shovel(old, new, progress.doing)
-        progress.begin(old.name, "Move messages")  # enables periodic progress lines in a log
+        progress.start_step(old.name, "Move messages")  # enables periodic progress lines in a log
         shovel.run()
         progress.idle()
         progress.done(f"no messages left on {old.name}", changed=bool(shovel.waiting or shovel.delayed))
@@ -249,7 +249,7 @@ def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> tuple[str,
     with _both_stores(old, new, decode=True) as (source, target):
         entries, kept = schedule.hand_over(source, target, replicated=new.sentinel)
     if kept:
-        progress.tell(f"both schedules contain {', '.join(kept)}; keeping the entries of {new.name}")
+        progress.notify(f"both schedules contain {', '.join(kept)}; keeping the entries of {new.name}")
     progress.done(f"moved to {new.name}", changed=True)
     return tuple(entries)
 

@@ -65,11 +65,11 @@ def prepare(
     """
     with servers.prefetched(cluster):
         hosts, built = _check_and_build(cluster, progress, release_id, app_only=app_only)
-        progress.tell(*servers.provide(cluster, progress.doing))
+        progress.notify(*servers.provide(cluster, progress.doing))
     keys = Keys.load(cluster)
     keys.write_operator_file(cluster)
     changes = variable_changes.compare(cluster, environment, keys.secrets)
-    progress.tell(*changes.remarks())
+    progress.notify(*changes.remarks())
     variables = extra_vars.for_release(cluster, keys, environment, built, hosts)
     return Prepared(hosts, keys, built, variables, environment, changes)
 
@@ -92,7 +92,7 @@ def _check_and_build(
     else:
         prebuilt = early.result() if early and targets == expected else None
         built = prebuilt or release.build(cluster, targets, progress.doing)
-        progress.tell(*built.remarks)
+        progress.notify(*built.remarks)
     return hosts, built
 
 
@@ -198,7 +198,7 @@ def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progr
     found = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
     others = _running_version(cluster)
     offers = [Offer.of_new(host, package, others) for host, package in found.items()]
-    progress.tell(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))
+    progress.notify(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))
 
 
 def _running_version(cluster: Cluster) -> str:
@@ -236,6 +236,6 @@ def task_names(
     """
     manifest = outcome.manifest()
     if new:
-        progress.tell(*session.remarks(cluster, manifest))
+        progress.notify(*session.remarks(cluster, manifest))
     tasks: dict[str, str | None] = manifest["tasks"]
     return tasks

@@ -159,7 +159,7 @@ def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iter
     except (ReleaseError, DeployError):
         # The result store is set up after the release. Until then there are no queues, so no messages.
         if early and (cluster.home / "rabbitmq").exists() and not (cluster.home / "valkey").exists():
-            progress.tell("removing the new cluster's empty broker")
+            progress.notify("removing the new cluster's empty broker")
             with contextlib.suppress(DeployError):  # the first error is the one to report
                 playbook.run(cluster, "destroy", session.base_variables(cluster))
                 shutil.rmtree(cluster.home / "rabbitmq", ignore_errors=True)

@@ -100,7 +100,7 @@ class ReleaseHooks:
             try:
                 self._run("on_failure", variables)
             except ClusterkitError as error:
-                self.progress.tell(str(error))
+                self.progress.notify(str(error))
             raise
 
     def _run(self, hook: AppHook, variables: dict[str, str]) -> None:
@@ -115,11 +115,11 @@ class ReleaseHooks:
             variables={**self.environment.services[COMMON], **variables},
             secrets=list(self.cluster.secrets),
         )
-        self.progress.begin(hook, " && ".join(commands))
+        self.progress.start_step(hook, " && ".join(commands))
         try:
             results = [CommandResult(**result) for result in json.loads(self.run(order.packed()))]
         finally:
-            self.progress.end(hook)
+            self.progress.finish_step(hook)
         lock.add_to_audit(hooks=[{"hook": hook, **vars(result)} for result in results])
         for result in results:
             if result.code:
@@ -152,7 +152,7 @@ class ReleaseHooks:
         }
         for command in self.cluster.hooks.notify:
             if problem := _send(command, json.dumps(event), variables, self.cluster):
-                self.progress.tell(f"hook notify: `{command}` {problem}")
+                self.progress.notify(f"hook notify: `{command}` {problem}")
 
 
 def _send(command: str, event: str, variables: dict[str, str], cluster: Cluster) -> str:

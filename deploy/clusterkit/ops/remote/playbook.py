@@ -414,9 +414,11 @@ class _Listener:
         if kind == "playbook_on_play_start":
             progress.start(data["name"])
         elif kind == "runner_on_start":
-            progress.begin(host, task, self._stop_hints.get(host, "") if action in stopping.ACTIONS else "")
+            progress.start_step(
+                host, task, self._stop_hints.get(host, "") if action in stopping.ACTIONS else ""
+            )
         elif kind in _FINISHED:
-            progress.end(host)
+            progress.finish_step(host)
             if action in stopping.ACTIONS and kind != "runner_on_skipped":
                 self._stop_hints.pop(host, None)  # a hint applies to one task only
         if kind == "runner_on_ok":

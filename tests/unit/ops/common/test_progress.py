@@ -82,13 +82,13 @@ def test_reports_slow_step_periodically() -> None:
     with Progress("t", ["Stop"], Console(file=output, width=80), clock) as progress:
         progress.start("Stop")
         for host in ("h4", "h5"):
-            progress.begin(host, "Stop the units", "to end: worker-cpu")
+            progress.start_step(host, "Stop the units", "to end: worker-cpu")
         for clock.now in (2, 3, 9, 12, 20, 45):
             progress.report_slow_steps()
-        progress.end("h5")
+        progress.finish_step("h5")
         clock.now = 110
         progress.report_slow_steps()
-        progress.end("h4")
+        progress.finish_step("h4")
         clock.now = 112
         progress.report_slow_steps()
     assert [line for line in output.getvalue().splitlines() if "waiting" in line] == [
@@ -120,7 +120,7 @@ def test_terminal_shows_duration_and_hosts_of_slow_step() -> None:
     with Progress("t", ["Stop"], console, clock) as progress:
         progress.start("Stop")
         for host in ("h4", "h5"):
-            progress.begin(host, "Stop the units", "to end: worker-cpu")
+            progress.start_step(host, "Stop the units", "to end: worker-cpu")
         with console.capture() as quick:
             console.print(progress)
         clock.now = 35
@@ -145,8 +145,8 @@ def test_step_tracking_is_thread_safe() -> None:
             reporter.start()
         for number in range(3000):
             clock.now += 1
-            progress.begin(f"h{number % 7}", "Stop")
-            progress.end(f"h{(number + 3) % 7}")
+            progress.start_step(f"h{number % 7}", "Stop")
+            progress.finish_step(f"h{(number + 3) % 7}")
         for reporter in reporters:
             reporter.join()
         progress.idle()
@@ -157,5 +157,5 @@ def test_prints_notice_verbatim(terminal: bool) -> None:
     output = io.StringIO()
     remark = f"[bold] is no markup, {'and this is long, ' * 10}the end"
     with Progress("x", [], Console(file=output, force_terminal=terminal, width=60)) as progress:
-        progress.tell(remark)
+        progress.notify(remark)
     assert remark in output.getvalue()

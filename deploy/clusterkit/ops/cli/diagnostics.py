@@ -1,0 +1,101 @@
+"""Read-only commands: ``clusterkit cluster doctor``, ``top`` and ``audit``."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+import typer
+
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
+from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.errors import BadInputError
+
+
+def doctor(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    drift: Annotated[bool, typer.Option("--drift", help="Also list manual changes on the hosts.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Check limits, policies, disk space and backups for risks.
+
+    Changes nothing. Exits with 7 if any finding is more severe than a note. For current failures, use
+    `cluster status`.
+
+    \b
+    Examples:
+      clusterkit cluster doctor --cluster lab --drift
+      clusterkit cluster doctor --json | jq '.findings[] | {severity, what, fix}'
+    """
+    from clusterkit.ops.cli import views
+    from clusterkit.ops.doctor import doctor
+    from clusterkit.ops.doctor.rules import Severity
+
+    loaded = load_deployed(cluster)
+    found = doctor.examine(loaded, stderr, drift=drift)
+    if as_json:
+        print_json({"cluster": loaded.name, "findings": [finding.to_json() for finding in found]})
+    else:
+        views.show_findings(loaded, found, stdout)
+    problems = [finding for finding in found if finding.severity is not Severity.NOTE]
+    if problems:
+        raise ClusterUnhealthyError(
+            f"{len(problems)} finding(s) on cluster {loaded.name!r}: {problems[0].what}",
+            next_step=problems[0].fix if len(problems) == 1 else "apply the fix listed with each finding",
+        )
+
+
+def top(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
+    """Monitor queues, worker nodes, tasks and problems live.
+
+    Refreshes the metrics every 5 s and the problems every 20 s. Press h for help, and q or Ctrl-C to quit.
+
+    \b
+    Examples:
+      clusterkit cluster top
+      clusterkit cluster top --cluster lab
+    """
+    loaded = load_deployed(cluster, containers=True)
+    if not all(stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
+        status = "compose-status" if loaded.service_backend == "compose" else "cluster-status"
+        raise BadInputError(
+            "cluster-top needs an interactive terminal",
+            next_step=f"use {loaded.make('cluster-metrics')} or {loaded.make(status)} instead",
+        )
+    from clusterkit.ops.cli.top_screen import Top
+
+    screen = Top(loaded)
+    screen.run()
+    raise typer.Exit(screen.return_code or 0)
+
+
+def audit(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="Number of recent entries.")] = 20,
+    as_json: Json = False,
+) -> None:
+    """Show who changed the cluster, when, and with what result.
+
+    Lists the commands run from this checkout, oldest first. The log survives `cluster destroy`.
+
+    \b
+    Examples:
+      clusterkit cluster audit --cluster lab
+      clusterkit cluster audit --lines 500 --json | jq '.[] | select(.outcome != "ok")'
+    """
+    from clusterkit.ops.state import audit as record
+    from clusterkit.ops.state import lock
+
+    loaded = load(cluster, containers=True)
+    found = record.entries(loaded, lines)
+    running = lock.holder(loaded)
+    if running:
+        found.append(running)
+    if as_json:
+        print_json([entry.to_json() for entry in found])
+    elif found:
+        record.show(loaded, found, stdout)
+    else:
+        print_line(f"no changes to cluster {loaded.name} were made from this checkout")
