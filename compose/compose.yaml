@@ -1,7 +1,7 @@
-# The kit's cluster as containers: broker, result store, worker nodes, scheduler, Flower. `make compose-up` builds the
-# images, writes what the services read, and starts them; what it worked out is in .cluster/compose/compose.env, so
+# The cluster as containers: broker, result store, worker nodes, scheduler and Flower. `make compose-up` builds the
+# images, renders the configuration and starts the services. To run other Compose commands on the project:
 #   docker compose --env-file .cluster/compose/compose.env ps        (logs, exec, restart, ...)
-# looks at the same project. Every port is published on loopback; the network between the containers is their own.
+# Ports are published on loopback only, and the containers share a private network.
 name: ${PROJECT:?run make compose-up first}
 
 services:

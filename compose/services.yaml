@@ -1,11 +1,11 @@
-# What the services of compose.yaml have in common, for it and the variants to extend. Files, environment and commands
-# are made by `make compose-up` from the inventory deploy/clusters/compose and the Ansible roles, below .cluster/compose.
+# Base services that compose.yaml and the variants extend. `make compose-up` renders their files, environment and
+# commands from the inventory deploy/clusters/compose and the Ansible roles into .cluster/compose.
 x-hardened: &hardened
   restart: unless-stopped
-  # Keeps 100 MB of each container's log at most. What the engine does by default keeps all.
+  # Limit each container's log to 100 MB; Docker's default is unlimited.
   logging: {driver: local}
   init: true
-  # Users are those of the images: none is root.
+  # Every image sets a non-root user.
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   read_only: true
@@ -17,13 +17,13 @@ services:
     <<: *hardened
     image: ${BROKER_IMAGE}
     stop_grace_period: ${BROKER_STOP}
-    # Listening for AMQP is the last thing it does when it starts. Looking costs nothing, unlike the broker's own tools.
+    # The AMQP port opens last during boot. Checking it is much cheaper than running RabbitMQ's CLI tools.
     healthcheck: &listening
       test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${AMQP_PORT}) [0-9A-F]*:0000 0A" /proc/net/tcp /proc/net/tcp6']
-      interval: 5s # a look costs the engine more than it costs the container
+      interval: 5s # each check costs the Docker engine more than the container
       timeout: 5s
       retries: 18
-      start_period: 180s # a broker on a machine with much else to do
+      start_period: 180s # a broker boots slowly on a busy machine
 
   store:
     <<: *hardened
@@ -38,7 +38,7 @@ services:
     image: ${WORKER_IMAGE}
     user: clusterkit-worker
     stop_grace_period: ${WORKER_STOP}
-    # Connected to the broker. That it also works is what the probes of `make compose-up` prove.
+    # Checks only the broker connection. `make compose-up` also runs a test task on each node.
     healthcheck: &connected
       <<: *listening
       test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${AMQP_PORT}) 01" /proc/net/tcp /proc/net/tcp6']
@@ -48,7 +48,7 @@ services:
     image: ${WORKER_IMAGE}
     user: clusterkit-scheduler
     stop_grace_period: ${SCHEDULER_STOP}
-    # Connected to the result store, where the schedule and the lock of the active scheduler are.
+    # Checks the connection to the result store, which holds the schedule and the scheduler's lock.
     healthcheck:
       <<: *listening
       test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${RESULTS_PORT}) 01" /proc/net/tcp /proc/net/tcp6']

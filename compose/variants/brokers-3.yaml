@@ -1,4 +1,4 @@
-# Two more brokers: every queue has a copy on each of the three, and any one may stop. make compose-up BROKERS=3
+# Three brokers, each with a replica of every queue, so any one may fail: make compose-up BROKERS=3
 services:
   broker2:
     extends: {file: services.yaml, service: broker}

@@ -1,4 +1,4 @@
-# The node io on the pool eventlet: make compose-up VARIANT=eventlet (deprecated by its authors: rather gevent)
+# Run the io node with the eventlet pool: make compose-up VARIANT=eventlet (deprecated; prefer gevent)
 services:
   worker-io:
     environment: {CLUSTERKIT_POOL: eventlet, CLUSTERKIT_CONCURRENCY: 100}

@@ -1,4 +1,4 @@
-# The node io on the pool threads: make compose-up VARIANT=threads
+# Run the io node with the threads pool: make compose-up VARIANT=threads
 services:
   worker-io:
     environment: {CLUSTERKIT_POOL: threads, CLUSTERKIT_CONCURRENCY: 20}

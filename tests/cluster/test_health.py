@@ -75,7 +75,7 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
             what="the broker counts the consumer",
             every=0.5,
         )
-        asked = pool.submit(facts._ask_cluster, cluster.model, session.operator_app(cluster.model))
+        asked = pool.submit(facts._query_cluster, cluster.model, session.operator_app(cluster.model))
         while not asked.done() and not any('"stats"' in command for command in commands):
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=1)

@@ -96,11 +96,11 @@ def test_the_doctor_finds_what_was_done_to_the_cluster(ill: LocalCluster) -> Non
     found = findings(ill, code=7)
     assert {finding["rule"] for finding in found} == {
         "foreign-policy",
-        "foreign-rights",
-        "next-up-refused",
-        "schedule-to-nowhere",
+        "foreign-permissions",
+        "preflight-fails",
+        "schedule-target-missing",
         "settings-not-applied",
-        "store-forgets",
+        "store-not-durable",
         "time-limit-too-long",
         "unknown-node",
     }

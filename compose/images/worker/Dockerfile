@@ -1,5 +1,5 @@
-# The release: the app, the kit's runtime and Celery, installed from the release's wheels without any index.
-# Worker nodes, the scheduler and Flower run it. The build's context is made by `make compose-up`.
+# The app, the clusterkit runtime and Celery, installed offline from the release's wheels.
+# Used by worker nodes, the scheduler and Flower. `make compose-up` prepares the build context.
 ARG DEBIAN=trixie
 FROM debian:${DEBIAN}-slim AS release
 
@@ -10,7 +10,7 @@ RUN apt-get -qq update \
 ARG RELEASE
 WORKDIR /opt/clusterkit/releases/${RELEASE}
 ADD release.tar /wheels/
-# A wheel is a zip file, and Python runs pip right out of it. All is compiled now, for nobody may write here later.
+# Run pip directly from its wheel. Byte-compile now, because the file system is read-only at run time.
 RUN python3 -m venv --without-pip venv \
  && venv/bin/python "$(echo /wheels/pip-*.whl)/pip" install --quiet --no-compile --no-deps --no-index --no-cache-dir \
       --disable-pip-version-check --root-user-action ignore --find-links /wheels --requirement /wheels/requirements.txt \
@@ -24,7 +24,7 @@ RUN apt-get -qq update \
       python3 ca-certificates ${SYSTEM_PACKAGES} \
  && rm -rf /var/lib/apt/lists/*
 
-# One user a trust zone, as on hosts; which one a container gets is compose.yaml's to say.
+# One user per trust zone, as on hosts. compose.yaml selects the user for each container.
 RUN install -d -m 0755 /opt/clusterkit /config \
  && for zone in worker scheduler flower; do \
       useradd --system --user-group --home-dir /opt/clusterkit/$zone --no-create-home clusterkit-$zone \

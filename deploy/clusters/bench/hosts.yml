@@ -1,4 +1,4 @@
-# One host: this machine. The benchmark stops what it does not measure.
+# One host: this machine. The benchmark stops the services it does not measure.
 all:
   vars:
     ansible_connection: local

@@ -196,7 +196,7 @@ _DOCTOR = """\
 
 
 def _doctor() -> str:
-    rows = [f"| `{one.name}` | {one.severity} | {_one_line(one.says)} | {one.source} |" for one in RULES]
+    rows = [f"| `{one.name}` | {one.severity} | {_one_line(one.summary)} | {one.source} |" for one in RULES]
     return _DOCTOR + "\n".join(rows) + "\n"
 
 

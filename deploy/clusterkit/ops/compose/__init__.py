@@ -1,1 +1,1 @@
-"""The cluster as containers of one machine, with Docker Compose."""
+"""Run a cluster on one machine with Docker Compose."""

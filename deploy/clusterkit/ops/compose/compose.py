@@ -1,4 +1,4 @@
-"""Brings the Compose project up, stops it, tells its state: a cluster as containers on this machine."""
+"""Start, stop and inspect the Compose project."""
 
 from __future__ import annotations
 
@@ -41,19 +41,19 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.secrets import Secrets
 
 _BUILD, _IMAGES, _SERVERS, _WORKERS = "App release", "Images", "Servers", "Workers"
-#: Seconds until containers that were started have to be healthy; on two cores it takes 10 to 30.
+#: Timeout in seconds for started containers to become healthy. On two cores they take 10 to 30 s.
 _HEALTHY_DEADLINE: Final = 180
-#: Seconds the broker may take to apply its definitions.
+#: Timeout in seconds for importing the broker definitions.
 _DEFINITIONS_DEADLINE: Final = 60
-#: Seconds until a broker that joined has a member of each queue; RabbitMQ looks once a minute at most.
+#: Timeout in seconds for a new broker to get a replica of each queue. RabbitMQ checks once a minute.
 _MEMBERS_DEADLINE: Final = 120
-#: Lines of what failed that are shown.
+#: Number of output lines to show after a failure.
 _TAIL: Final = 20
 
 
 @dataclass(frozen=True)
 class Up:
-    """What an ``up`` did: containers started, seconds, the release, the nodes that run, their probes."""
+    """The outcome of ``up``. ``changes`` is the number of containers that were started."""
 
     changes: int
     seconds: float
@@ -65,18 +65,18 @@ class Up:
 def up(
     project: Project, debian: ComposeRelease | None, console: Console, *, allow_missing: bool = False
 ) -> Up:
-    """Build what is missing, start what is down, replace what changed, and prove that it works.
+    """Build missing images, start or replace containers as needed, then run a health check.
 
-    The images are made of ``debian``; by default of the release that the project's data are of.
-    With ``allow_missing`` the release may lack task names that the running one has.
+    ``debian`` is the Debian release of the images; it defaults to the one that wrote the project's data.
+    ``allow_missing`` permits a release that lacks some of the running release's task names.
 
     Raises:
-        PreflightError: no Docker engine or Compose to be had, or the data are those of another broker count
-            or Debian release.
-        ReleaseError: the app could not be built or imported, lacks task names, or has tasks for queues that
-            are not there, and no container was touched; or a hook failed.
-        DeployError: a container did not come up; the message has its log.
-        ClusterUnhealthyError: a worker node did not answer its probes.
+        PreflightError: Docker or Compose is unavailable, or the existing data belongs to a different number
+            of brokers or Debian release.
+        ReleaseError: A hook failed; or, before any container was changed, the app could not be built or
+            imported, lacks task names, or uses unknown queues.
+        DeployError: A container failed to start. The message includes its log.
+        ClusterUnhealthyError: A worker node failed the health check.
     """
     cluster = project.cluster
     environment = app_environment.load(cluster)
@@ -85,7 +85,7 @@ def up(
         progress.start(_BUILD)
         images.ensure_engine(cluster.root / ".cluster" / "dockerd.log", progress.doing)
         compose = _Compose(project, compose_images.compose_command(cluster.root, progress.doing), progress)
-        compose.refuse_to_lose_brokers()
+        compose.check_no_broker_is_dropped()
         debian = compose.release(debian)
         secrets = secret_store.of(cluster)
         built = release.build(cluster, {compose_images.target(debian)}, progress.doing)
@@ -126,7 +126,7 @@ def up(
             secret_store.forget(cluster)
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
             record.update_tasks(manifest["tasks"])
-            advice = f"make compose-status; {compose.by_hand('logs')}"
+            advice = f"make compose-status; {compose.command_line('logs')}"
             probes = session.verify(cluster, progress, lambda _: advice)
             compose.remove_orphans()
         nodes = status.nodes(cluster, session.operator_app(cluster))
@@ -134,13 +134,13 @@ def up(
 
 
 def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
-    """Remove the project's containers; with ``volumes`` also messages, results and the schedule.
+    """Remove the project's containers. With ``volumes``, also delete messages, results and the schedule.
 
     Raises:
-        NoClusterError: it was never brought up.
+        NoClusterError: The project has never been started.
     """
     _environment_file(cluster)
-    # As the last `up` left it, whatever inventory and Compose files say by now.
+    # The environment file of the last `up` defines the project, even if the inventory has changed since.
     project = plan.Project(cluster, (), ())
     with cluster_lock(cluster), Progress(f"{project.name}: down", ["Stop"], console) as progress:
         progress.start("Stop")
@@ -149,20 +149,20 @@ def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
 
 
 def status_of(cluster: Cluster) -> Status:
-    """Return the state of the project; of its containers alone, when broker or result store do not answer.
+    """Return the project's status, limited to container states if the broker or result store is down.
 
     Raises:
-        NoClusterError: it was never brought up.
+        NoClusterError: The project has never been started.
     """
     project = current(cluster)
     return session.status_of(project.cluster, lambda: Hosts(services(project)))
 
 
 def current(cluster: Cluster) -> Project:
-    """Return the project as the last ``up`` made it, with its variants.
+    """Return the project with the variants of the last ``up``.
 
     Raises:
-        NoClusterError: there was none.
+        NoClusterError: The project has never been started.
     """
     return plan.project(cluster, plan.variants_in(_environment_file(cluster)))
 
@@ -171,14 +171,14 @@ def _environment_file(cluster: Cluster) -> Path:
     file = plan.Project(cluster, (), ()).environment_file
     if not file.exists():
         raise NoClusterError(
-            f"the Compose project of cluster {cluster.name!r} was never brought up from this checkout",
+            f"the Compose project of cluster {cluster.name!r} has never been started from this checkout",
             next_step="make compose-up",
         )
     return file
 
 
 def services(project: Project) -> tuple[ServiceStatus, ...]:
-    """Return every service of ``project`` with the state of its container; without one it is `missing`."""
+    """Return the status of each service. A service without a container is `missing`."""
     found = {one["Config"]["Labels"][_SERVICE_LABEL]: one for one in _containers(project)}
     return tuple(
         _service(name, _host(project, name), found[name])
@@ -209,22 +209,22 @@ def _service(name: str, host: str, container: dict[str, Any]) -> ServiceStatus:
     shown = state["Status"] if state["Status"] != "running" or health == "healthy" else health
     uptime = dt.timedelta()
     if state["Running"]:
-        # Docker writes nanoseconds, which Python does not read.
+        # Docker reports nanoseconds, which datetime cannot represent.
         started = dt.datetime.fromisoformat(f"{state['StartedAt'][:19]}+00:00")
         uptime = dt.datetime.now(tz=dt.UTC) - started
     return ServiceStatus(host, name, shown, state["Pid"], max(int(uptime.total_seconds()), 0))
 
 
 class _Compose:
-    """Docker Compose on one project."""
+    """Runs Docker Compose commands for one project."""
 
     def __init__(self, project: Project, command: list[str], progress: Progress) -> None:
         self._project = project
         self._command = command
         self._progress = progress
 
-    def refuse_to_lose_brokers(self) -> None:
-        """Raise if brokers that have messages would be left out: two of three keep nobody's majority."""
+    def check_no_broker_is_dropped(self) -> None:
+        """Raise PreflightError if brokers with data would not be started, which would lose the quorum."""
         left_out = sorted(
             name
             for name in self._with_data()
@@ -232,40 +232,40 @@ class _Compose:
         )
         if left_out:
             raise PreflightError(
-                f"{' and '.join(left_out)} hold messages of this project, and would not run",
+                f"{' and '.join(left_out)} hold messages of this project, but would not be started",
                 next_step="make compose-up BROKERS=3; or make compose-down VOLUMES=1, which removes all data",
             )
 
-    def release(self, asked: ComposeRelease | None) -> ComposeRelease:
-        """Return the Debian release to make the images of: that of the data, as long as there are any.
+    def release(self, requested: ComposeRelease | None) -> ComposeRelease:
+        """Return the Debian release for the images: the one that wrote the existing data, if any.
 
         Raises:
-            PreflightError: another one is ``asked`` for. Joined brokers of RabbitMQ 4.3 may come up without
-                what 4.0 left (docs/howto/brokers.md), and no server reads the data of a newer one.
+            PreflightError: ``requested`` differs from it. Clustered RabbitMQ 4.3 nodes may start without
+                the data of 4.0 (docs/howto/brokers.md), and no server reads the data of a newer version.
         """
         file = self._project.environment_file
         if not self._with_data():
             image = None
         elif file.exists():
             image = plan.broker_image_in(file)
-        else:  # `.cluster` was deleted: the containers still tell
+        else:  # `.cluster` was deleted, but the containers still record their image.
             image = next((one["Config"]["Image"] for one in _containers(self._project)), None)
         if image is None:
-            return asked or images.COMPOSE_RELEASES[0]
+            return requested or images.COMPOSE_RELEASES[0]
         has = compose_images.release_of(image)
-        if asked not in {None, has}:
+        if requested not in {None, has}:
             raise PreflightError(
-                f"this project has data of Debian {has}'s servers, which those of {asked} might not find",
+                f"the project's data is from Debian {has}; the servers of {requested} may not read it",
                 next_step=f"make compose-up DEBIAN={has}; or make compose-down VOLUMES=1, which removes all"
                 " data",
             )
         return has
 
     def up_brokers(self) -> None:
-        """Start the brokers in an order in which none forms a cluster of its own.
+        """Start the brokers in an order that prevents any from forming a separate cluster.
 
-        Those that run are replaced one after the other, if at all. Those that were stopped come back
-        together, for each waits for the one that stopped last. New ones come when there is one to join.
+        Running brokers are replaced one at a time, if needed. Stopped brokers start together, because each
+        waits for the one that stopped last. New brokers start last, when there is a cluster to join.
         """
         names = self._project.cluster.group("brokers")
         with_data = self._with_data()
@@ -283,7 +283,7 @@ class _Compose:
         return {volume.removeprefix(f"{self._project.name}_") for volume in volumes}
 
     def up(self, *names: str) -> None:
-        """Start the services ``names`` (all without any), and wait until they are healthy."""
+        """Start the services ``names`` (default: all) and wait until they are healthy."""
         before = self._starts()
         self._progress.doing("starting containers" if not before else "comparing containers")
         self.run("up", "--detach", "--wait", f"--wait-timeout={_HEALTHY_DEADLINE}", *names)
@@ -292,32 +292,28 @@ class _Compose:
                 self._progress.done(f"{name}: started", changed=True)
 
     def remove_orphans(self) -> None:
-        """Remove the containers of services that left the project; call it after the others serve."""
+        """Remove the containers of services no longer in the project. Call it once the others are up."""
         if self._starts().keys() - set(self._project.services):
             self.run("up", "--detach", "--no-recreate", "--remove-orphans")
 
     def run(self, *arguments: str) -> None:
-        """Run Compose, and show the last lines of the logs if it fails.
-
-        Raises:
-            DeployError: it failed.
-        """
+        """Run a Compose command. On failure, raise DeployError with the logs of unhealthy services."""
         done = self._call(*arguments)
         if done.returncode:
             logs = self._call("logs", "--no-color", f"--tail={_TAIL}")
-            lines = [*done.stderr.strip().splitlines()[-_TAIL:], *self._of_the_unwell(logs.stdout)]
-            said = "\n".join(f"  {line}" for line in lines)
+            lines = [*done.stderr.strip().splitlines()[-_TAIL:], *self._unhealthy_logs(logs.stdout)]
+            output = "\n".join(f"  {line}" for line in lines)
             raise DeployError(
-                f"docker compose {arguments[0]} failed:\n{said}", next_step=self._way_out(done.stderr)
+                f"docker compose {arguments[0]} failed:\n{output}", next_step=self._next_step(done.stderr)
             )
 
-    def _way_out(self, said: str) -> str:
-        if "address already in use" in said:
-            return f"another port_base at {self._project.cluster.ports_place} moves all ports"
-        return f"run it again to go on; {self.by_hand('logs')}"
+    def _next_step(self, output: str) -> str:
+        if "address already in use" in output:
+            return f"a port is in use: change port_base at {self._project.cluster.ports_place}"
+        return f"check the logs, then run the command again: {self.command_line('logs')}"
 
-    def by_hand(self, verb: str) -> str:
-        """Return how a person runs Compose on the project."""
+    def command_line(self, verb: str) -> str:
+        """Return the shell command with which a user can run the Compose subcommand ``verb``."""
         return f"{' '.join(self._command)} --env-file {self._project.environment_file} {verb}"
 
     def _call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -330,23 +326,23 @@ class _Compose:
         )
 
     def _starts(self) -> dict[str, tuple[str, str]]:
-        """Return by service which container it has, and when that was started."""
+        """Return the container ID and start time of each service."""
         return {
             one["Config"]["Labels"][_SERVICE_LABEL]: (one["Id"], one["State"]["StartedAt"])
             for one in _containers(self._project)
         }
 
-    def _of_the_unwell(self, logs: str) -> list[str]:
-        """Return the lines of ``logs`` that are of services that do not run or are not healthy."""
-        unwell = tuple(one.name for one in services(self._project) if one.state != "running")
-        return [line for line in logs.splitlines() if line.startswith(unwell)]
+    def _unhealthy_logs(self, logs: str) -> list[str]:
+        """Return the lines of ``logs`` from services that are stopped or unhealthy."""
+        unhealthy = tuple(one.name for one in services(self._project) if one.state != "running")
+        return [line for line in logs.splitlines() if line.startswith(unhealthy)]
 
 
 def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
-    """Give the broker users, queues and policies as the inventory has them; it imported them when it was new.
+    """Import the current users, queues and policies. The broker itself imports them only on first boot.
 
     Raises:
-        DeployError: it refused them, or did not answer.
+        DeployError: The broker rejected the definitions or did not respond.
     """
     url = f"{urls.brokers(cluster)[0]}api"
     options: dict[str, Any] = {
@@ -360,24 +356,20 @@ def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
         try:
             overview = httpx.get(f"{url}/overview", **options).raise_for_status().json()
             wanted = fitted(topology.definitions(cluster, secrets), overview["rabbitmq_version"])
-            answer = httpx.post(f"{url}/definitions", json=wanted, **options)
+            response = httpx.post(f"{url}/definitions", json=wanted, **options)
         except httpx.HTTPError as error:
             problems.append(str(error))
             return False
-        if answer.is_error:
-            raise DeployError(f"RabbitMQ refused its definitions: {answer.status_code} {answer.text}")
+        if response.is_error:
+            raise DeployError(f"RabbitMQ rejected the definitions: {response.status_code} {response.text}")
         return True
 
     if not images.until(applied, _DEFINITIONS_DEADLINE, pause=0.5):
-        raise DeployError(f"RabbitMQ's HTTP API at {url} does not answer: {problems[-1]}")
+        raise DeployError(f"RabbitMQ's HTTP API at {url} is not responding: {problems[-1]}")
 
 
 def _wait_for_members(cluster: Cluster) -> None:
-    """Wait until every queue has a member on every broker; RabbitMQ gives them to one that joined.
-
-    Raises:
-        DeployError: some have not, in time.
-    """
+    """Wait until every quorum queue has a replica on every broker; raise DeployError on timeout."""
     wanted = len(cluster.group("brokers"))
 
     def lacking() -> list[str]:
@@ -386,4 +378,4 @@ def _wait_for_members(cluster: Cluster) -> None:
         return [queue.name for queue in queues if queue.type == "quorum" and len(queue.members) < wanted]
 
     if wanted > 1 and not images.until(lambda: not lacking(), _MEMBERS_DEADLINE, pause=1):
-        raise DeployError(f"queues have no member on each of the {wanted} brokers: {', '.join(lacking())}")
+        raise DeployError(f"these queues are not replicated to all {wanted} brokers: {', '.join(lacking())}")

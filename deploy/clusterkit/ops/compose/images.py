@@ -1,4 +1,4 @@
-"""The images of the Compose project, built from `compose/images/`, and Compose itself."""
+"""Build the images in `compose/images/`, and find or fetch Docker Compose."""
 
 from __future__ import annotations
 
@@ -28,80 +28,82 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.app_environment import AppEnvironment
 
-    Tell = Callable[[str], None]
+    Report = Callable[[str], None]
 
-#: The Python that each Debian release has.
+#: The Python version of each Debian release.
 _PYTHONS: Final[dict[ComposeRelease, str]] = {"trixie": "3.13", "forky": "3.14"}
-#: Debian's release whose package of Compose runs on the others, too.
+#: The Debian release to fetch Compose from. Its binary also runs on the other releases.
 _DEBIAN_OF_COMPOSE: Final = "trixie"
-#: Label of the images: they can be found, and removed, by it.
+#: Label for finding and removing these images.
 LABEL: Final = "clusterkit.image"
 _DIGITS: Final = 12
-#: Seconds for making an image, packages fetched included; usually 5 to 20.
+#: Timeout in seconds for building an image, including downloads. A build usually takes 5 to 20 s.
 _BUILD_DEADLINE: Final = 900
-#: Seconds the app may take to be imported, twice.
+#: Timeout in seconds for importing the app twice.
 _IMPORT_DEADLINE: Final = 300
-#: Lines of a failed build's output that are shown.
+#: Number of output lines to show when a build fails.
 _TAIL: Final = 25
 
 
 def target(debian: ComposeRelease) -> Target:
-    """Return what releases for the Docker engine's containers of ``debian`` are built for."""
+    """Return the Python version and architecture that releases need for ``debian`` containers."""
     return Target(_PYTHONS[debian], images.docker("info", "--format", "{{.Architecture}}").strip())
 
 
 def cores() -> int:
-    """Return the number of processor cores that containers have."""
+    """Return the number of CPU cores available to containers."""
     return int(images.docker("info", "--format", "{{.NCPU}}"))
 
 
-def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, tell: Tell) -> dict[str, str]:
-    """Return the tags of the images broker, results and worker of ``debian``, building what is not there.
+def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, report: Report) -> dict[str, str]:
+    """Build any missing broker, results and worker images for ``debian``, and return their tags by name.
 
-    A tag has a digest of all that goes in, so what is built already is found, and a change makes another.
+    Each tag contains a digest of the build inputs, so an image is rebuilt only when they change.
 
     Raises:
-        PreflightError: Debian's base image can be neither pulled nor made.
-        ReleaseError: the app cannot be installed in the image.
-        DeployError: another image could not be built.
+        PreflightError: The Debian base image cannot be pulled or built.
+        ReleaseError: The app cannot be installed in the worker image.
+        DeployError: Another image cannot be built.
     """
-    base = images.docker("image", "inspect", "--format", "{{.Id}}", images.ensure_base(debian, tell)).strip()
+    base = images.docker(
+        "image", "inspect", "--format", "{{.Id}}", images.ensure_base(debian, report)
+    ).strip()
     folder = cluster.root / "compose" / "images"
-    tags = {name: _ensure(_Recipe(folder, name, debian, base), tell) for name in ("broker", "results")}
-    besides = {"release.tar": release.archives[target(debian)]}
+    tags = {name: _ensure(_Recipe(folder, name, debian, base), report) for name in ("broker", "results")}
+    extra_files = {"release.tar": release.archives[target(debian)]}
     arguments = {"RELEASE": release.id, "SYSTEM_PACKAGES": " ".join(cluster.system_packages)}
-    recipe = _Recipe(folder, "worker", debian, base, arguments, besides)
+    recipe = _Recipe(folder, "worker", debian, base, arguments, extra_files)
     try:
-        return {**tags, "worker": _ensure(recipe, tell)}
+        return {**tags, "worker": _ensure(recipe, report)}
     except DeployError as error:
         raise ReleaseError(
-            f"the app cannot be installed, so nothing was switched to it:\n{error}",
-            next_step="correct the app, app_source or system_packages, and run the command again",
+            f"the app cannot be installed in the image; the running release was not changed:\n{error}",
+            next_step="fix the app, app_source or system_packages and run the command again",
         ) from error
 
 
 def release_of(tag: str) -> ComposeRelease:
-    """Return the Debian release that the image ``tag`` is made of."""
+    """Return the Debian release that the image ``tag`` is based on."""
     return next(debian for debian in images.COMPOSE_RELEASES if f":{debian}-" in tag)
 
 
 @dataclass(frozen=True)
 class _Recipe:
-    """All that goes into an image."""
+    """The inputs of an image build."""
 
     folder: Path
     name: str
     debian: ComposeRelease
     base: str
-    """The id of Debian's own image."""
+    """ID of the Debian base image."""
     arguments: dict[str, str] = field(default_factory=dict)
-    besides: dict[str, Path] = field(default_factory=dict)
-    """Files that are not in the image's folder."""
+    extra_files: dict[str, Path] = field(default_factory=dict)
+    """Additional files for the build context, by name."""
 
     @property
     def files(self) -> dict[str, Path]:
         own = {file.name: file for file in (self.folder / self.name).iterdir()}
-        return {**own, "start": self.folder / "start", **self.besides}
+        return {**own, "start": self.folder / "start", **self.extra_files}
 
     @property
     def tag(self) -> str:
@@ -112,10 +114,10 @@ class _Recipe:
         return f"clusterkit-{self.name}:{self.debian}-{digest.hexdigest()[:_DIGITS]}"
 
 
-def _ensure(recipe: _Recipe, tell: Tell) -> str:
+def _ensure(recipe: _Recipe, report: Report) -> str:
     tag = recipe.tag
     if not images.docker("image", "ls", "--quiet", tag):
-        tell(f"building the image {recipe.name} on Debian {recipe.debian}")
+        report(f"building the image {recipe.name} on Debian {recipe.debian}")
         with tempfile.TemporaryDirectory() as context:
             for name, file in recipe.files.items():
                 shutil.copy(file, Path(context) / name)
@@ -140,12 +142,12 @@ def _build(options: list[str], name: str) -> None:
 
 
 def manifest(cluster: Cluster, image: str, release: str, environment: AppEnvironment) -> dict[str, Any]:
-    """Import the app in the worker's ``image``, and return what it offers (`clusterkit.runtime.manifest`).
+    """Import the app in the worker ``image`` and return its manifest (`clusterkit.runtime.manifest`).
 
-    Not while the image is built: it would keep the app's variables.
+    This is not a build step, because the image would then retain the app's environment variables.
 
     Raises:
-        ReleaseError: it cannot be imported.
+        ReleaseError: The app cannot be imported.
     """
     python = f"/opt/clusterkit/releases/{release}/venv/bin/python"
     given = environment.to_ansible()[app_environment.COMMON]
@@ -153,52 +155,52 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
     command = [f"--entrypoint={python}", image, *unpack, "-m", "clusterkit.runtime.manifest"]
     arguments = [cluster.celery_app, *filter(None, [cluster.outbox])]
     try:
-        # Docker takes the variable's value from its own environment: no command line shows it.
-        said = images.docker(
+        # Passed through Docker's environment, so that the value does not appear on a command line.
+        output = images.docker(
             *("run", "--rm", "--network=none", "--env", VARIABLE, *command, *arguments),
             deadline=_IMPORT_DEADLINE,
             environment={**os.environ, VARIABLE: given},
         )
     except DeployError as error:
         raise ReleaseError(
-            f"the app cannot be imported, so nothing was switched to it:\n{error}",
+            f"the app cannot be imported; the running release was not changed:\n{error}",
             next_step=routes.CORRECT_APP,
         ) from error
-    found: dict[str, Any] = json.loads(said)
+    found: dict[str, Any] = json.loads(output)
     return found
 
 
 def run_hook(network: str, image: str, release: str, order: str) -> str:
-    """Run an order of `clusterkit.runtime.base.hook` in the worker's ``image``, and return what it prints.
+    """Run the hook runner in the worker ``image`` with ``order`` as its input, and return its output.
 
-    Before the first `up` the project's ``network`` is not there, and the engine's usual one takes its place.
+    Before the first `up`, ``network`` does not exist yet, and Docker's default bridge is used instead.
     """
-    there = images.docker("network", "ls", "--quiet", "--filter", f"name=^{network}$")
+    exists = images.docker("network", "ls", "--quiet", "--filter", f"name=^{network}$")
     hardened = ("--init", "--read-only", "--tmpfs=/tmp", "--cap-drop=ALL", "--security-opt=no-new-privileges")
     return images.docker(
-        *("run", "--rm", "--interactive", *hardened, f"--network={network if there else 'bridge'}"),
+        *("run", "--rm", "--interactive", *hardened, f"--network={network if exists else 'bridge'}"),
         "--workdir=/opt/clusterkit/worker",
         f"--entrypoint=/opt/clusterkit/releases/{release}/venv/bin/python",
         *(image, "-I", "-m", "clusterkit.runtime.base.hook"),
-        deadline=None,  # each command has its own
+        deadline=None,  # Each hook command has its own timeout.
         typed=order,
     )
 
 
-def compose_command(root: Path, tell: Tell) -> list[str]:
-    """Return how Docker Compose, version 2, is called; its package is fetched where it is missing.
+def compose_command(root: Path, report: Report) -> list[str]:
+    """Return the command for Docker Compose 2 or later, fetching it if it is not installed.
 
-    Debian 12 has version 1 only. The one program in Debian 13's package runs there too.
+    Debian 12 ships only version 1, but can run the binary from Debian 13's package.
 
     Raises:
-        PreflightError: it is not installed and cannot be fetched.
+        PreflightError: Compose is not installed and cannot be fetched.
     """
     if _works("docker", "compose"):
         return ["docker", "compose"]
     tool = root / ".cluster" / "tools" / "docker-compose"
     if not tool.exists():
-        tell("fetching Docker Compose from Debian's package")
-        _fetch_compose(tool, images.ensure_base(_DEBIAN_OF_COMPOSE, tell))
+        report("fetching Docker Compose from Debian's package")
+        _fetch_compose(tool, images.ensure_base(_DEBIAN_OF_COMPOSE, report))
     return [str(tool)]
 
 
@@ -213,8 +215,8 @@ def _fetch_compose(tool: Path, base: str) -> None:
         " && dpkg -x docker-compose_*.deb . && cat usr/libexec/docker/cli-plugins/docker-compose"
     )
     tool.parent.mkdir(parents=True, exist_ok=True)
-    unfinished = tool.with_suffix(".part")
-    with unfinished.open("wb") as file:
+    temporary = tool.with_suffix(".part")
+    with temporary.open("wb") as file:
         done = subprocess.run(
             ["docker", "run", "--rm", base, "sh", "-c", script],
             stdout=file,
@@ -222,11 +224,11 @@ def _fetch_compose(tool: Path, base: str) -> None:
             check=False,
         )
     if done.returncode:
-        unfinished.unlink()
+        temporary.unlink()
         raise PreflightError(
             "Docker Compose is not installed and could not be fetched",
             done.stderr.decode(errors="replace").strip().splitlines()[-_TAIL:],
             next_step="install docker-compose-plugin (Docker's package), or docker-compose-v2 (Ubuntu's)",
         )
-    unfinished.chmod(0o755)
-    unfinished.rename(tool)
+    temporary.chmod(0o755)
+    temporary.rename(tool)

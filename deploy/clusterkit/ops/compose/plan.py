@@ -1,6 +1,6 @@
-"""What a Compose project is made of: the inventory and the variants as one model, and what each service gets.
+"""Plan a Compose project from the inventory and its variants (override files in `compose/variants/`).
 
-A service's files, environment and command are those of the Ansible role (``clusterkit.ops.config.role_values``).
+Each service's files, environment and command come from its Ansible role (``config.role_values``).
 """
 
 from __future__ import annotations
@@ -27,21 +27,20 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.secrets import Secrets
 
-#: What Compose fills into the Compose files and which these are, below the cluster's state directory.
+#: Compose's `--env-file`, in the state directory. It lists the Compose files and their variables.
 ENVIRONMENT_FILE: Final = "compose.env"
 _FILES_VARIABLE: Final = "COMPOSE_FILE"
-#: Where the variants are.
 _VARIANTS: Final = "variants"
-#: Below the state directory: what worker nodes write to the directories of `writable`.
+#: Subdirectory of the state directory that backs the `writable` directories.
 _DATA: Final = "data"
-#: Variants that change how many brokers there are, by that number; the others change the node `io`.
+#: Number of brokers -> variant. All other variants change the pool of the `io` node.
 BROKER_VARIANTS: Final[dict[int, str]] = {1: "", 3: "brokers-3"}
-#: What a variant's override file may set of a worker node; the container's command has these in it.
+#: A variant can set these variables, which the worker container's command expands.
 POOL_VARIABLE: Final = "CLUSTERKIT_POOL"
 CONCURRENCY_VARIABLE: Final = "CLUSTERKIT_CONCURRENCY"
-#: Where containers listen: on the address they have in the project's own network, whatever it is.
-_EVERYWHERE: Final = "0.0.0.0"  # noqa: S104 - published on loopback only, by compose.yaml
-#: Options of a worker node that only prefork knows; a variant with another pool goes without them.
+#: Containers listen on all interfaces, because their address in the project's network is not known.
+_ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104 - published on loopback only, by compose.yaml
+#: Node options that are dropped when a variant selects a pool other than prefork.
 _PREFORK_ONLY: Final = {"max_tasks_per_child", "max_memory_per_child", "soft_time_limit"}
 _CONTAINER_FILE_MODE: Final = 0o644
 _OWNER_FILE_MODE: Final = 0o600
@@ -51,41 +50,41 @@ _UNQUOTABLE: Final = frozenset("'\\\n")
 
 @dataclass(frozen=True)
 class Project:
-    """A Compose project: its cluster as the variants make it, and the Compose files in their order."""
+    """A Compose project: the cluster with variants applied, and the Compose files in merge order."""
 
     cluster: Cluster
     files: tuple[Path, ...]
     services: tuple[str, ...]
-    """Names of its services, as the Compose files have them."""
+    """Service names from the Compose files."""
 
     @property
     def name(self) -> str:
-        """Name of the project, which no other checkout on this machine has."""
+        """The project name, unique to this checkout."""
         place = hashlib.sha256(str(self.cluster.root).encode()).hexdigest()[:6]
         return f"{self.cluster.name}-{place}"
 
     @property
     def environment_file(self) -> Path:
-        """What Compose fills into the Compose files, and which these are."""
+        """The path of Compose's `--env-file`."""
         return self.cluster.state_dir / ENVIRONMENT_FILE
 
     @property
     def mounts_file(self) -> Path:
-        """The Compose file with what worker nodes may write to."""
+        """The generated Compose file that mounts the worker nodes' `writable` directories."""
         return self.folder / "writable.yaml"
 
     @property
     def folder(self) -> Path:
-        """Where the services' files are."""
+        """The directory of the services' generated files."""
         return self.cluster.state_dir / "files"
 
 
 def project(cluster: Cluster, variants: list[str]) -> Project:
-    """Return the project of ``cluster`` with the override files ``variants`` of `compose/variants/`.
+    """Return the project for ``cluster`` with the named ``variants`` from `compose/variants/` applied.
 
     Raises:
-        BadInputError: there is no such variant.
-        InventoryError: the inventory has a worker node that the Compose files do not have.
+        BadInputError: A variant does not exist.
+        InventoryError: The worker nodes of the inventory and of the Compose files differ.
     """
     folder = cluster.root / "compose"
     files = (folder / "compose.yaml", *(_variant(folder / _VARIANTS, name) for name in variants if name))
@@ -93,19 +92,19 @@ def project(cluster: Cluster, variants: list[str]) -> Project:
     for file in files:
         for name, service in yaml.safe_load(file.read_text(encoding="utf-8"))["services"].items():
             merged.setdefault(name, {}).update(service.get("environment", {}))
-    result = Project(_as_varied(cluster, merged), files, tuple(merged))
+    result = Project(_with_variants(cluster, merged), files, tuple(merged))
     _check(result)
     return result
 
 
 def variants_in(file: Path) -> list[str]:
-    """Return the variants of the project whose environment file is ``file``."""
+    """Return the variants recorded in the environment file ``file``."""
     files = map(Path, _value_in(file, _FILES_VARIABLE).split(":"))
     return [file.stem for file in files if file.parent.name == _VARIANTS]
 
 
 def broker_image_in(file: Path) -> str:
-    """Return the tag of the brokers' image in the project whose environment file is ``file``."""
+    """Return the broker image tag recorded in the environment file ``file``."""
     return _value_in(file, "BROKER_IMAGE")
 
 
@@ -119,13 +118,13 @@ def _variant(folder: Path, name: str) -> Path:
     if not file.is_file():
         known = sorted(path.stem for path in folder.glob("*.yaml"))
         raise BadInputError(
-            f"there is no variant {name!r} in {folder}. {did_you_mean(name, known, otherwise='Variants')}"
+            f"variant {name!r} not found in {folder}. {did_you_mean(name, known, otherwise='Variants')}"
         )
     return file
 
 
-def _as_varied(cluster: Cluster, services: dict[str, dict[str, Any]]) -> Cluster:
-    """Return ``cluster`` with the brokers that the Compose files have, and the pools they say."""
+def _with_variants(cluster: Cluster, services: dict[str, dict[str, Any]]) -> Cluster:
+    """Return ``cluster`` with the brokers and worker pools that the Compose files define."""
     brokers = tuple(host for host in cluster.group("brokers") if host in services)
     nodes = tuple(_node(node, services.get(f"worker-{node.name}", {})) for node in cluster.worker_nodes)
     return cluster.model_copy(
@@ -153,34 +152,34 @@ def _check(project: Project) -> None:
     wanted = {f"worker-{node.name}" for node in project.cluster.worker_nodes}
     has = {name for name in project.services if name.startswith("worker-")}
     problems = [
-        *(f"there is no service {name} in compose/compose.yaml" for name in sorted(wanted - has)),
+        *(f"compose/compose.yaml has no service {name}" for name in sorted(wanted - has)),
         *(f"service {name}: the inventory has no such worker node" for name in sorted(has - wanted)),
     ]
     if problems:
         raise InventoryError(
             "the worker nodes of the inventory and the services of compose/compose.yaml differ:",
             problems,
-            next_step="add the service to compose/compose.yaml as the others are, or take it out",
+            next_step="add or remove services in compose/compose.yaml to match worker_nodes",
         )
 
 
 @dataclass(frozen=True)
 class Service:
-    """What one service gets: files by path below the home directory, and its environment with the command."""
+    """A service's files (by path relative to the cluster's home) and environment, including its command."""
 
     name: str
     files: dict[str, str]
     environment: dict[str, str]
     stop_timeout: int
-    """Seconds it may take to stop."""
+    """Graceful shutdown timeout in seconds."""
 
 
 def services(
     project: Project, secrets: Secrets, environment: AppEnvironment, release: str, cores: int
 ) -> list[Service]:
-    """Return what each service of ``project`` gets from the kit's roles.
+    """Render the Ansible role of each service in ``project``.
 
-    ``cores`` are the Docker engine's: `concurrency: auto` counts them.
+    ``cores`` is the Docker engine's number of CPU cores, used for `concurrency: auto`.
     """
     variables = _variables(project.cluster, secrets, release)
     variables["cluster_app_environments"] = environment.to_ansible()
@@ -188,7 +187,7 @@ def services(
 
 
 class _Renderer:
-    """Asks the roles what they would do on each host."""
+    """Renders the Ansible roles for each host of the project."""
 
     def __init__(self, cluster: Cluster, secrets: Secrets, variables: dict[str, Any], cores: int) -> None:
         self.cluster = cluster
@@ -208,8 +207,8 @@ class _Renderer:
             yield self._service(host, "rabbitmq", host, **own)
         for host in self.cluster.group("results"):
             own = {
-                "valkey_address": _EVERYWHERE,
-                "valkey_addresses": [_EVERYWHERE],
+                "valkey_address": _ALL_INTERFACES,
+                "valkey_addresses": [_ALL_INTERFACES],
                 "valkey_server": "/usr/bin/valkey-server",
             }
             yield self._service(host, "valkey", host, **own)
@@ -220,7 +219,7 @@ class _Renderer:
         for host in self.cluster.group("schedulers"):
             yield self._service(host, "scheduler", host)
         for host in self.cluster.group("monitors"):
-            own = {"flower_address": _EVERYWHERE, "flower_broker_api": self.broker_api}
+            own = {"flower_address": _ALL_INTERFACES, "flower_broker_api": self.broker_api}
             yield self._service(host, "flower", host, **own)
 
     def _members(self) -> list[dict[str, str]]:
@@ -229,20 +228,19 @@ class _Renderer:
             {
                 "name": host,
                 "node": f"rabbit-{cluster.name}@{cluster.internal_name(host)}",
-                "address": _EVERYWHERE,
+                "address": _ALL_INTERFACES,
             }
             for host in cluster.group("brokers")
         ]
 
     def _worker(self, node: WorkerNode, values: dict[str, Any], host: str) -> Service:
-        # The command leaves pool and concurrency open: the environment has them, so that an override file
-        # of Compose can say others.
-        left_open = {"pool": f"${{{POOL_VARIABLE}}}", "concurrency": f"${{{CONCURRENCY_VARIABLE}}}"}
+        # Pool and concurrency are passed as environment variables, so that a variant can override them.
+        placeholders = {"pool": f"${{{POOL_VARIABLE}}}", "concurrency": f"${{{CONCURRENCY_VARIABLE}}}"}
         service = self._service(
             f"worker-{node.name}",
             "worker",
             host,
-            worker_nodes=[values | left_open],
+            worker_nodes=[values | placeholders],
             worker_cores=self.cores,
         )
         slots = str(node.concurrency_on(self.cores))
@@ -251,7 +249,7 @@ class _Renderer:
 
     def _service(self, name: str, role: str, host: str, **own: Any) -> Service:
         found = self.roles.container(role, host, **own)
-        *beside, main = found["services"]
+        *sidecars, main = found["services"]
         home, directory = self.cluster.home, Path(main["working_directory"])
         environment = {
             **{key: str(value) for key, value in main.get("environment", {}).items()},
@@ -259,26 +257,26 @@ class _Renderer:
             "CLUSTERKIT_COMMAND": main["command"].strip(),
             "CLUSTERKIT_DIRECTORY": str(directory),
         }
-        if beside:
-            environment["CLUSTERKIT_BESIDE"] = " & ".join(item["command"] for item in beside)
+        if sidecars:
+            environment["CLUSTERKIT_BESIDE"] = " & ".join(item["command"] for item in sidecars)
         own_files = {
             str(path.relative_to(home)): file["content"]
             for file in found["files"]
             if (path := Path(file["path"])).is_relative_to(home / directory.relative_to(home).parts[0])
         }
-        # Another text makes Compose replace the container, which reads its files when it starts.
+        # A container reads its files only at start. A changed variable makes Compose recreate it.
         environment["CLUSTERKIT_FINGERPRINT"] = _digest(own_files)
         return Service(name, own_files, environment, main["stop_timeout"])
 
 
 def _digest(files: dict[str, str]) -> str:
-    """Return what changes with ``files``, but the broker's definitions: those are applied while it runs."""
+    """Return a digest of ``files``, except the broker definitions, which apply without a restart."""
     counted = sorted(item for item in files.items() if not item[0].endswith("definitions.json"))
     return hashlib.sha256(repr(counted).encode()).hexdigest()
 
 
 def _variables(cluster: Cluster, secrets: Secrets, release: str) -> dict[str, Any]:
-    """Return what `playbooks/up.yml` gets on hosts, as it is inside the project's network."""
+    """Return the variables of `playbooks/up.yml`, with addresses inside the project's network."""
     return {
         "cluster": _by_name(cluster).to_ansible(),
         "cluster_files": cluster_files(cluster, secrets),
@@ -290,13 +288,13 @@ def _variables(cluster: Cluster, secrets: Secrets, release: str) -> dict[str, An
         "cluster_release": {"id": release},
         "service_home": str(cluster.home),
         "service_backend": cluster.service_backend,
-        # Logs go to Docker; what else a service leaves there (Erlang's crash dump) does not outlive it.
+        # Logs go to Docker. Other output, such as Erlang's crash dump, is discarded with the container.
         "service_log_directory": "/tmp",  # noqa: S108 - the container's own
     }
 
 
 def cluster_files(cluster: Cluster, secrets: Secrets) -> dict[str, dict[str, Any]]:
-    """Return the cluster file of each role, as it is inside the project's network."""
+    """Return each role's cluster file, with addresses inside the project's network."""
     one_broker = _with_one_broker(_by_name(cluster))
     return {
         role: clusterfiles.to_json(clusterfiles.cluster_file(one_broker, secrets, role))
@@ -305,7 +303,7 @@ def cluster_files(cluster: Cluster, secrets: Secrets) -> dict[str, dict[str, Any
 
 
 def _by_name(cluster: Cluster) -> Cluster:
-    """Return ``cluster`` with the names its containers have for each other instead of addresses."""
+    """Return ``cluster`` with container host names in place of addresses."""
     hosts = {
         name: host.model_copy(update={"address": cluster.internal_name(name)})
         for name, host in cluster.hosts.items()
@@ -314,10 +312,7 @@ def _by_name(cluster: Cluster) -> Cluster:
 
 
 def _with_one_broker(cluster: Cluster) -> Cluster:
-    """Return ``cluster`` with all brokers under their common name.
-
-    Of a list of brokers a worker tries each in turn, and stalls on one that is down.
-    """
+    """Return ``cluster`` with one name for all brokers, since a worker stalls on a dead URL in a list."""
     brokers = Host(name="brokers", groups=("brokers",), address=cluster.internal_name("brokers"))
     return cluster.model_copy(
         update={
@@ -328,10 +323,10 @@ def _with_one_broker(cluster: Cluster) -> Cluster:
 
 
 def write(project: Project, planned: list[Service], images: dict[str, str]) -> None:
-    """Write the services' files and environments, and what Compose itself needs to know.
+    """Write the services' files and Compose's environment file.
 
-    Containers run as users that do not own these files, so each is readable by all, below a directory that
-    only its owner may enter. A directory, not a file, is mounted: a changed file is seen at once.
+    Containers run as other users, so the files are world-readable inside a directory that only its owner can
+    enter. Directories are mounted rather than files, so that containers see replaced files immediately.
     """
     project.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for service in planned:
@@ -344,7 +339,7 @@ def write(project: Project, planned: list[Service], images: dict[str, str]) -> N
 
 
 def _mounts(project: Project) -> dict[str, Any]:
-    """Make the directories that worker nodes may write to, and return the Compose file that mounts them."""
+    """Create the `writable` directories and return the Compose file that mounts them."""
     cluster, services = project.cluster, {}
     for node in cluster.worker_nodes:
         folders = {path: cluster.state_dir / _DATA / path.lstrip("/") for path in cluster.writable_by(node)}
@@ -373,28 +368,24 @@ def _settings(project: Project, planned: list[Service], images: dict[str, str]) 
 
 
 def _kind(service: str) -> str:
-    """Return which service of `compose/services.yaml` it is: broker1 is a broker, worker-io a worker."""
+    """Return the base service in `compose/services.yaml`: `broker` for broker1, `worker` for worker-io."""
     return service.partition("-")[0].rstrip("0123456789")
 
 
 def _env_file(values: dict[str, str]) -> str:
-    """Return a file of variables as Compose reads it.
-
-    Raises:
-        BadInputError: a value has what cannot be quoted there.
-    """
+    """Format ``values`` as a Compose env file; raise BadInputError if a value cannot be quoted."""
     for name, value in values.items():
         if set(value) & _UNQUOTABLE:
             raise BadInputError(
-                f"{name}: Compose could not read {value!r}: it has a quote, backslash or new line"
+                f"{name}: {value!r} cannot be passed to Compose: remove its quotes, backslashes and newlines"
             )
     return "".join(f"{name}='{value}'\n" for name, value in values.items())
 
 
 def _write(path: Path, content: str, mode: int) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    unfinished = path.with_name(f"{path.name}.part")
-    unfinished.touch(mode=mode)
-    unfinished.write_text(content, encoding="utf-8")
-    unfinished.chmod(mode)
-    unfinished.rename(path)
+    temporary = path.with_name(f"{path.name}.part")
+    temporary.touch(mode=mode)
+    temporary.write_text(content, encoding="utf-8")
+    temporary.chmod(mode)
+    temporary.rename(path)

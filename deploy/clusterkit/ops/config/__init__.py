@@ -1,1 +1,1 @@
-"""What follows from an inventory alone; nothing is asked of anybody."""
+"""Configuration derived from the inventory, without querying the cluster."""

@@ -1,4 +1,4 @@
-"""Where a cluster's hosts are, as numbers, and by which names their certificates vouch for them."""
+"""Resolve host addresses and list the names for host certificates."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 def resolved(cluster: Cluster) -> Cluster:
-    """Return ``cluster`` with an IPv4 address for each host: services listen on it, firewalls let it in.
+    """Return ``cluster`` with each host address resolved to IPv4, for listening and for firewall rules.
 
     Raises:
-        PreflightError: a host has none that is known here, or two hosts have the same.
+        PreflightError: An address cannot be resolved, or two hosts have the same address.
     """
     if not cluster.tls:
         return cluster
@@ -27,7 +27,7 @@ def resolved(cluster: Cluster) -> Cluster:
     problems += _shared(hosts)
     if problems:
         raise PreflightError(
-            "the hosts' addresses have problems:",
+            "some host addresses cannot be used:",
             problems,
             next_step=f"set {ADDRESS_VARIABLE} of these hosts in {cluster.directory / 'hosts.yml'}",
         )
@@ -36,7 +36,7 @@ def resolved(cluster: Cluster) -> Cluster:
 
 def _resolve(host: Host, problems: list[str]) -> Host:
     try:
-        # Of a name that has both, IPv6 would often come first, and no URL of the kit's is made for it.
+        # IPv4 only: a dual-stack name often resolves to IPv6 first, which clusterkit's URLs do not support.
         found = socket.getaddrinfo(host.address, None, family=socket.AF_INET, type=socket.SOCK_STREAM)
     except OSError as error:
         problems.append(f"{host.name}: {host.address}: {error.strerror}")
@@ -47,14 +47,14 @@ def _resolve(host: Host, problems: list[str]) -> Host:
 def _shared(hosts: dict[str, Host]) -> list[str]:
     first: dict[str, str] = {}
     return [
-        f"{host.name}: {host.address} is the address of {first[host.address]} too"
+        f"{host.name}: {host.address} is also the address of {first[host.address]}"
         for host in hosts.values()
         if first.setdefault(host.address, host.name) != host.name
     ]
 
 
 def identities(cluster: Cluster) -> dict[str, Identity]:
-    """Return, per host, what its certificate is for: its own names, its groups' and its address."""
+    """Return the subject alternative names of each host's certificate: host names, groups and address."""
     return {
         name: Identity(
             names=(

@@ -1,6 +1,6 @@
-"""When somebody has to look after a cluster, as Prometheus' alerting rules, each with what to type first.
+"""Prometheus alerting rules for a cluster.
 
-Limits follow from the inventory where it knows them. docs/howto/alerts.md has a section for each alert.
+Thresholds come from the inventory where possible. docs/howto/alerts.md has a runbook section for each alert.
 """
 
 from __future__ import annotations
@@ -19,62 +19,61 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 Value = TypeVar("Value", int, str)
-#: `page`: work stands still, or soon will, and somebody has to come at once. `ticket`: in working hours.
+#: `page`: processing has stopped or is about to, so act now. `ticket`: investigate during working hours.
 Severity = Literal["page", "ticket"]
-#: Where an alert's section is; the anchor is its name in small letters.
+#: The runbook. Each alert's anchor is its name in lower case.
 PAGE: Final = "docs/howto/alerts.md"
-#: A metric of the kit in an expression, with its matchers.
+#: Matches a clusterkit metric and its label matchers in a PromQL expression.
 _METRIC: Final = re.compile(r"\b(clusterkit_\w+)(?:{(.*?)})?")
-#: Share of `max_length` from which a queue is nearly full.
+#: Fraction of `max_length` above which a queue is nearly full.
 _NEARLY_FULL: Final = 0.8
-#: Seconds on top of those for which the same tasks may take all slots of a worker.
+#: Seconds added to `time_limit` before a fully busy worker counts as stuck.
 _MARGIN: Final = 300
-#: Share of its memory from which the result store is nearly full.
+#: Fraction of `maxmemory` above which the result store is nearly full.
 STORE_FULL: Final = 0.85
-#: Seconds within which a disk is full if it goes on as in the last two hours.
+#: Alert when a disk is predicted to fill within this many seconds.
 _FULL_IN: Final = 4 * 3600
-#: How urgent the end of a certificate is -> from how many days before it.
+#: Severity -> days before a certificate expires.
 CERTIFICATE_DAYS: Final[dict[Severity, int]] = {"ticket": 30, "page": 3}
-#: Seconds that tasks may wait which should begin at once.
+#: Longest acceptable queue wait with the default profile, in seconds.
 LONG_WAIT: Final = 600
-#: Shares of the tasks of a name that may fail, and that may run again.
-MANY_FAIL: Final = 0.25
-MANY_AGAIN: Final = 0.5
+#: Highest acceptable ratios of failures, and of retries plus redeliveries, to starts of one task name.
+FAILURE_RATIO: Final = 0.25
+RETRY_RATIO: Final = 0.5
 
 
 @dataclass(frozen=True)
 class Alert:
-    """An alerting rule; several may have the same name, with other limits."""
+    """An alerting rule. Several rules may share a name and differ in threshold and severity."""
 
     name: str
     severity: Severity
     expr: str
-    """PromQL without the cluster, which `rules` puts in."""
-    lasts: str
-    """How long it has to be so."""
+    """PromQL without the cluster label, which `rule` adds."""
+    duration: str
+    """How long the condition must hold before the alert fires (Prometheus' `for`)."""
     summary: str
-    says: str
-    """What it means, in a sentence."""
+    description: str
     command: str
-    """What to type first."""
+    """The first command to run when investigating."""
 
     def rule(self, cluster: Cluster) -> dict[str, Any]:
-        """Return it as Prometheus has it, for the metrics of ``cluster`` alone."""
+        """Return the rule in Prometheus' format, restricted to ``cluster``."""
         return {
             "alert": self.name,
             "expr": in_cluster(self.expr, cluster.name),
-            "for": self.lasts,
+            "for": self.duration,
             "labels": {"severity": self.severity, "cluster": cluster.name},
             "annotations": {
                 "summary": f"{cluster.name}: {self.summary}",
-                "description": f"{self.says} Look with: {self.command}",
+                "description": f"{self.description} Run: {self.command}",
                 "runbook": f"{PAGE}#{self.name.lower()}",
             },
         }
 
 
 def in_cluster(expression: str, cluster: str) -> str:
-    """Return the expression for the metrics of ``cluster`` alone."""
+    """Add a `cluster` label matcher to every clusterkit metric in ``expression``."""
     of_cluster = f'cluster="{cluster}"'
     return _METRIC.sub(
         lambda found: f"{found[1]}{{{', '.join(filter(None, (of_cluster, found[2])))}}}", expression
@@ -82,32 +81,32 @@ def in_cluster(expression: str, cluster: str) -> str:
 
 
 def rules(cluster: Cluster, job: str) -> dict[str, Any]:
-    """Return the content of a rule file for the metrics that Prometheus gets as ``job``."""
+    """Return the contents of the rule file. ``job`` is the name of the scrape job."""
     alerts = [
-        *_of_queues(cluster),
-        *_of_nodes(cluster),
-        *_of_tasks(cluster),
-        *_of_room(cluster),
-        *_of_parts(cluster, job),
+        *_queue_alerts(cluster),
+        *_node_alerts(cluster),
+        *_task_alerts(cluster),
+        *_storage_alerts(cluster),
+        *_service_alerts(cluster, job),
     ]
     return {"groups": [{"name": job, "rules": [alert.rule(cluster) for alert in alerts]}]}
 
 
-def _of_queues(cluster: Cluster) -> Iterator[Alert]:
+def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
     status = cluster.make("cluster-status")
     yield Alert(
         "ClusterkitQueueWithoutConsumer",
         "page",
         _either(
-            _unheard(f'{{queue=~"{queues}"}}', f'{{node=~"({nodes})@.+"}}')
-            for nodes, queues in _alike(
+            _unconsumed(f'{{queue=~"{queues}"}}', f'{{node=~"({nodes})@.+"}}')
+            for nodes, queues in _group_by_value(
                 ("|".join(node.name for node in cluster.worker_nodes if queue in node.queues), queue)
                 for queue in cluster.queues
             )
         ),
         "5m",
-        "nobody takes the tasks of queue {{ $labels.queue }}",
-        "{{ $value | humanize }} tasks wait, and no worker node takes them.",
+        "queue {{ $labels.queue }} has no consumers",
+        "{{ $value | humanize }} tasks are waiting and no worker node is consuming them.",
         status,
     )
     yield Alert(
@@ -115,11 +114,13 @@ def _of_queues(cluster: Cluster) -> Iterator[Alert]:
         "page",
         _either(
             f'clusterkit_queue_messages_ready{{queue=~"{queues}"}} > {_NEARLY_FULL * length:.0f}'
-            for length, queues in _alike((one.max_length, name) for name, one in cluster.queues.items())
+            for length, queues in _group_by_value(
+                (one.max_length, name) for name, one in cluster.queues.items()
+            )
         ),
         "5m",
         "queue {{ $labels.queue }} is nearly full",
-        "{{ $value | humanize }} tasks wait. At max_length it takes no more, and who submits gets errors.",
+        "{{ $value | humanize }} tasks are waiting. At max_length, producers get errors.",
         status,
     )
     ready = f'clusterkit_queue_messages_ready{{queue!="{DEAD_LETTERS}"}}'
@@ -128,8 +129,8 @@ def _of_queues(cluster: Cluster) -> Iterator[Alert]:
         "ticket",
         f"min_over_time({ready}[10m]) > max_over_time({ready}[10m] offset 1h)",
         "2h",
-        "queue {{ $labels.queue }} gets more tasks than are done",
-        "{{ $value | humanize }} tasks wait, more than an hour ago, and so it has been for hours.",
+        "the backlog of queue {{ $labels.queue }} keeps growing",
+        "{{ $value | humanize }} tasks are waiting. Workers have been falling behind for over 2 hours.",
         cluster.make("cluster-metrics"),
     )
     yield Alert(
@@ -138,21 +139,21 @@ def _of_queues(cluster: Cluster) -> Iterator[Alert]:
         "sum by (queue, reason) (increase(clusterkit_dead_letters_total[1h])) > 0"
         f' and on () clusterkit_queue_messages_ready{{queue="{DEAD_LETTERS}"}} > 0',
         "1m",
-        "tasks of queue {{ $labels.queue }} became dead letters",
-        "They will not run unless somebody replays them. The broker's reason is {{ $labels.reason }}.",
+        "tasks from queue {{ $labels.queue }} were dead-lettered",
+        "Reason: {{ $labels.reason }}. These tasks will not run unless you replay them.",
         cluster.make("dlq-list"),
     )
 
 
-def _of_nodes(cluster: Cluster) -> Iterator[Alert]:
+def _node_alerts(cluster: Cluster) -> Iterator[Alert]:
     status = cluster.make("cluster-status")
     yield Alert(
         "ClusterkitWorkerNodeMissing",
         "ticket",
         "clusterkit_node_consuming == 0",
         "5m",
-        "worker node {{ $labels.node }} takes no tasks",
-        "It does not run, or does not take tasks from all of its queues.",
+        "worker node {{ $labels.node }} is not consuming",
+        "The node is down, or is not consuming from all of its queues.",
         status,
     )
     yield Alert(
@@ -160,11 +161,13 @@ def _of_nodes(cluster: Cluster) -> Iterator[Alert]:
         "page",
         _either(
             _stuck(f'{{node=~"({nodes})@.+"}}', f"{(seconds + _MARGIN) // 60}m")
-            for seconds, nodes in _alike((node.time_limit, node.name) for node in cluster.worker_nodes)
+            for seconds, nodes in _group_by_value(
+                (node.time_limit, node.name) for node in cluster.worker_nodes
+            )
         ),
         "1m",
         "worker node {{ $labels.node }} is stuck",
-        "The same tasks have taken all of its slots for longer than its time_limit allows.",
+        "All of its slots have been running the same tasks for longer than time_limit.",
         status,
     )
     yield Alert(
@@ -172,19 +175,21 @@ def _of_nodes(cluster: Cluster) -> Iterator[Alert]:
         "page",
         _either(
             _idle(f'{{node=~"({nodes})@.+"}}', f'{{queue=~"{queues}"}}')
-            for queues, nodes in _alike(("|".join(node.queues), node.name) for node in cluster.worker_nodes)
+            for queues, nodes in _group_by_value(
+                ("|".join(node.queues), node.name) for node in cluster.worker_nodes
+            )
         ),
         "10m",
-        "worker node {{ $labels.node }} begins no task",
-        "{{ $value }} of its slots are free and tasks wait in its queues.",
+        "worker node {{ $labels.node }} is not starting tasks",
+        "It has {{ $value }} free slots although tasks are waiting in its queues.",
         status,
     )
 
 
-def _unheard(queues: str, workers: str) -> str:
-    """Return the queues that nobody takes tasks from, though ``workers`` could.
+def _unconsumed(queues: str, workers: str) -> str:
+    """Return PromQL for queues that have messages but no consumers.
 
-    Those whose slots are all taken by long tasks take none until one ends (`runtime._worker.adaptive_prefetch`).
+    Fully busy ``workers`` are exempt: adaptive prefetch stops consuming while every slot runs a long task.
     """
     return (
         f"clusterkit_queue_messages_ready{queues} > 0 and clusterkit_queue_consumers{queues} == 0"
@@ -193,7 +198,7 @@ def _unheard(queues: str, workers: str) -> str:
 
 
 def _stuck(workers: str, longest: str) -> str:
-    """Return the workers that had no free slot for so long, and began no task."""
+    """Return PromQL for workers that had no free slot and started no task during ``longest``."""
     return (
         f"min_over_time(clusterkit_worker_busy_slots{workers}[{longest}]) >= clusterkit_worker_slots{workers}"
         f" and clusterkit_worker_slots{workers} offset {longest}"
@@ -203,9 +208,9 @@ def _stuck(workers: str, longest: str) -> str:
 
 
 def _idle(workers: str, queues: str) -> str:
-    """Return the nodes that begin no task, though they could.
+    """Return PromQL for nodes that start no tasks despite free slots and waiting messages.
 
-    While a node is replaced it has two workers: the old one takes no tasks, and the new one may be full.
+    During a release a node has two workers: the old one no longer consumes, and the new one may be full.
     """
     return (
         f"min by (node) (clusterkit_worker_slots{workers} - clusterkit_worker_busy_slots{workers}) > 0"
@@ -215,18 +220,18 @@ def _idle(workers: str, queues: str) -> str:
     )
 
 
-def _of_tasks(cluster: Cluster) -> Iterator[Alert]:
+def _task_alerts(cluster: Cluster) -> Iterator[Alert]:
     metrics = cluster.make("cluster-metrics")
-    prompt = "|".join(node.name for node in cluster.worker_nodes if cluster.profile_of(node) == "default")
-    if prompt:
+    nodes = "|".join(node.name for node in cluster.worker_nodes if cluster.profile_of(node) == "default")
+    if nodes:
         yield Alert(
             "ClusterkitTasksWaitLong",
             "ticket",
             "histogram_quantile(0.95, sum by (task, le)"
-            f' (rate(clusterkit_task_wait_seconds_bucket{{node=~"({prompt})@.+"}}[15m]))) > {LONG_WAIT}',
+            f' (rate(clusterkit_task_wait_seconds_bucket{{node=~"({nodes})@.+"}}[15m]))) > {LONG_WAIT}',
             "20m",
-            "{{ $labels.task }} waits long until it begins",
-            "One of twenty of these tasks waits longer than ten minutes.",
+            "{{ $labels.task }} tasks wait too long in the queue",
+            "More than 5 % of these tasks wait over 10 minutes before they start.",
             metrics,
         )
     failed = "sum by (task) (increase(clusterkit_tasks_failed_total[30m]))"
@@ -234,40 +239,40 @@ def _of_tasks(cluster: Cluster) -> Iterator[Alert]:
         "ClusterkitTasksFail",
         "ticket",
         f"{failed} > 5"
-        f" and {failed} > {MANY_FAIL} * sum by (task) (increase(clusterkit_tasks_started_total[30m]))",
+        f" and {failed} > {FAILURE_RATIO} * sum by (task) (increase(clusterkit_tasks_started_total[30m]))",
         "5m",
-        "{{ $labels.task }} fails",
-        '{{ $value | printf "%.0f" }} failed within half an hour, more than a quarter of them.',
+        "{{ $labels.task }} tasks are failing",
+        '{{ $value | printf "%.0f" }} tasks failed in the last 30 minutes, over 25 % of those started.',
         cluster.make("cluster-logs", LINES=200),
     )
-    again = (
+    reruns = (
         "sum by (task) (increase(clusterkit_tasks_retried_total[15m])"
         " + increase(clusterkit_tasks_redelivered_total[15m]))"
     )
     yield Alert(
         "ClusterkitTasksRunAgain",
         "ticket",
-        f"{again} > 10"
-        f" and {again} > {MANY_AGAIN} * sum by (task) (increase(clusterkit_tasks_started_total[15m]))",
+        f"{reruns} > 10"
+        f" and {reruns} > {RETRY_RATIO} * sum by (task) (increase(clusterkit_tasks_started_total[15m]))",
         "30m",
-        "{{ $labels.task }} runs again and again",
-        "Most runs are retries, or follow the loss of a process, a worker node or a connection.",
+        "{{ $labels.task }} tasks keep being retried or redelivered",
+        "Over half of the runs are retries, or redeliveries after a lost process, worker node or connection.",
         metrics,
     )
 
 
-def _of_room(cluster: Cluster) -> Iterator[Alert]:
+def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
     status = cluster.make("cluster-status")
-    # A share, not bytes: a host tells of the fuller one of two disks, which may be another one from now on.
-    of_host = _fills("clusterkit_host_disk_free_bytes", " / clusterkit_host_disk_size_bytes")
-    of_broker = _fills("clusterkit_broker_disk_free_bytes")
+    # Uses a ratio, not bytes: a host reports the fuller of two disks, and which one that is can change.
+    of_host = _filling("clusterkit_host_disk_free_bytes", " / clusterkit_host_disk_size_bytes")
+    of_broker = _filling("clusterkit_broker_disk_free_bytes")
     yield Alert(
         "ClusterkitDiskFills",
         "page",
         f'{of_host} or label_replace({of_broker}, "host", "$1", "broker", ".+@(.+)")',
         "20m",
-        "the disk of {{ $labels.host }} fills",
-        "As it went in the last two hours, it is full within four, and it still fills.",
+        "the disk on {{ $labels.host }} will be full within 4 hours",
+        "The prediction is based on the last 2 hours, and usage is still growing.",
         status,
     )
     free = "clusterkit_host_disk_free_bytes"
@@ -276,8 +281,8 @@ def _of_room(cluster: Cluster) -> Iterator[Alert]:
         "page",
         f"{free} < {FULL_BYTES} and {free} < {FULL_SHARE} * clusterkit_host_disk_size_bytes",
         "5m",
-        "the disk of {{ $labels.host }} is full",
-        "{{ $value | humanize1024 }}B are free. Tasks cannot write files, and deployments fail.",
+        "the disk on {{ $labels.host }} is full",
+        "Only {{ $value | humanize1024 }}B are free. Tasks cannot write files, and deployments will fail.",
         status,
     )
     yield Alert(
@@ -286,7 +291,7 @@ def _of_room(cluster: Cluster) -> Iterator[Alert]:
         f"clusterkit_store_memory_bytes > {STORE_FULL} * (clusterkit_store_memory_limit_bytes > 0)",
         "5m",
         "the result store is nearly full",
-        "{{ $value | humanize1024 }}B are used. When it is full, tasks cannot end.",
+        "It uses {{ $value | humanize1024 }}B of memory. Once it is full, tasks cannot store their results.",
         cluster.make("cluster-doctor"),
     )
     yield Alert(
@@ -294,34 +299,33 @@ def _of_room(cluster: Cluster) -> Iterator[Alert]:
         "ticket",
         "clusterkit_store_replicas_missing > 0",
         "10m",
-        "the result store lacks a replica",
-        "{{ $value }} are away, or do not keep up. Without any, it takes no results.",
+        "a result store replica is down",
+        "{{ $value }} replicas are down or lagging. With no replica left, the store rejects writes.",
         status,
     )
 
 
-def _fills(free: str, of_size: str = "") -> str:
-    """Return the disks that are soon full, as the last two hours say, and still the last ten minutes.
+def _filling(free: str, of_size: str = "") -> str:
+    """Return PromQL for disks that will soon fill, by both the 2-hour and the 10-minute trend.
 
-    A large file that is written once is in the two hours for long, but in the ten minutes for less than the
-    alert waits.
+    The 10-minute trend prevents a single large write from firing the alert.
     """
     return (
         f"predict_linear(({free}{of_size})[2h:5m], {_FULL_IN}) < 0"
         f" and predict_linear({free}[10m], {_FULL_IN}) < 0"
-        f" and {free} offset 1h"  # a trend takes time
+        f" and {free} offset 1h"  # A prediction needs at least an hour of data.
     )
 
 
-def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
+def _service_alerts(cluster: Cluster, job: str) -> Iterator[Alert]:
     status = cluster.make("cluster-status")
     yield Alert(
         "ClusterkitBrokerAlarm",
         "page",
         "clusterkit_broker_alarm == 1",
         "2m",
-        "nobody can submit tasks",
-        "The broker {{ $labels.broker }} has too little {{ $labels.resource }}, so all hold publishers back.",
+        "RabbitMQ is blocking all publishers",
+        "Broker {{ $labels.broker }} has a {{ $labels.resource }} alarm, so no tasks can be submitted.",
         status,
     )
     yield Alert(
@@ -329,8 +333,8 @@ def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
         "ticket",
         "clusterkit_broker_up == 0",
         "10m",
-        "the broker {{ $labels.broker }} does not run",
-        "The others do its work. With half of them away, no queue takes tasks.",
+        "broker {{ $labels.broker }} is down",
+        "Queues stay available only as long as a majority of the brokers is up.",
         status,
     )
     yield Alert(
@@ -339,8 +343,8 @@ def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
         # A stuck member looks healthy for a moment every 30 s, which must not reset the timer.
         "max_over_time(clusterkit_broker_replicas_down[2m]) > 0",
         "10m",
-        "queue replicas are down on the broker {{ $labels.broker }}",
-        "It runs, but {{ $value }} queues have no working member on it. One more failure may stop them.",
+        "queue replicas are down on broker {{ $labels.broker }}",
+        "The broker is up, but its replicas of {{ $value }} queues are not. Another failure may stop them.",
         status,
     )
     yield Alert(
@@ -348,8 +352,8 @@ def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
         "page",
         "clusterkit_scheduler_up == 0",
         "5m",
-        "no scheduler runs",
-        "Tasks that are due are not sent.",
+        "no scheduler is running",
+        "Periodic tasks are not being sent.",
         status,
     )
     for severity, days in CERTIFICATE_DAYS.items():
@@ -358,8 +362,8 @@ def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
             severity,
             f"clusterkit_certificate_expiry_timestamp_seconds - time() < {days} * 86400",
             "15m",
-            "a certificate of {{ $labels.host }} ends",
-            f"That of {{{{ $labels.server }}}} ends within {days} days, or is not valid.",
+            "a TLS certificate on {{ $labels.host }} is about to expire",
+            f"The certificate of {{{{ $labels.server }}}} expires within {days} days, or is invalid.",
             status,
         )
     yield Alert(
@@ -367,8 +371,8 @@ def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
         "page",
         "clusterkit_source_up == 0",
         "5m",
-        "no figures of {{ $labels.source }}",
-        "The result store (results) or the broker does not answer; other alerts know nothing of it.",
+        "the exporter cannot reach {{ $labels.source }}",
+        "The broker or the result store (results) is not responding. Alerts that depend on it cannot fire.",
         status,
     )
     yield Alert(
@@ -376,14 +380,14 @@ def _of_parts(cluster: Cluster, job: str) -> Iterator[Alert]:
         "page",
         f'up{{job="{job}"}} == 0 or absent(up{{job="{job}"}})',
         "5m",
-        "Prometheus gets no metrics",
-        "No other alert of this cluster can fire.",
+        "Prometheus cannot scrape the exporter",
+        "No other alert for this cluster can fire until this is fixed.",
         cluster.log_command("metrics", "flower"),
     )
 
 
-def _alike(pairs: Iterable[tuple[Value, str]]) -> list[tuple[Value, str]]:
-    """Return each value with an expression for all names that have it."""
+def _group_by_value(pairs: Iterable[tuple[Value, str]]) -> list[tuple[Value, str]]:
+    """Group (value, name) pairs by value, joining the names into a regular expression."""
     names: dict[Value, list[str]] = defaultdict(list)
     for value, name in pairs:
         names[value].append(name)

@@ -1,4 +1,4 @@
-"""Writes, per role, which cluster it belongs to and who it is there (``runtime._config.cluster_file``)."""
+"""Build and write cluster files, which hold a role's connection settings and credentials."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.secrets import Secrets
 
-#: Roles whose cluster file goes to hosts; those of clients and the operator stay on the control machine.
+#: Roles whose cluster file is copied to hosts. Producer and operator files stay on the control machine.
 ROLES_ON_HOSTS: Final = ("worker", "scheduler", "flower")
-#: Where the files of the inventory's producers are, below the state directory; the other two are in there.
+#: Subdirectory of the state directory for the files of the inventory's producers.
 _PRODUCERS: Final = "producers"
-#: What Sentinel calls the replicated result store.
+#: Sentinel's master name for the replicated result store.
 RESULT_MASTER: Final = "results"
-#: The certificate authority's file, in a host's home and in the state directory of the control machine.
+#: The CA certificate, in the cluster's home on hosts and in the state directory on the control machine.
 CA_FILE: Final = "ca.pem"
 
 
 def cluster_file(
     cluster: Cluster, secrets: Secrets, role: str, tasks: dict[str, str | None] | None = None
 ) -> ClusterFile:
-    """Return what a process of ``role``, or a producer's, needs to know, with its own credentials."""
+    """Return the cluster file for ``role``, which is a service role or the user name of a producer."""
     return ClusterFile(
         cluster=cluster.name,
         role=role,
@@ -57,11 +57,11 @@ def _broker_url(cluster: Cluster, secrets: Secrets, role: str) -> str:
 
 
 def _broker_addresses(cluster: Cluster, role: str) -> list[str]:
-    """Return where ``role`` finds the brokers.
+    """Return the broker addresses for ``role``.
 
-    On hosts it is one name with all their addresses, for py-amqp tries each in milliseconds, while
-    Celery's workers go through a list of URLs one by one and stall on a dead one.
-    The control machine does not know the name; what runs there has no such step, and takes the list.
+    Hosts get one name that resolves to all brokers: py-amqp tries each address within milliseconds, whereas
+    a Celery worker given a list of URLs stalls on a dead one. The control machine cannot resolve that name
+    and runs no workers, so it gets the list.
     """
     if cluster.tls and role in ROLES_ON_HOSTS:
         return [cluster.internal_name("brokers")]
@@ -88,16 +88,13 @@ def to_json(file: ClusterFile) -> dict[str, Any]:
 
 
 def path_of(cluster: Cluster, producer: str) -> Path:
-    """Return where the control machine has a producer's file, when the cluster knows the producer."""
+    """Return the path of a producer's cluster file on the control machine."""
     folder = cluster.state_dir if producer in OWN_PRODUCERS else cluster.state_dir / _PRODUCERS
     return folder / f"{producer}.json"
 
 
 def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None]) -> None:
-    """Write the files of producers and the operator; they know ``tasks`` from now on.
-
-    Those of producers that left the inventory go.
-    """
+    """Write the producer and operator files on the control machine, and delete those of removed producers."""
     files = {path_of(cluster, one.name): one.user for one in cluster.all_producers}
     (cluster.state_dir / _PRODUCERS).mkdir(mode=0o700, exist_ok=True)
     for old in (cluster.state_dir / _PRODUCERS).iterdir():
@@ -108,8 +105,8 @@ def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None])
 
 
 def write(file: ClusterFile, path: Path) -> None:
-    """Write ``file`` to ``path``, readable by its owner alone, in one step."""
-    unfinished = path.with_suffix(".part")
-    unfinished.touch(mode=0o600)
-    unfinished.write_text(json.dumps(to_json(file), indent=1) + "\n", encoding="utf-8")
-    unfinished.rename(path)
+    """Write ``file`` to ``path`` atomically, readable only by its owner."""
+    temporary = path.with_suffix(".part")
+    temporary.touch(mode=0o600)
+    temporary.write_text(json.dumps(to_json(file), indent=1) + "\n", encoding="utf-8")
+    temporary.rename(path)

@@ -1,7 +1,4 @@
-"""Which Flowers a cluster has: on hosts one to look at and one to act with, behind a proxy with TLS.
-
-Beside them are the metrics.
-"""
+"""Flower instances: one for a private cluster, or a read-only and an admin one behind a TLS proxy."""
 
 from __future__ import annotations
 
@@ -11,13 +8,13 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.secrets import Secrets
 
-#: Where the proxy shows the Flower that may change things.
+#: URL prefix of the admin instance on the proxy.
 ADMIN_PREFIX: Final = "admin"
 _LOOPBACK: Final = "127.0.0.1"
 
 
 def to_ansible(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
-    """Return what the roles flower and proxy take: where to listen, the instances, what the proxy shows."""
+    """Return the variables of the `flower` and `proxy` roles."""
     instances = _instances(cluster, secrets)
     return {
         "broker_api": _broker_api(cluster, secrets),
@@ -35,7 +32,7 @@ def to_ansible(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
 
 
 def services(cluster: Cluster) -> list[str]:
-    """Return the names of the services."""
+    """Return the names of the exporter and Flower services on a monitor host."""
     return ["metrics", "flower", "flower-admin"] if cluster.tls else ["metrics", "flower"]
 
 
@@ -48,7 +45,7 @@ def _instances(cluster: Cluster, secrets: Secrets) -> list[dict[str, Any]]:
             "name": "flower",
             "port": cluster.ports.flower_viewer,
             "url_prefix": "",
-            # One login for both: to a browser they are one place.
+            # Accepts the admin too, because a browser sends the same credentials to both instances.
             "users": dict(secrets.flower),
             "read_only": True,
         },
@@ -62,7 +59,7 @@ def _instances(cluster: Cluster, secrets: Secrets) -> list[dict[str, Any]]:
 
 
 def _broker_api(cluster: Cluster, secrets: Secrets) -> str:
-    # Flower gives up on a connection after a second, so on hosts the proxy asks whichever broker answers.
+    # Flower's connection timeout is one second, so on hosts the proxy picks a broker that responds.
     login = f"flower:{secrets.broker['flower']}"
     if cluster.tls:
         return f"http://{login}@{_LOOPBACK}:{cluster.ports.flower}/api/"

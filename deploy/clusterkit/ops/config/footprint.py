@@ -1,7 +1,7 @@
-"""What a deployment leaves on a host, as one shell command that lists it.
+"""Drift detection: a shell command that lists the files a deployment leaves on a host.
 
-Two lists differ when somebody changed something there by hand. It needs no Python on the host, so it costs
-next to nothing (``docs/decisions/0064-drift.md``).
+Comparing two listings reveals manual changes. The command is fast because it needs no Python on the host
+(``docs/decisions/0064-drift.md``).
 """
 
 from __future__ import annotations
@@ -17,61 +17,63 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: What roles write to, in the cluster's home.
-_OWN: Final = (
+#: Paths in the cluster's home that Ansible roles write to.
+_MANAGED: Final = (
     *("alertmanager", "bin", "ca.pem", "cluster", "flower", "logs", "prometheus", "proxy", "rabbitmq"),
     *("releases", "scheduler", "supervisor", "valkey", "worker"),
 )
-#: Files and folders in them that services write themselves, and the many files of a release.
-_OF_SERVICES: Final = (
+#: Excluded names: files that the services write themselves, and the many files of a release.
+_EXCLUDED: Final = (
     *("data*", "log", "state", "run", "tmp", "appendonlydir", "*.rdb", "*.aof", "valkey.conf"),
     *("sentinel.conf", "supervisord.pid", "supervisord.sock*", "wheels", "venv"),
 )
-#: What the kit writes outside of the home, on hosts that are the cluster's own.
+#: Paths outside the cluster's home that clusterkit writes to with systemd.
 _OUTSIDE: Final = (
     "/etc/hosts /etc/clusterkit /etc/systemd/system/clusterkit-* /etc/systemd/system/*/clusterkit-*"
 )
-#: Changes with each package that is installed, replaced or removed.
+#: Changes whenever a package is installed, upgraded or removed.
 _PACKAGES: Final = "/var/lib/dpkg/status"
-#: What is told of a file: its inode, and when it was changed.
+#: A file's entry in a listing: inode and ctime.
 _FILE: Final = re.compile(r"\d+ (\d+\.\d+)")
-#: Seconds by which a host's clock, and the whole seconds of the record, may differ from this machine's.
+#: Tolerance in seconds, for clock skew and for recorded times being whole seconds.
 _SKEW: Final = 2
 
 
 def command(cluster: Cluster) -> str:
-    """Return the command. A line is a path, a colon, and what changes when the file does.
+    """Return the shell command, which prints one `path: fingerprint` line per entry.
 
-    That is a file's inode and the time of its last change (ctime), which another mode or owner changes, too,
-    and which nobody can set. A directory has its mode and owner alone, for services write to some.
+    A file's fingerprint is its inode and ctime, which also changes with mode or owner and cannot be set.
+    A directory's fingerprint is only its mode and owner, because services write to some directories.
     """
-    skipped = " -o ".join(f"-name {quote(name)}" for name in _OF_SERVICES)
-    places = f"{join(_OWN)} {_OUTSIDE if cluster.tls else ''} {_PACKAGES}"
-    told = r"-type d -printf '%p: %m %u\n' -o -printf '%p: %i %C@\n'"
-    steps = [rf"find {places} \( {skipped} \) -prune -o {told}"]
+    skipped = " -o ".join(f"-name {quote(name)}" for name in _EXCLUDED)
+    places = f"{join(_MANAGED)} {_OUTSIDE if cluster.tls else ''} {_PACKAGES}"
+    output_format = r"-type d -printf '%p: %m %u\n' -o -printf '%p: %i %C@\n'"
+    steps = [rf"find {places} \( {skipped} \) -prune -o {output_format}"]
     if writable := sorted({path for paths in host_requirements.writable(cluster).values() for path in paths}):
         steps.append(f"stat --format='%n: %F' {join(writable)}")
     if cluster.tls and cluster.firewall:
         steps.append(
             f"echo firewall: $(nft --stateless list table inet clusterkit_{cluster.name} | sha256sum)"
         )
-    # The number of worker processes may follow them.
+    # `concurrency: auto` depends on the number of cores.
     steps.append("echo cores: $(nproc) $(cat /sys/fs/cgroup/cpu.max)")
     return f"(cd {quote(str(cluster.home))}; {'; '.join(steps)}) 2>/dev/null"
 
 
-def by_hand(before: Iterable[str], now: Iterable[str], commands: Sequence[tuple[float, float]]) -> list[str]:
-    """Return what differs between two lists of a host, and is not the work of the kit's own ``commands``.
+def manual_changes(
+    before: Iterable[str], now: Iterable[str], commands: Sequence[tuple[float, float]]
+) -> list[str]:
+    """Return the differences between two listings of a host that clusterkit did not cause.
 
-    Those are given by begin and end, in seconds since 1970. What is gone, and a new directory, have no time:
-    they count only if no command has changed the host.
+    ``commands`` holds the (start, end) Unix times of clusterkit's own commands. Deleted paths and new
+    directories have no timestamp, so they are reported only if ``commands`` is empty.
     """
     old, new = (dict(line.rpartition(": ")[::2] for line in lines) for lines in (before, now))
     found = []
     for path in sorted(path for path in {*old, *new} if old.get(path) != new.get(path)):
         how = "new" if path not in old else "changed" if path in new else "gone"
         if file := _FILE.fullmatch(new.get(path, "")):
-            ours = any(begin - _SKEW <= float(file[1]) <= end + _SKEW for begin, end in commands)
+            ours = any(start - _SKEW <= float(file[1]) <= end + _SKEW for start, end in commands)
         else:
             ours = bool(commands) and how != "changed"
         if not ours:

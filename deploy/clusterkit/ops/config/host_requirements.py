@@ -1,4 +1,4 @@
-"""What the cluster needs of each host before it can come up: free ports and the distribution's packages."""
+"""The free ports, apt packages and writable directories that each host needs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster, Group, Host
 
-#: Packages by group: the first of `names` that the distribution has; any of `provides` will do.
+#: Packages by group. The first available of `names` is installed, unless a path in `provides` exists.
 _PACKAGES: Final[dict[Group, dict[str, list[str]]]] = {
     "brokers": {"names": ["rabbitmq-server"], "provides": [*servers.SYSTEM_PATHS["rabbitmq-server"]]},
     "results": {
@@ -27,26 +27,26 @@ _PROMETHEUS: Final = (
     {"names": ["prometheus-alertmanager"], "provides": ["/usr/bin/prometheus-alertmanager"]},
 )
 _FIREWALL: Final = {"names": ["nftables"], "provides": ["/usr/sbin/nft"]}
-#: Hosts that get a release, and try it.
+#: Groups whose hosts receive a release.
 _RUN_THE_APP: Final[frozenset[Group]] = frozenset({"workers", "schedulers", "monitors"})
 
 
 @dataclass(frozen=True)
 class HostFacts:
-    """What preflight found on a host that is fit."""
+    """Facts about a host that passed the preflight checks."""
 
     python: str
     machine: str
     control_address: str
-    """Where this host sees the control machine; empty when it is that machine."""
+    """The control machine's address as seen from the host; empty if the host is the control machine."""
     programs: dict[str, str]
-    """What is there of each package, by its first name; empty when it is not installed."""
+    """Installed program of each required package, keyed by its first name; empty if not installed."""
     running: bool = True
-    """Whether any service of the cluster runs there."""
+    """Whether any of the cluster's services is running on the host."""
 
     @classmethod
     def of(cls, result: dict[str, Any]) -> Self:
-        """Take the facts from the task's result."""
+        """Build the facts from the result of the preflight task."""
         return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
@@ -55,7 +55,7 @@ class HostFacts:
 
 
 def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
-    """Return host -> the ports it must have free, each with the variable that changes it."""
+    """Return the ports that must be free on each host, with the inventory key that sets each."""
     numbers = cluster.ports.model_dump()
     return {
         name: [
@@ -72,12 +72,12 @@ def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 
 
 def packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
-    """Return host -> the packages it must have, or be able to install."""
+    """Return the packages that must be installed or installable on each host."""
     return {name: [*_servers(cluster, host), *_others(cluster, host)] for name, host in cluster.hosts.items()}
 
 
 def preflight_packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
-    """Return `packages` without the servers of a private cluster, which `supply.servers` checks itself."""
+    """Return `packages`, except for a private cluster's servers, which `build.servers` checks."""
     if cluster.service_backend != "supervisor":
         return packages(cluster)
     return {name: list(_others(cluster, host)) for name, host in cluster.hosts.items()}
@@ -102,7 +102,7 @@ def _others(cluster: Cluster, host: Host) -> Iterator[dict[str, list[str]]]:
 
 
 def alternatives(cluster: Cluster) -> list[list[str]]:
-    """Return the packages any host may need: each a list of names, any of which will do."""
+    """Return every package that a host may need, each as a list of alternative names."""
     return [
         *(package["names"] for package in (*_PACKAGES.values(), _PROXY, _FIREWALL)),
         *(package["names"] for package in (_PROMETHEUS if cluster.prometheus else ())),
@@ -111,7 +111,7 @@ def alternatives(cluster: Cluster) -> list[list[str]]:
 
 
 def writable(cluster: Cluster) -> dict[str, list[str]]:
-    """Return host -> the directories that its worker nodes write to, besides their own."""
+    """Return the `writable` directories of each host's worker nodes."""
     return {
         name: sorted({path for node in cluster.nodes_on(name) for path in cluster.writable_by(node)})
         for name in cluster.hosts

@@ -1,6 +1,6 @@
-"""How Prometheus gets a cluster's metrics, and what those go by that run on the cluster's own monitors.
+"""Prometheus and Alertmanager configuration.
 
-Several monitors have the same files: an alert has the same labels on each, and Alertmanagers take it for one.
+All monitor hosts get identical files, so their alerts have the same labels and Alertmanager deduplicates.
 """
 
 from __future__ import annotations
@@ -20,29 +20,28 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.secrets import Secrets
 
-#: How often Prometheus asks: a worker's last report is kept for a minute, and shall be seen.
+#: Scrape interval. It must be under a minute, after which a worker's last report expires.
 SCRAPE: Final = "30s"
-#: How long it waits for the answer. With its usual 10 s it now and then got none from a busy monitor that
-#: told of a hundred worker nodes.
-PATIENCE: Final = "25s"
-#: Columns of what is written: an expression shall stand on one line.
-_WIDE: Final = 1_000
+#: The default of 10 s was sometimes too short for a busy monitor with a hundred worker nodes.
+SCRAPE_TIMEOUT: Final = "25s"
+#: YAML line width, large enough to keep each expression on one line.
+_YAML_WIDTH: Final = 1_000
 _LOOPBACK: Final = "127.0.0.1"
 _RECEIVER: Final = "inventory"
 
 
 def job_name(cluster: Cluster) -> str:
-    """Return what Prometheus calls the metrics of ``cluster``."""
+    """Return the name of the Prometheus scrape job for ``cluster``."""
     return f"clusterkit-{cluster.name}"
 
 
 def job(cluster: Cluster, url: str, password: dict[str, str]) -> dict[str, Any]:
-    """Return how Prometheus gets the metrics at ``url``; ``password`` has it, or names its file."""
+    """Return the scrape config for ``url``. ``password`` has the key `password` or `password_file`."""
     place = urlsplit(url)
     return {
         "job_name": job_name(cluster),
         "scrape_interval": SCRAPE,
-        "scrape_timeout": PATIENCE,
+        "scrape_timeout": SCRAPE_TIMEOUT,
         "scheme": place.scheme,
         "basic_auth": {"username": METRICS_USER, **password},
         "static_configs": [{"targets": [place.netloc], "labels": {"cluster": cluster.name}}],
@@ -50,27 +49,27 @@ def job(cluster: Cluster, url: str, password: dict[str, str]) -> dict[str, Any]:
 
 
 def to_yaml(content: dict[str, Any]) -> str:
-    """Return a configuration as Prometheus and Alertmanager read it."""
-    return yaml.safe_dump(content, sort_keys=False, width=_WIDE)
+    """Serialize a Prometheus or Alertmanager configuration."""
+    return yaml.safe_dump(content, sort_keys=False, width=_YAML_WIDTH)
 
 
 def to_ansible(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) -> dict[str, str]:
-    """Return the files that the role `prometheus` writes, by name; none where it is not wanted.
+    """Return the files for the `prometheus` role by name, or nothing if Prometheus is disabled.
 
-    ``alert_secrets`` has the values of those in `alerts`. Contents are in base64: Ansible would fill in what
-    alerts have between braces.
+    ``alert_secrets`` holds the values of the secrets in `alerts`. The contents are base64-encoded so that
+    Ansible does not expand the `{{ }}` in alert templates.
     """
     if not cluster.prometheus:
         return {}
     ports = cluster.ports
-    # Each asks the metrics beside it: all monitors have the same, and with several, sums would be double.
+    # Each Prometheus scrapes only its local exporter. All exporters report the same, so sums would double.
     own = job(cluster, f"http://{_LOOPBACK}:{ports.metrics}", {"password": secrets.metrics[METRICS_USER]})
-    beside = {"static_configs": [{"targets": [f"{_LOOPBACK}:{ports.alertmanager}"]}]}
+    alertmanager = {"static_configs": [{"targets": [f"{_LOOPBACK}:{ports.alertmanager}"]}]}
     files = {
         "rules.yml": alerts.rules(cluster, job_name(cluster)),
         "prometheus.yml": {
             "rule_files": ["rules.yml"],
-            "alerting": {"alertmanagers": [beside]},
+            "alerting": {"alertmanagers": [alertmanager]},
             "scrape_configs": [own],
         },
         "alertmanager.yml": _alertmanager(cluster, alert_secrets),
@@ -79,19 +78,19 @@ def to_ansible(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, s
 
 
 def _alertmanager(cluster: Cluster, alert_secrets: Mapping[str, str]) -> dict[str, Any]:
-    wanted = cluster.alerts
+    settings = cluster.alerts
     receiver: dict[str, Any] = {"name": _RECEIVER}
-    if wanted.webhook:
+    if settings.webhook:
         receiver["webhook_configs"] = [{"url": alert_secrets["webhook"]}]
-    if wanted.mail_to:
-        login = {"auth_username": wanted.mail_user, "auth_password": alert_secrets.get("mail_password", "")}
+    if settings.mail_to:
+        login = {"auth_username": settings.mail_user, "auth_password": alert_secrets.get("mail_password", "")}
         receiver["email_configs"] = [
             {
-                "to": wanted.mail_to,
-                "from": wanted.mail_from,
-                "smarthost": wanted.mail_server,
+                "to": settings.mail_to,
+                "from": settings.mail_from,
+                "smarthost": settings.mail_server,
                 "send_resolved": True,
-                **(login if wanted.mail_user else {}),
+                **(login if settings.mail_user else {}),
             }
         ]
     return {"route": {"receiver": _RECEIVER, "group_by": ["alertname"]}, "receivers": [receiver]}

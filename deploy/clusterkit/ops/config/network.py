@@ -1,7 +1,4 @@
-"""Which ports hosts listen on, who may connect to them, and by which names hosts know each other.
-
-Preflight, the firewall of each host, its block in /etc/hosts and the ports' reference are made from this.
-"""
+"""Listening ports, firewall rules and /etc/hosts entries of the hosts, and the ports reference page."""
 
 from __future__ import annotations
 
@@ -16,23 +13,22 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster, Host
 
-#: Where connections come from: a group's hosts, the setting `client_networks`, the machine that runs `make`.
+#: Origin of connections: a group's hosts, `client_networks`, or the control machine.
 Source = Group | Literal["clients", "control"]
 
 
 @dataclass(frozen=True)
 class Port:
-    """What is at a port, on which group's hosts, and who besides the host itself may connect to it."""
+    """A port's service, the group that runs it, and the remote sources allowed to connect."""
 
     group: Group
     service: str
     sources: tuple[Source, ...]
     needs: Literal["", "sentinel", "proxy", "prometheus", "peers"] = ""
-    """What the cluster must have for it: a replicated result store, a proxy in front of Flower, a Prometheus
-    of its own, or several of them."""
+    """Feature that the port requires; `peers` means Prometheus on several monitor hosts."""
 
 
-_TASK_RESULTS: Final[tuple[Source, ...]] = (
+_RESULT_USERS: Final[tuple[Source, ...]] = (
     "results",
     "workers",
     "schedulers",
@@ -40,23 +36,23 @@ _TASK_RESULTS: Final[tuple[Source, ...]] = (
     "clients",
     "control",
 )
-#: Every port of a cluster, by its key in `ports`. Flower asks the result store too: what a task returned.
+#: All ports, by their key in `ports`. Monitors reach the result store because Flower shows task results.
 PORTS: Final[dict[str, Port]] = {
     "epmd": Port("brokers", "Erlang's port mapper", ("brokers",)),
     "distribution": Port("brokers", "RabbitMQ between nodes", ("brokers",)),
     "amqp": Port("brokers", "RabbitMQ (AMQP)", ("workers", "schedulers", "monitors", "clients", "control")),
     "management": Port("brokers", "RabbitMQ's HTTP API", ("monitors", "control")),
-    "results": Port("results", "the result store", _TASK_RESULTS),
-    "sentinel": Port("results", "Sentinel", _TASK_RESULTS, "sentinel"),
+    "results": Port("results", "the result store", _RESULT_USERS),
+    "sentinel": Port("results", "Sentinel", _RESULT_USERS, "sentinel"),
     "flower": Port("monitors", "Flower", ("clients", "control")),
     "flower_viewer": Port("monitors", "Flower for viewers", (), "proxy"),
     "flower_admin": Port("monitors", "Flower for administrators", (), "proxy"),
-    "metrics": Port("monitors", "metrics, which the port `flower` shows", ()),
-    "prometheus": Port("monitors", "Prometheus, which the port `flower` shows", (), "prometheus"),
+    "metrics": Port("monitors", "the metrics exporter (proxied on the `flower` port)", ()),
+    "prometheus": Port("monitors", "Prometheus (proxied on the `flower` port)", (), "prometheus"),
     "alertmanager": Port("monitors", "Alertmanager", (), "prometheus"),
     "alertmanager_peers": Port("monitors", "Alertmanager between monitors", ("monitors",), "peers"),
 }
-#: Groups whose hosts others connect to; only these are in every host's /etc/hosts.
+#: Groups that accept connections. Only their hosts are listed in every host's /etc/hosts.
 NAMED_GROUPS: Final[tuple[Group, ...]] = ("brokers", "results", "monitors")
 _LOOPBACK: Final = "127.0.0.1"
 
@@ -71,7 +67,7 @@ class Listener:
 
 
 def listeners(cluster: Cluster, host: Host) -> Iterator[Listener]:
-    """Yield what ``host`` listens on."""
+    """Yield the ports that ``host`` listens on."""
     has = {
         "": True,
         "sentinel": cluster.sentinel,
@@ -81,28 +77,28 @@ def listeners(cluster: Cluster, host: Host) -> Iterator[Listener]:
     }
     for name, port in PORTS.items():
         if port.group in host.groups and has[port.needs]:
-            # What is behind a proxy is for the proxy alone.
+            # A proxied service listens only on loopback.
             behind = cluster.tls and not port.sources
             address = _LOOPBACK if behind else cluster.listen_address(host.name)
             yield Listener(name, address, port.service)
     if cluster.tls and "monitors" in host.groups:
-        yield Listener("flower", _LOOPBACK, "Flower's way to the brokers")
+        yield Listener("flower", _LOOPBACK, "Flower's proxy to RabbitMQ's HTTP API")
 
 
 @dataclass(frozen=True)
 class Opening:
-    """A port of one host that the network may reach, and from where."""
+    """A firewall rule: a port on one host and the sources allowed to reach it."""
 
     name: str
-    """Its key in `ports`."""
+    """The port's key in `ports`."""
     port: int
     sources: tuple[str, ...]
-    """Addresses and address ranges that may connect."""
+    """Addresses and networks that may connect."""
     control: bool
-    """Whether the control machine may, too; where it is, each host knows for itself."""
+    """Whether the control machine may connect. Each host determines that machine's address itself."""
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return what role `host` takes."""
+        """Return the rule as a variable for the `host` role."""
         return {
             "name": self.name,
             "port": self.port,
@@ -112,7 +108,7 @@ class Opening:
 
 
 def openings(cluster: Cluster, host: Host) -> Iterator[Opening]:
-    """Yield the ports at which ``host`` listens on the network, with whom it lets in."""
+    """Yield a firewall rule for each port that ``host`` exposes to the network."""
     numbers = cluster.ports.model_dump()
     for listener in listeners(cluster, host):
         if not ipaddress.ip_address(listener.address).is_loopback:
@@ -126,7 +122,7 @@ def openings(cluster: Cluster, host: Host) -> Iterator[Opening]:
 
 
 def _addresses(cluster: Cluster, host: Host, sources: tuple[Source, ...]) -> tuple[str, ...]:
-    """Return where the hosts and networks of ``sources`` are; a host reaches itself over loopback."""
+    """Return the addresses and networks of ``sources``, except ``host`` itself, which uses loopback."""
     groups = [group for group in GROUPS if group in sources]
     allowed = {name for group in groups for name in cluster.group(group)} - {host.name}
     return (
@@ -136,9 +132,9 @@ def _addresses(cluster: Cluster, host: Host, sources: tuple[Source, ...]) -> tup
 
 
 def firewall(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
-    """Return host -> its openings, as role `host` takes them; none where the firewall is not wanted.
+    """Return each host's firewall rules for the `host` role; empty lists if the firewall is disabled.
 
-    The hosts' addresses must be numbers already (``clusterkit.ops.config.addresses``).
+    Host addresses must already be resolved (``addresses.resolved``).
     """
     wanted = cluster.tls and cluster.firewall
     return {
@@ -148,9 +144,9 @@ def firewall(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 
 
 def names(cluster: Cluster) -> dict[str, list[dict[str, str]]]:
-    """Return host -> the lines of its block in /etc/hosts, each an ``address`` and a ``name``.
+    """Return each host's /etc/hosts entries, as mappings with ``address`` and ``name``.
 
-    A worker is in no other host's block, so adding one changes nobody else's file.
+    Worker hosts are not listed on other hosts, so adding one does not change any other host's file.
     """
     if not cluster.tls:
         return {name: [] for name in cluster.hosts}
@@ -168,12 +164,11 @@ def _lines(cluster: Cluster, host: Host) -> Iterator[dict[str, str]]:
 
 
 def _rotated(host: Host, addresses: list[str]) -> list[str]:
-    """Return ``addresses`` as ``host`` shall try them: its own first, the others beginning at another each.
+    """Rotate ``addresses`` so that ``host`` tries its own first, or else so that hosts spread evenly.
 
-    It begins where the host's own address says, not its place in the inventory, so that the order
-    stays when hosts are added. Addresses that differ in the last digits only are sorted once more by
-    glibc's getaddrinfo: those that share more leading bits with the host's own come first (RFC 3484,
-    rule 9).
+    The offset depends on the host's address, not its position in the inventory, so adding hosts does not
+    change the order. glibc's getaddrinfo may re-sort the result: addresses that share a longer prefix with
+    the host's own come first (RFC 3484, rule 9).
     """
     if host.address in addresses:
         start = addresses.index(host.address)
@@ -185,24 +180,24 @@ def _rotated(host: Host, addresses: list[str]) -> list[str]:
 _DOCUMENT: Final = """\
 # Ports
 
-All TCP. On hosts a firewall (nftables) lets new connections to these ports in from where the last column
-says and from the host itself, and from nowhere else; it leaves all other ports alone. `firewall: false`
-turns it off. A private cluster (`service_backend: supervisor`) listens on loopback, without a firewall;
-its ports are `port_base`, 24000 unless set, plus the number given.
+All ports are TCP. With systemd, an nftables firewall accepts new connections to these ports only from the
+host itself and the sources in the last column. It does not filter other ports; `firewall: false` disables
+it. A private cluster (`service_backend: supervisor`) listens on loopback and has no firewall. Its ports
+are `port_base` (default 24000) plus the offset shown.
 
-Client networks are those of the setting `client_networks`; the control machine is the one that runs
-`make`, at the address from which each host sees it come.
+Client networks are set by `client_networks`. The control machine is the machine that runs `make`, at the
+address each host sees it connect from.
 
-Generated from what the firewall is made of: `make reference`.
+Generated by `make reference` from the same data as the firewall rules.
 
-| name | on hosts | private | who listens | on the hosts of | open to |
+| name | with systemd | private | service | group | open to |
 | --- | --- | --- | --- | --- | --- |
 """
 _WORDS: Final[dict[Source, str]] = {"clients": "client networks", "control": "control machine"}
 
 
 def document() -> str:
-    """Return the ports' reference, as Markdown."""
+    """Return the ports reference page as Markdown."""
     return _DOCUMENT + "".join(f"| {' | '.join(row)} |\n" for row in _rows())
 
 
@@ -216,5 +211,5 @@ def _rows() -> Iterator[tuple[str, ...]]:
             private,
             port.service,
             port.group,
-            sources or "nobody: loopback",
+            sources or "loopback only",
         )

@@ -1,4 +1,4 @@
-"""The texts that go to a producer's machine: how to use its files, and the variable that names them."""
+"""The README and environment file that are exported with a producer's credentials."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Producer
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
-#: What the producer's cluster file is called there.
+#: File name of the cluster file on the producer's machine.
 CLUSTER_FILE: Final = "cluster.json"
-#: A task of the default app that anybody can try.
+#: A task of the example app, used in the code samples.
 _SAMPLE: Final = "tasks.compute.fibonacci"
 
 _ENVIRONMENT: Final = Template("CLUSTERKIT_CONFIG=/etc/clusterkit/$name/$file\n")
 _README: Final = Template("""\
 # Submit tasks to the cluster `$cluster` as the producer `$name`
 
-It may send tasks to $queues. It may $results results, and $revoke tasks.
-This folder holds its passwords: keep it from others.
+This producer may send tasks to $queues. It may $results results, and may $revoke tasks.
+This directory contains its passwords: keep it private.
 
 ## Install
 
 ```sh
 sudo mkdir -p /etc/clusterkit
-sudo cp -r . /etc/clusterkit/$name          # in this folder, on the machine of your program
-sudo chown -R USER /etc/clusterkit/$name    # whom your program runs as
-pip install ./$wheel     # in the virtual environment of your program
+sudo cp -r . /etc/clusterkit/$name          # from this directory, on the machine that runs your program
+sudo chown -R USER /etc/clusterkit/$name    # USER is the user that runs your program
+pip install ./$wheel     # in your program's virtual environment
 ```
 
-Your program needs the variable in `$name.env`. Give that to systemd (`EnvironmentFile=`) or Docker Compose
-(`env_file:`), or type:
+Your program needs the variable in `$name.env`. Pass the file to systemd (`EnvironmentFile=`) or Docker
+Compose (`env_file:`), or run:
 
 ```sh
 export $$(cat $name.env)
@@ -47,7 +47,7 @@ result = app.send_task("$task", $arguments)
 print(result.id)$wait
 ```
 
-With the tasks' code installed, `my_task.delay(...)` works as well.
+If the tasks' code is installed, `my_task.delay(...)` also works.
 
 ## Django
 
@@ -97,21 +97,21 @@ app = FastAPI()
 tasks = configure(Celery(__name__))
 
 @app.post("/tasks")
-def submit():  # not `async def`: it waits for the broker's confirm, in a thread
+def submit():  # not `async def`: send_task blocks until the broker confirms the message
     return {"id": tasks.send_task("$task", $arguments).id}
 ```
 
-## When something is refused
+## If access is refused
 
-The error says what is missing, and who runs the cluster can change it there. New queues and rights need no
-new files here; new passwords and a new certificate authority do.
+The error names the missing permission; ask the cluster's operator to grant it. New queues and permissions
+work with these files. After a rotation of the passwords or the certificate authority you need new files.
 """)
 
 
 def texts(producer: Producer, file: ClusterFile, wheel: str) -> dict[str, str]:
-    """Return the texts by the names of their files.
+    """Return the contents of the README and the environment file, by file name.
 
-    ``file`` is the producer's own, ``wheel`` the name of the library's.
+    ``file`` is the producer's cluster file, and ``wheel`` the file name of the client library's wheel.
     """
     own = {task: queue for task, queue in file.tasks.items() if not task.startswith("clusterkit.")}
     usable = [task for task, queue in own.items() if (queue or file.default_queue) in producer.queues]

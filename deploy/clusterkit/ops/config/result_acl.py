@@ -1,8 +1,7 @@
-"""Who may do what at the result store: data for the role ``valkey`` and for the reference document.
+"""ACL rules for the users of the result store, in the syntax of Valkey's and Redis's ``ACL SETUSER``.
 
-The rules are those of Valkey's and Redis's ACL (``ACL SETUSER``). A pair of parentheses is a selector: its
-commands are allowed on its own keys and channels alone, whatever else the user may do elsewhere.
-``tests/unit/runtime/store/test_backend.py`` tries both sides of each against a server, with Celery's own client.
+Parentheses enclose a selector, whose commands are allowed only on the selector's own keys and channels.
+``tests/unit/runtime/store/test_backend.py`` tests allowed and denied operations against a real server.
 """
 
 from __future__ import annotations
@@ -16,47 +15,47 @@ from clusterkit.runtime._store import revokes
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Producer
 
-#: What a task returned, its state, and the channel on which that is told.
+#: Task results and states, and the channels that announce them.
 _RESULTS: Final = "celery-task-meta-*"
-#: A saved group, and what a chord has counted so far.
+#: Saved groups and chord counters.
 _GROUPS: Final = "celery-taskset-meta-*"
 _SCHEDULE: Final = f"{schedule_keys.PREFIX}*"
-#: Reserved for what workers note down of the tasks they ran.
+#: Reserved for the workers' records of task executions.
 _EXECUTIONS: Final = "clusterkit:executions:*"
 #: The ids of revoked and aborted tasks.
 _REVOKED: Final = revokes.KEY
-#: What worker nodes count and which there should be; the scheduler's lock.
+#: The workers' counters, the list of expected nodes and the scheduler's lock.
 _METRICS: Final = f"~{counters.INDEX}* ~{counters.EXPECTED} ~{schedule_keys.LOCK}"
-#: What waits in the app's outbox (`clusterkit.runtime.outbox.backlog`).
+#: Size of the app's outbox backlog (`clusterkit.runtime.outbox.backlog`).
 _OUTBOX: Final = "clusterkit:outbox"
 
 _CONNECTION: Final = "+ping +client|setname"
 _TRANSACTION: Final = "+multi +exec +discard"
-_WAITING: Final = "+subscribe +unsubscribe"
-#: What redis-py asks Sentinel to find the master, and what people ask for.
+_SUBSCRIBE: Final = "+subscribe +unsubscribe"
+#: Sentinel commands that redis-py and operators use to find the master.
 _FIND_MASTER: Final = f"{_CONNECTION} +sentinel|masters +sentinel|get-master-addr-by-name"
 
-#: What every producer has. Sending a task, a chain or a group needs no key.
+#: Granted to every producer. Sending a task, chain or group needs no access to keys.
 _CLIENT: Final = f"{_CONNECTION} {_TRANSACTION} +wait"
 #: Sends chords, saves groups and cancels an executor's calls. An ACL cannot require an expiry with SET.
 _CHORDS: Final = f"(~{_GROUPS} &{_GROUPS} +set +setex +del +expire +publish)"
 #: Waits for results, and restores groups.
 _READER: Final = (
-    f"~{_RESULTS} &{_RESULTS} +get +mget +exists {_WAITING}"
+    f"~{_RESULTS} &{_RESULTS} +get +mget +exists {_SUBSCRIBE}"
     f" (~{_GROUPS} +get +mget +exists) (~{_REVOKED} +exists +zmscore)"
 )
 #: Deletes results. The store does not know which producer a result belongs to.
-_FORGETTER: Final = f"(~{_RESULTS} +del)"
+_FORGET: Final = f"(~{_RESULTS} +del)"
 #: Revokes and aborts tasks.
 _REVOKER: Final = f"(~{_REVOKED} +zadd)"
 
 
 @dataclass(frozen=True)
-class ResultRights:
-    """The rights of one user, at the servers and at the Sentinels ("": not known there)."""
+class ResultAcl:
+    """The ACL rules of one user on the servers and on the Sentinels ("" if it has no Sentinel login)."""
 
     role: str
-    """Its name there: of a role, or of a producer."""
+    """User name: a service role or a producer."""
     purpose: str
     rules: str
     sentinel: str = ""
@@ -66,20 +65,20 @@ class ResultRights:
         return {"name": self.role, "rules": self.rules, "sentinel_rules": self.sentinel}
 
 
-#: The user `default`, as whom a connection starts, is switched off besides: nobody can be it. It keeps all
-#: rights, for as `default` a server reads its own file when it starts; without rights it skips every
-#: transaction and script in it, without a word (Redis 7.0, Valkey 8.1): chords and schedule would be gone.
+#: The `default` user is disabled but keeps all permissions, because the server replays its append-only file
+#: as `default`. Without permissions it silently skips all transactions and scripts (Redis 7.0, Valkey 8.1),
+#: which would lose chords and the schedule.
 _ROLES: Final = (
-    ResultRights(
+    ResultAcl(
         "operator",
-        "The person who runs the cluster, and the deployment itself",
+        "The operator and deployments",
         "~* &* +@all",
         "~* &* +@all",
     ),
-    ResultRights(
+    ResultAcl(
         "worker",
-        "Stores what tasks returned, counts chords, waits for results; keeps a note of executions",
-        f"{_CONNECTION} {_TRANSACTION} +time +wait {_WAITING} +publish"
+        "Stores and reads results, counts chord members, records executions",
+        f"{_CONNECTION} {_TRANSACTION} +time +wait {_SUBSCRIBE} +publish"
         f" ~{_RESULTS} ~{_GROUPS} ~{_EXECUTIONS} ~{_REVOKED} &{_RESULTS} &{_GROUPS}"
         " +get +mget +exists +set +setex +del +expire +incrby"
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zremrangebyscore"
@@ -87,29 +86,29 @@ _ROLES: Final = (
         " +eval +evalsha +script|load +script|exists",
         _FIND_MASTER,
     ),
-    ResultRights(
+    ResultAcl(
         "scheduler",
-        "What a producer may, and the schedule with its lock; tells what waits in the outbox",
+        "Sends chords, reads results, maintains the schedule and its lock, reports the outbox backlog",
         f"{_CLIENT} {_CHORDS} {_READER} +script|load +script|exists"
         f" (~{_SCHEDULE} +get +set +del +exists +pttl +pexpire +hget +hset +hsetnx +sadd +srem +smembers"
         " +zadd +zrem +zrank +zscore +zrangebyscore +eval +evalsha)"
         f" (~{_OUTBOX} +set)",
         _FIND_MASTER,
     ),
-    ResultRights(
+    ResultAcl(
         "flower",
-        "Looks at results, revokes and aborts tasks; reads what metrics are made of",
+        "Reads results and metrics, revokes and aborts tasks",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)",
         _FIND_MASTER,
     ),
-    ResultRights(
+    ResultAcl(
         "replication",
-        "A replica, at its master",
+        "A replica connecting to its master",
         "+ping +psync +replconf",
     ),
-    ResultRights(
+    ResultAcl(
         "sentinel",
-        "A Sentinel, at the servers and at the other Sentinels",
+        "A Sentinel connecting to the servers and to other Sentinels",
         "&__sentinel__:hello +ping +info +role +multi +exec +publish +subscribe +slaveof +replicaof"
         " +config|rewrite +client|setname +client|kill +script|kill",
         "&__sentinel__:hello +ping +publish +client|setname +sentinel|is-master-down-by-addr",
@@ -117,19 +116,19 @@ _ROLES: Final = (
 )
 
 
-def matrix(cluster: Cluster) -> tuple[ResultRights, ...]:
-    """Return the rights of every user of ``cluster``'s result store, the narrowest that work."""
+def matrix(cluster: Cluster) -> tuple[ResultAcl, ...]:
+    """Return the least-privilege ACL of every result store user."""
     return (*_ROLES, *(_producer(one) for one in cluster.all_producers))
 
 
-def _producer(producer: Producer) -> ResultRights:
+def _producer(producer: Producer) -> ResultAcl:
     permissions = (
         (producer.results or producer.chords, "sends chords", _CHORDS),
         (producer.results, "reads results", _READER),
-        (producer.forget, "deletes results", _FORGETTER),
+        (producer.forget, "deletes results", _FORGET),
         (producer.revoke, "revokes and aborts tasks", _REVOKER),
     )
     may = ", ".join(what for granted, what, _ in permissions if granted) or "has access to no key"
     rules = " ".join([_CLIENT, *(rule for granted, _, rule in permissions if granted)])
     purpose = f"Producer {producer.name}: {may}; cannot store a result"
-    return ResultRights(producer.user, purpose, rules, _FIND_MASTER)
+    return ResultAcl(producer.user, purpose, rules, _FIND_MASTER)

@@ -1,9 +1,8 @@
-"""What an Ansible role gives the container that runs its service, worked out without a host.
+"""Evaluate an Ansible role's container definition locally, without running a playbook.
 
-A role says it in ``vars/container.yml``: ``ROLE_container`` has the `services` and the `files`. Its
-variables have the values that the playbooks of a deployment give it
-(``ansible/playbooks/group_vars/all/``), and Ansible itself fills in the templates, so that nothing about a
-service is written twice. Why this is no playbook: ``docs/decisions/0022-roles-in-containers.md``.
+Each role defines ``ROLE_container`` (`services` and `files`) in ``vars/container.yml``. Ansible renders it
+with the variables of a normal deployment, so each service is defined only once
+(``docs/decisions/0022-roles-in-containers.md``).
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
 
     from ansible.parsing.dataloader import DataLoader
 
-#: Where a role's variables are, each overriding those before it; the deployment's own come after the first.
+#: Variable files, lowest precedence first. The deployment's variables rank just above the defaults.
 _DEFAULTS: Final = "roles/{role}/defaults/main.yml"
 _VARIABLES: Final = (
     "roles/{role}/vars/main.yml",
@@ -29,7 +28,7 @@ _VARIABLES: Final = (
 
 
 class RoleValues:
-    """The roles of a checkout with what a deployment gives all of them (``variables``)."""
+    """Renders the roles of a checkout with a deployment's ``variables``."""
 
     def __init__(self, root: Path, variables: dict[str, Any]) -> None:
         self._ansible = root / "ansible"
@@ -38,12 +37,12 @@ class RoleValues:
         self._files: dict[str, dict[str, Any]] = {}
 
     def container(self, role: str, host: str, **options: Any) -> dict[str, list[dict[str, Any]]]:
-        """Return the `services` and `files` of ``role`` on ``host``; ``options`` are some of the role's own.
+        """Return the `services` and `files` of ``role`` on ``host``. ``options`` override role variables.
 
         Raises:
-            DeployError: the role needs a variable that is not there, or a template is wrong.
+            DeployError: A variable is undefined or a template is invalid.
         """
-        from ansible.errors import AnsibleError  # noqa: PLC0415 - a third of a second
+        from ansible.errors import AnsibleError  # noqa: PLC0415 - the import takes 0.3 s
         from ansible.template import Templar, trust_as_template  # noqa: PLC0415
 
         folder = str(self._ansible / "roles" / role)
@@ -61,7 +60,7 @@ class RoleValues:
                 trust_as_template(f"{{{{ {role}_container }}}}")
             )
         except AnsibleError as error:
-            raise DeployError(f"role {role}: {role}_container cannot be worked out: {error}") from error
+            raise DeployError(f"role {role}: cannot render {role}_container: {error}") from error
         return {key: list(found[key]) for key in ("services", "files")}
 
     def _read(self, name: str) -> dict[str, Any]:
@@ -75,10 +74,10 @@ class RoleValues:
 
 @functools.cache
 def _loader(configuration: Path) -> DataLoader:
-    """Return Ansible's reader of YAML files, with the plugins found that templates may use."""
+    """Return Ansible's YAML loader, after initializing the plugins that templates use."""
     os.environ["ANSIBLE_CONFIG"] = str(configuration)  # read when Ansible is imported
 
-    from ansible.parsing.dataloader import DataLoader  # noqa: PLC0415 - a third of a second
+    from ansible.parsing.dataloader import DataLoader  # noqa: PLC0415 - the import takes 0.3 s
     from ansible.plugins.loader import init_plugin_loader  # noqa: PLC0415
 
     init_plugin_loader([])

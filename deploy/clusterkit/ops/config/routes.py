@@ -1,4 +1,4 @@
-"""Whether a release fits the cluster: the queues that it names, and what of the app does not count there."""
+"""Check a release's queues and Celery settings against the cluster."""
 
 from __future__ import annotations
 
@@ -12,60 +12,58 @@ if TYPE_CHECKING:
 
 #: The next step when a release's app cannot be imported.
 CORRECT_APP: Final = (
-    "correct the app, celery_app or app_source, and run the command again;"
-    " variables that it reads go into the inventory: docs/howto/secrets.md"
+    "fix the app, celery_app or app_source and run the command again. If the app needs"
+    " environment variables, set them in the inventory: docs/howto/secrets.md"
 )
 
 
 def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
-    """Return why a release cannot run on ``cluster``, if nobody could submit some of its tasks.
+    """Return an error if the release routes tasks to queues that ``cluster`` lacks, otherwise None.
 
-    ``manifest`` is what `clusterkit.runtime.manifest` prints; role `release` looks at the same.
+    ``manifest`` is the output of `clusterkit.runtime.manifest`. The `release` role makes the same check.
     """
     tasks = manifest["tasks"]
-    schedule = {
-        f"entry {name!r} of the schedule": queue for name, queue in manifest.get("schedule", {}).items()
-    }
-    # A route is named only when none of the tasks that are there shows it.
+    schedule = {f"schedule entry {name!r}": queue for name, queue in manifest.get("schedule", {}).items()}
+    # Report a routing setting only if no task already reveals its queue.
     settings = {
         what: queue for what, queue in manifest.get("named", {}).items() if queue not in tasks.values()
     }
-    lost = {
+    unroutable = {
         what: queue
         for what, queue in {**tasks, **schedule, **settings}.items()
         if queue and queue not in cluster.queues
     }
-    if not lost:
+    if not unroutable:
         return None
-    missing = ", ".join(sorted(set(lost.values())))
+    missing = ", ".join(sorted(set(unroutable.values())))
     return ReleaseError(
         "\n  ".join(
             [
-                "nothing was changed: the release names queues that the inventory does not have:",
-                *(f"{what}: queue {queue}" for what, queue in lost.items()),
+                "nothing was changed: the release uses queues that are not in the inventory:",
+                *(f"{what}: queue {queue}" for what, queue in unroutable.items()),
             ]
         ),
-        next_step=f"the inventory's queues are {', '.join(cluster.queues)}: add {missing} to them,"
+        next_step=f"add {missing} to the inventory's queues ({', '.join(cluster.queues)}),"
         " or change the queue in the app",
     )
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
-    """Return what to tell whoever deploys the release: the app's settings in whose place others count."""
+    """Return a message listing the app's Celery settings that clusterkit overrides, if there are any."""
     settings = {
-        name: (said, does)
-        for name, (said, does) in manifest.get("settings", {}).items()
-        if (name, said) != ("task_default_queue", cluster.default_queue)
+        name: (value, used)
+        for name, (value, used) in manifest.get("settings", {}).items()
+        if (name, value) != ("task_default_queue", cluster.default_queue)
     }
     if not settings:
         return []
-    lines = (f"  {name} = {said}; the kit: {does}" for name, (said, does) in settings.items())
-    return ["\n".join(["the app's settings say, and the kit does otherwise:", *lines])]
+    lines = (f"  {name} = {value}; clusterkit: {used}" for name, (value, used) in settings.items())
+    return ["\n".join(["clusterkit overrides these settings of the app:", *lines])]
 
 
 def ignored_priorities(urgent: list[str], version: str) -> list[str]:
-    """Return what to tell of tasks with a priority, ``urgent``, if RabbitMQ of this version has none."""
+    """Return a warning about the ``urgent`` tasks if this RabbitMQ version ignores priorities."""
     if capabilities.of(version).priorities:
         return []
-    what = f"RabbitMQ {version} ignores the priority of tasks, which these have: {', '.join(urgent)}"
-    return [f"{what}; give urgent tasks a queue and a worker node of their own: docs/howto/scale.md"]
+    what = f"RabbitMQ {version} ignores the priority of these tasks: {', '.join(urgent)}"
+    return [f"{what}; use a separate queue and worker node for urgent tasks: docs/howto/scale.md"]

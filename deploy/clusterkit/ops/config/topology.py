@@ -1,9 +1,9 @@
-"""What the broker of a cluster holds before the first worker starts: queues, users, rights, policies.
+"""The RabbitMQ definitions of a cluster: users, permissions, exchanges, queues, bindings and policies.
 
-All of it is one RabbitMQ definitions document, for the newest version; who hands it to a broker leaves out
-what that one's version refuses (`clusterkit.runtime._config.capabilities.fitted`). Queues carry no argument but
-their type: workers declare them with the same single argument, and what may be tuned is a policy, which can
-change while messages wait (an argument cannot: the worker's declaration would be refused with 406).
+The document targets the newest RabbitMQ; callers remove what an older broker rejects with
+`capabilities.fitted`. A task queue's only argument is its type, as in the workers' own declaration. All
+tuning is done with policies, which can change while a queue holds messages (a changed argument would make
+the workers' declaration fail with error 406).
 """
 
 from __future__ import annotations
@@ -28,39 +28,39 @@ if TYPE_CHECKING:
 VHOST: Final = "/"
 #: The topic exchange tasks are published to (`clusterkit.runtime._config.queues.EXCHANGE`).
 EXCHANGE: Final = "celery"
-#: A full dead-letter queue refuses more, and what it refuses stays in its own queue: nothing is dropped.
+#: When the dead-letter queue is full, further messages stay in their source queue. None are dropped.
 DEAD_LETTERS_MAX_LENGTH: Final = 1_000_000
-#: 4.0 drops a message after 20 deliveries unless told otherwise, and looking at a dead letter without
-#: taking it is a delivery. 3.10 does not know 4.0's -1 for "no limit"; this is out of reach on both.
-_NEVER: Final = 2**31 - 1
-#: Deliveries of a notice, of which some are due to workers that were stopped meanwhile. One that ends whoever
-#: reads it must not go round for ever.
-_NOTICE_DELIVERIES: Final = 100
+#: RabbitMQ 4.0 drops a message after 20 deliveries by default, and listing a dead-lettered message counts
+#: as a delivery. 3.10 does not support 4.0's -1 (unlimited), so use a limit that is never reached.
+_UNLIMITED_DELIVERIES: Final = 2**31 - 1
+#: Delivery limit of a dead-letter notification. High enough for worker restarts, but finite in case the
+#: message crashes its consumer.
+_NOTIFICATION_DELIVERY_LIMIT: Final = 100
 
 #: Levels of delayed delivery: level n holds a message 2^n seconds (kombu's native_delayed_delivery).
 DELAY_BITS: Final = 28
 DELAY_EXCHANGE: Final = "celery_delayed_delivery"
-#: Where a delayed message enters.
+#: The exchange that delayed messages are published to.
 DELAY_ENTRY: Final = f"celery_delayed_{DELAY_BITS - 1}"
 
-#: Milliseconds that a message waits after its first failed delivery, and that much longer after each: without
-#: it a task that kills its process runs 21 times in a third of a second (RabbitMQ 4.3.6), and now in 53 s.
+#: Redelivery delay in ms, multiplied by the number of failed deliveries. A task that kills its process uses
+#: up its 21 deliveries in 53 s instead of 0.3 s (RabbitMQ 4.3.6).
 RETRY_DELAY: Final = 250
-#: The longest such wait.
+#: Maximum redelivery delay in ms.
 LONGEST_RETRY_DELAY: Final = 5_000
 
-#: Milliseconds until others get what was delivered through a broker node that is gone: RabbitMQ 4.3 has 60 s
-#: for node and consumers to come back. Here those have left it by then, and ended what they had of it.
+#: Delay in ms before messages delivered through a lost broker node are redelivered. RabbitMQ 4.3 waits 60 s
+#: for the node to return, but our workers have by then reconnected elsewhere and cancelled those tasks.
 DISCONNECTED_TIMEOUT: Final = 0
 
-#: RabbitMQ's own default, in ms: the broker's patience never gets shorter than this.
+#: RabbitMQ's default `consumer_timeout` in ms, used as the minimum.
 DEFAULT_CONSUMER_TIMEOUT: Final = 1_800_000
-#: Seconds on top of the tasks' own time: RabbitMQ checks once a minute, and a worker needs a moment to
-#: end a task that is over its limit and to start the next one.
+#: Seconds added to the consumer timeout. RabbitMQ checks it once a minute, and a worker needs time to kill
+#: an overrunning task and start the next.
 CONSUMER_TIMEOUT_MARGIN: Final = 300
 
 _NOTHING: Final = "^$"
-#: Of a routing key, which may be empty.
+#: Matches no routing key. `^$` would not do, because a key can be empty.
 _NO_KEY: Final = "(?!)"
 _UUID = "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _DELAYED = "celery_delayed_([0-9]|1[0-9]|2[0-7]|delivery)"
@@ -69,35 +69,34 @@ _PIDBOX, _REPLIES, _EVENTS = r"celery\.pidbox", r"reply\.celery\.pidbox", "celer
 
 
 @dataclass(frozen=True)
-class Rights:
-    """What one user of the broker may do; the regular expressions are RabbitMQ's (PCRE)."""
+class Permissions:
+    """The permissions of one broker user. The patterns are PCRE regular expressions."""
 
     role: str
-    """Its name there: of a role, or of a producer."""
+    """User name: a service role or a producer."""
     purpose: str
-    """Who uses it, and for what."""
+    """Description for the reference page."""
     tags: tuple[str, ...] = ()
-    """RabbitMQ's user tags: rights on the HTTP API."""
+    """RabbitMQ user tags, which control access to the HTTP API."""
     configure: str = _NOTHING
     """Names the user may declare and delete."""
     write: str = _NOTHING
-    """Exchanges it may publish to, queues it may bind."""
+    """Exchanges the user may publish to, and queues it may bind."""
     read: str = _NOTHING
-    """Queues it may consume, exchanges it may bind to."""
+    """Queues the user may consume from, and exchanges it may bind to."""
     routing_keys: dict[str, str] = field(default_factory=dict)
-    """For each topic exchange, the routing keys it may publish with; others are not restricted."""
+    """Allowed routing keys by topic exchange. Exchanges that are not listed are unrestricted."""
 
 
-def matrix(cluster: Cluster) -> tuple[Rights, ...]:
-    """Return the rights of every user of ``cluster``'s broker, the narrowest that work.
+def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
+    """Return the least-privilege permissions of every broker user.
 
-    Each was run against a broker on both sides: it can do its work, and is refused the rest
-    (tests/integration/test_permissions.py).
+    tests/integration/test_permissions.py tests allowed and denied operations against a real broker.
     """
     return (
-        Rights(
+        Permissions(
             "operator",
-            "make and the clusterkit command: everything. An administrator could give itself any right",
+            "make and the clusterkit command: full access, which an administrator could grant itself anyway",
             ("administrator",),
             *(".*",) * 3,
         ),
@@ -109,29 +108,29 @@ def matrix(cluster: Cluster) -> tuple[Rights, ...]:
             cluster.queues,
         ),
         _flower(),
-        # On 3.10 the HTTP API shows no queue to a user that may not open the vhost; rights to nothing do.
-        Rights("monitor", "metrics and health checks over the HTTP API; reads no message", ("monitoring",)),
+        # On 3.10 the HTTP API lists queues only for users with vhost permissions, even empty ones.
+        Permissions("monitor", "metrics and health checks (HTTP API); cannot read messages", ("monitoring",)),
     )
 
 
-def _worker(cluster: Cluster) -> Rights:
+def _worker(cluster: Cluster) -> Permissions:
     queues = _either(cluster.queues)
     # Any node name, not only the inventory's: a removed node runs until its replacement serves, and
     # `cluster-release` starts nodes without changing permissions. All nodes share this user anyway.
     control = rf"{_NODE}{SLOT_PATTERN}@{_HOST}\.{_PIDBOX}"
-    return Rights(
+    return Permissions(
         "worker",
-        "worker nodes: take tasks, publish tasks (retries, chords), send events, answer control commands",
+        "worker nodes: consume tasks, publish tasks (retries, chords), send events, answer control commands",
         configure=_names(EXCHANGE, queues, _DELAYED, _EVENTS, _PIDBOX, _REPLIES, control),
-        # To see whether the queue of dead letters is there takes a right to it from RabbitMQ 4.3 on, any one
-        # (rabbitmq-server #16272). This is the least: what it holds can be neither read nor removed with it.
+        # From RabbitMQ 4.3, checking that the dead-letter queue exists requires some permission on it
+        # (rabbitmq-server #16272). `write` is the safest: it allows neither reading nor removing messages.
         write=_names(EXCHANGE, queues, _DELAYED, _EVENTS, _REPLIES, control, re.escape(DEAD_LETTERS)),
         read=_names(EXCHANGE, queues, _DELAYED, _PIDBOX, control, re.escape(NOTICES)),
         routing_keys={DEAD_LETTERS: _NO_KEY},  # the exchange has the queue's name
     )
 
 
-def _producer(producer: Producer) -> Rights:
+def _producer(producer: Producer) -> Permissions:
     purpose = f"producer {producer.name}: publishes tasks, now or delayed"
     if producer.revoke:
         return _publisher(
@@ -140,9 +139,9 @@ def _producer(producer: Producer) -> Rights:
     return _publisher(producer.user, purpose, producer.queues)
 
 
-def _publisher(role: str, purpose: str, queue_names: Iterable[str], *keys: str) -> Rights:
+def _publisher(role: str, purpose: str, queue_names: Iterable[str], *keys: str) -> Permissions:
     queues = _either(queue_names)
-    return Rights(
+    return Permissions(
         role,
         purpose,
         write=_names(EXCHANGE, DELAY_ENTRY),
@@ -150,21 +149,21 @@ def _publisher(role: str, purpose: str, queue_names: Iterable[str], *keys: str) 
     )
 
 
-def _flower() -> Rights:
-    answers = rf"{_UUID}\.{_REPLIES}"
+def _flower() -> Permissions:
+    reply_queue = rf"{_UUID}\.{_REPLIES}"
     own_events = rf"{_EVENTS}\.{_UUID}"
-    return Rights(
+    return Permissions(
         "flower",
-        "Flower and `celery inspect`: see events, send control commands, read queue figures; publish no task",
+        "Flower and `celery inspect`: receive events, send control commands, read queue metrics; no tasks",
         ("monitoring",),
-        configure=_names(_EVENTS, own_events, _PIDBOX, _REPLIES, answers),
-        write=_names(own_events, _PIDBOX, answers),
-        read=_names(_EVENTS, own_events, _REPLIES, answers),
+        configure=_names(_EVENTS, own_events, _PIDBOX, _REPLIES, reply_queue),
+        write=_names(own_events, _PIDBOX, reply_queue),
+        read=_names(_EVENTS, own_events, _REPLIES, reply_queue),
     )
 
 
 def _either(names: Any) -> str:
-    # Names of queues and nodes hold letters, digits, - and _: nothing to escape.
+    # Queue and node names contain only letters, digits, - and _, so they need no escaping.
     return f"({'|'.join(names)})"
 
 
@@ -173,22 +172,22 @@ def _names(*patterns: str) -> str:
 
 
 def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
-    """Return the definitions document, as `rabbitmqctl import_definitions` and the HTTP API take it.
+    """Return the definitions document for `rabbitmqctl import_definitions` or the HTTP API.
 
-    The same cluster and secrets give the same document, and importing it again changes nothing.
-    Importing removes nothing either: not the user guest, nor a queue that left the inventory.
+    The document is deterministic and importing it is idempotent. An import never deletes anything, such as
+    the `guest` user or a queue that was removed from the inventory.
     """
-    rights = matrix(cluster)
+    permissions = matrix(cluster)
     return {
-        # Without a name RabbitMQ makes one of the host's, and looks that up at every login: 5 s now and
-        # then where the host's own name is not in its hosts file (4.0.5).
+        # Without a cluster name, RabbitMQ derives one from the host name and resolves it at every login.
+        # That sometimes takes 5 s if the name is not in /etc/hosts (4.0.5).
         "global_parameters": [{"name": "cluster_name", "value": cluster.name}],
         "vhosts": [{"name": VHOST}],
-        "users": [_user(one, secrets.broker[one.role]) for one in rights],
-        "permissions": [_permission(one) for one in rights],
+        "users": [_user(one, secrets.broker[one.role]) for one in permissions],
+        "permissions": [_permission(one) for one in permissions],
         "topic_permissions": [
             {"user": one.role, "vhost": VHOST, "exchange": exchange, "write": keys, "read": _NOTHING}
-            for one in rights
+            for one in permissions
             for exchange, keys in one.routing_keys.items()
         ],
         **declared(cluster),
@@ -196,7 +195,7 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
 
 
 def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
-    """Return of the definitions what messages need: exchanges, queues, bindings, policies."""
+    """Return the exchanges, queues, bindings and policies of the definitions document."""
     return {
         "exchanges": [_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, *_delay_exchanges())],
         "queues": [
@@ -211,19 +210,19 @@ def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
             _policy(
                 DEAD_LETTERS,
                 {
-                    "delivery-limit": _NEVER,
+                    "delivery-limit": _UNLIMITED_DELIVERIES,
                     "max-length": DEAD_LETTERS_MAX_LENGTH,
                     "overflow": "reject-publish",
                 },
             ),
-            # A notice is rejected when it is the only copy of its letter: the other queue was gone.
+            # A notification is rejected when it is the only copy, because the dead-letter queue was missing.
             _policy(
                 NOTICES,
                 {
                     "dead-letter-exchange": "",
                     "dead-letter-routing-key": DEAD_LETTERS,
                     "dead-letter-strategy": "at-least-once",
-                    "delivery-limit": _NOTICE_DELIVERIES,
+                    "delivery-limit": _NOTIFICATION_DELIVERY_LIMIT,
                     "max-length": DEAD_LETTERS_MAX_LENGTH,
                     "overflow": "reject-publish",
                 },
@@ -233,7 +232,7 @@ def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 
 
 def members(cluster: Cluster) -> list[dict[str, str]]:
-    """Return the broker's nodes, as role `rabbitmq` takes them: host, Erlang name, address."""
+    """Return the host name, Erlang node name and address of each broker, for the `rabbitmq` role."""
     return [
         {
             "name": host,
@@ -245,29 +244,26 @@ def members(cluster: Cluster) -> list[dict[str, str]]:
 
 
 def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
-    """Return RabbitMQ's `consumer_timeout` for ``cluster``, or for one ``queue`` of it, in milliseconds.
+    """Return RabbitMQ's `consumer_timeout` in milliseconds, for ``queue`` or for the whole cluster.
 
-    The broker takes a message back from a consumer that keeps it longer unacknowledged, and with late
-    acknowledgement a worker keeps it until the task has ended. From RabbitMQ 4.3 each queue has its own, by
-    policy; before, all have that of the cluster. A worker holds ``prefetch_multiplier`` messages per slot of
-    each of its queues, so the last of them waits for the others of its slot before it runs itself:
+    The broker requeues a message that stays unacknowledged for longer. Workers acknowledge late, and a
+    prefetched message may wait for all others in its slot, so the timeout is the largest
+    ``queues * prefetch_multiplier * time_limit`` of the consuming nodes plus 300 s, and at least RabbitMQ's
+    default of 30 minutes. If a task sets a longer time limit of its own, raise the node's ``time_limit``.
 
-        longest ``queues * prefetch_multiplier * time_limit`` of all worker nodes (of the queue) + 300 s,
-
-    and never less than RabbitMQ's default of 30 minutes. A task with a longer time limit of its own needs
-    the node's ``time_limit`` raised to it.
+    From RabbitMQ 4.3 a policy sets the timeout per queue. Older versions use the cluster-wide value.
     """
     nodes = [node for node in cluster.worker_nodes if not queue or queue in node.queues]
     longest = max((node.longest_hold for node in nodes), default=0)
     return max((longest + CONSUMER_TIMEOUT_MARGIN) * 1_000, DEFAULT_CONSUMER_TIMEOUT)
 
 
-def _user(rights: Rights, password: str) -> dict[str, Any]:
+def _user(permissions: Permissions, password: str) -> dict[str, Any]:
     return {
-        "name": rights.role,
-        "password_hash": password_hash(rights.role, password),
+        "name": permissions.role,
+        "password_hash": password_hash(permissions.role, password),
         "hashing_algorithm": "rabbit_password_hashing_sha256",
-        "tags": list(rights.tags),
+        "tags": list(permissions.tags),
         "limits": {},
     }
 
@@ -275,20 +271,20 @@ def _user(rights: Rights, password: str) -> dict[str, Any]:
 def password_hash(user: str, password: str) -> str:
     """Return RabbitMQ's salted SHA-256 hash of ``password``.
 
-    The salt follows from user and password, so that the definitions only change with the password; that
-    two users of one password get different hashes is what it is for.
+    The salt is derived from the user name and password, so the definitions change only with the password,
+    while two users with the same password still get different hashes.
     """
     salt = hmac.digest(password.encode(), f"rabbitmq:{user}".encode(), "sha256")[:4]
     return base64.b64encode(salt + hashlib.sha256(salt + password.encode()).digest()).decode()
 
 
-def _permission(rights: Rights) -> dict[str, Any]:
+def _permission(permissions: Permissions) -> dict[str, Any]:
     return {
-        "user": rights.role,
+        "user": permissions.role,
         "vhost": VHOST,
-        "configure": rights.configure,
-        "write": rights.write,
-        "read": rights.read,
+        "configure": permissions.configure,
+        "write": permissions.write,
+        "read": permissions.read,
     }
 
 
@@ -315,7 +311,7 @@ def _queue(name: str, arguments: dict[str, Any] | None = None) -> dict[str, Any]
 
 
 def _classic_queue(name: str) -> dict[str, Any]:
-    """Return a queue as Celery's own defaults declare it."""
+    """Return a queue as stock Celery declares it."""
     return {**_queue(name), "arguments": {}}
 
 
@@ -331,7 +327,7 @@ def _binding(source: str, destination: str, routing_key: str, kind: str = "queue
 
 
 def _policy(queue: str, definition: dict[str, Any]) -> dict[str, Any]:
-    # Anchored, one queue each: only one policy applies to a queue, and none may match celery_delayed_*.
+    # Match exactly one queue: only one policy applies per queue, and none may match celery_delayed_*.
     return {
         "vhost": VHOST,
         "name": queue,
@@ -347,8 +343,8 @@ def _queue_policy(cluster: Cluster, name: str) -> dict[str, Any]:
     return _policy(
         name,
         {
-            # A message that may not be delivered again is kept, not dropped; `at-least-once` keeps it in
-            # its queue until the dead-letter queue has it, which needs `reject-publish`.
+            # `at-least-once` keeps a message in its queue until the dead-letter queue has accepted it.
+            # It requires `reject-publish`.
             "dead-letter-exchange": DEAD_LETTERS,
             "dead-letter-strategy": "at-least-once",
             "overflow": "reject-publish",
@@ -363,7 +359,7 @@ def _queue_policy(cluster: Cluster, name: str) -> dict[str, Any]:
 
 
 def _task_bindings(cluster: Cluster) -> list[dict[str, Any]]:
-    """Bind the task queues, under their names and, for delayed tasks, under any delay before the name."""
+    """Bind each task queue by its name and, for delayed tasks, by its name with any delay prefix."""
     bindings = [_binding(DEAD_LETTERS, queue, "#") for queue in (DEAD_LETTERS, NOTICES)]
     for queue in cluster.queues:
         delayed = f"#.{queue}"
@@ -397,9 +393,9 @@ def _delay_arguments(level: int) -> dict[str, Any]:
 
 
 def _delay_bindings() -> list[dict[str, Any]]:
-    """Bind the levels: the bit of a level says whether a message waits there or goes straight on.
+    """Bind the delay levels. Each bit of the routing key decides whether a message waits at that level.
 
-    The same as kombu's ``declare_native_delayed_delivery_exchanges_and_queues``; a unit test compares.
+    This mirrors kombu's ``declare_native_delayed_delivery_exchanges_and_queues``; a unit test compares them.
     """
     bindings = []
     for level in reversed(range(DELAY_BITS)):

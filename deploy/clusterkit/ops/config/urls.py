@@ -1,4 +1,4 @@
-"""Where a cluster's pages and its brokers' HTTP API are."""
+"""URLs of a cluster's web UIs, metrics and RabbitMQ HTTP API."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def pages(cluster: Cluster) -> dict[str, str]:
-    """Return what a person opens in a browser."""
+    """Return the URLs of the web UIs, by name."""
     found = {"flower": flower_pages(cluster)["admin"], "rabbitmq": brokers(cluster)[0]}
     if cluster.prometheus:
         found["metrics"] = f"{flower_pages(cluster)['viewer']}prometheus/"
@@ -19,14 +19,14 @@ def pages(cluster: Cluster) -> dict[str, str]:
 
 
 def flower_pages(cluster: Cluster) -> dict[str, str]:
-    """Return Flower's pages by the user who may open them; who only looks has pages of their own on hosts."""
+    """Return Flower's URL for each user. Only clusters with systemd have the read-only `viewer`."""
     place = f"{cluster.listen_address(cluster.group('monitors')[0])}:{cluster.ports.flower}"
     page = f"{_scheme(cluster)}://{place.removesuffix(':443')}/"
     return {"viewer": page, "admin": f"{page}{flower.ADMIN_PREFIX}/"} if cluster.tls else {"admin": page}
 
 
 def metrics(cluster: Cluster) -> list[str]:
-    """Return where Prometheus finds the metrics: the same on every monitor."""
+    """Return the metrics URL of each monitor host. All of them serve the same metrics."""
     port = cluster.ports.flower if cluster.tls else cluster.ports.metrics
     return [
         f"{_scheme(cluster)}://{cluster.listen_address(host)}:{port}/metrics"
@@ -35,7 +35,7 @@ def metrics(cluster: Cluster) -> list[str]:
 
 
 def brokers(cluster: Cluster) -> list[str]:
-    """Return where RabbitMQ's HTTP API is, on every broker."""
+    """Return the management URL of each broker."""
     port = cluster.ports.management
     return [
         f"{_scheme(cluster)}://{cluster.listen_address(host)}:{port}/" for host in cluster.group("brokers")

@@ -1,1 +1,1 @@
-"""What will hurt a cluster that runs: rules about what it says of itself, with their sources and fixes."""
+"""Diagnostic rules for a running cluster, each with a source and a suggested fix."""

@@ -1,4 +1,4 @@
-"""Rules about RabbitMQ: its limits, its policies, and who may do what there."""
+"""Rules about RabbitMQ's limits, policies and permissions."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.doctor.facts import Facts
 
-#: So many times what has to be free on a disk is little.
-_LITTLE: Final = 2
-#: Characters of a value that are shown.
-_LINE: Final = 80
+#: Warn when free disk space is below this multiple of RabbitMQ's `disk_free_limit`.
+_DISK_FACTOR: Final = 2
+#: Maximum length of a value in a finding.
+_MAX_LENGTH: Final = 80
 _DELAYED: Final = "celery_delayed_"
-#: Bytes in a megabyte, as RabbitMQ counts its limits.
+#: RabbitMQ uses decimal megabytes.
 _MB: Final = 10**6
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/policies")
 def foreign_policy(facts: Facts) -> Iterator[Symptom]:
-    """A policy that is not the kit's counts for a queue: dead letters or delayed tasks can be lost with it.
+    """A policy not created by clusterkit applies to a queue, which can lose dead-lettered or delayed tasks.
 
-    Of several policies that match a queue only the one of the highest priority counts. An operator policy
-    counts besides, and `cluster-up` does not remove it.
+    Only the matching policy with the highest priority applies. An operator policy applies in addition, and
+    `cluster-up` does not remove it.
     """
     kept = (*facts.cluster.queues, DEAD_LETTERS, NOTICES)
     foreign: dict[tuple[str, str], list[str]] = {}
@@ -44,7 +44,7 @@ def foreign_policy(facts: Facts) -> Iterator[Symptom]:
     for (kind, policy), names in foreign.items():
         shown = next(queue for queue in facts.queues if queue["name"] == names[0])
         yield Symptom(
-            f"the {kind} {policy!r} counts for {_some(names)}, not what the kit says",
+            f"the {kind} {policy!r} overrides clusterkit's settings for {_describe_queues(names)}",
             f"{names[0]}: {json.dumps(shown.get('effective_policy_definition', {}))}",
             facts.cluster.make("cluster-up") + " removes it"
             if kind == "policy"
@@ -52,25 +52,25 @@ def foreign_policy(facts: Facts) -> Iterator[Symptom]:
         )
 
 
-def _some(names: list[str]) -> str:
+def _describe_queues(names: list[str]) -> str:
     more = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return f"queue {names[0]}{more}"
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
 def replicas_down(facts: Facts) -> Iterator[Symptom]:
-    """Quorum queue members are down on a broker that runs: one more failure may stop those queues."""
+    """Quorum queue replicas are down on a running broker. One more failure may stop those queues."""
     for node, queues in facts.members_down.items():
         problem = queue_problems.of_members(facts.cluster, node, queues)
         yield Symptom(problem.what, f"queues affected: {len(queues)}", problem.next_step)
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/alarms")
-def little_room(facts: Facts) -> Iterator[Symptom]:
-    """A broker has used most of its memory or disk; at the limit no task can be sent."""
+def broker_near_limit(facts: Facts) -> Iterator[Symptom]:
+    """A broker is close to its memory or disk limit, at which it blocks all publishers."""
     for node in facts.brokers:
         if not node.get("running") or node.get("mem_alarm") or node.get("disk_free_alarm"):
-            continue  # the status tells of these
+            continue  # `cluster-status` reports these.
         if not node.keys() >= {"mem_used", "mem_limit", "disk_free", "disk_free_limit"}:
             continue  # a node that is starting or has just died has no statistics
         used, limit = node["mem_used"], node["mem_limit"]
@@ -78,71 +78,71 @@ def little_room(facts: Facts) -> Iterator[Symptom]:
             yield Symptom(
                 f"broker node {node['name']} has used most of its memory",
                 f"{used // _MB:,} of {limit // _MB:,} MB",
-                "let the workers empty the queues, or give the host more memory",
+                "let the workers drain the queues, or add memory to the host",
             )
         free, needed = node["disk_free"], node["disk_free_limit"]
-        if free < _LITTLE * needed:
+        if free < _DISK_FACTOR * needed:
             yield Symptom(
                 f"the disk of broker node {node['name']} is nearly full",
-                f"{free // _MB:,} MB are free, and {needed // _MB:,} MB have to be",
-                "free space on the host's disk",
+                f"{free // _MB:,} MB free; publishers are blocked below {needed // _MB:,} MB",
+                "free up disk space on the host",
             )
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/maxlength")
 def queue_nearly_full(facts: Facts) -> Iterator[Symptom]:
-    """A queue holds most of the messages that it takes; beyond them whoever sends a task gets an error."""
+    """A queue is close to its `max_length`, at which producers get errors."""
     for queue in facts.queues:
         limit = queue.get("effective_policy_definition", {}).get("max-length")
         ready = queue.get("messages_ready", 0)
-        if not limit or not NEARLY * limit <= ready < limit:  # the status tells of a full one
+        if not limit or not NEARLY * limit <= ready < limit:  # `cluster-status` reports a full queue.
             continue
         if queue["name"] == DEAD_LETTERS:
             fix = f"{facts.cluster.make('dlq-list')}, then dlq-replay or dlq-drop"
         else:
-            fix = f"more worker processes, or a higher `max_length` and {facts.cluster.make('cluster-up')}"
+            fix = f"add worker processes, or raise `max_length` and run {facts.cluster.make('cluster-up')}"
         yield Symptom(f"queue {queue['name']} is nearly full", f"{ready:,} of {limit:,} messages", fix)
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/access-control")
-def foreign_rights(facts: Facts) -> Iterator[Symptom]:
-    """The broker has users, passwords or permissions that are not the kit's, such as the user guest."""
-    found, wanted = _by_user(facts.rights), _by_user(facts.own_rights)
+def foreign_permissions(facts: Facts) -> Iterator[Symptom]:
+    """The broker has users, passwords or permissions that differ from the inventory, such as `guest`."""
+    found, wanted = _by_user(facts.access), _by_user(facts.expected_access)
     up = facts.cluster.make("cluster-up")
     for name in sorted(found.keys() | wanted.keys()):
         have, want = found.get(name, {}), wanted.get(name, {})
         other = [
-            f"{key} {'is another' if key == 'password' else _short(have.get(key))}"
+            f"{key} {'differs' if key == 'password' else _short(have.get(key))}"
             for key in sorted(have.keys() | want.keys())
             if have.get(key) != want.get(key)
         ]
         if other and want:
             yield Symptom(
-                f"user {name!r} of the broker is not as the inventory says",
+                f"broker user {name!r} differs from the inventory",
                 "; ".join(other),
-                f"{up} mends it",
+                f"{up} restores it",
             )
         elif other:
             yield Symptom(
-                f"user {name!r} of the broker is not the kit's",
+                f"broker user {name!r} is not managed by clusterkit",
                 "; ".join(other),
-                f"{up} removes it; a program of yours gets a user of its own by `producers:`",
+                f"{up} removes it; add your own applications to `producers` in the inventory",
             )
 
 
 def _short(value: Any) -> str:
-    """Return a value without what makes it longer than a line: permissions name all queues."""
+    """Return ``value`` as JSON, truncated because a permission pattern lists every queue."""
     text = json.dumps(value)
-    return text if len(text) <= _LINE else f"{text[:_LINE]}..."
+    return text if len(text) <= _MAX_LENGTH else f"{text[:_MAX_LENGTH]}..."
 
 
-def _by_user(rights: dict[str, list[dict[str, Any]]]) -> dict[str, dict[str, Any]]:
-    """Return, for each user, tags, password and what it may do where: `configure /`."""
+def _by_user(access: dict[str, list[dict[str, Any]]]) -> dict[str, dict[str, Any]]:
+    """Return each user's tags, password hash and permissions (with keys such as `configure /`)."""
     found: dict[str, dict[str, Any]] = {
         user["name"]: {"tags": sorted(user["tags"]), "password": user["password_hash"]}
-        for user in rights["users"]
+        for user in access["users"]
     }
-    for one in (*rights["permissions"], *rights["topic_permissions"]):
+    for one in (*access["permissions"], *access["topic_permissions"]):
         place = one.get("exchange") or one["vhost"]
         may = {f"{key} {place}": one[key] for key in ("configure", "write", "read") if key in one}
         found.setdefault(one["user"], {}).update(may)

@@ -1,4 +1,4 @@
-"""Examines a cluster by all rules."""
+"""Run all diagnostic rules against a cluster."""
 
 from __future__ import annotations
 
@@ -19,34 +19,34 @@ if TYPE_CHECKING:
 
 RULES: Final[tuple[Rule, ...]] = (
     broker.foreign_policy,
-    broker.foreign_rights,
+    broker.foreign_permissions,
     broker.replicas_down,
-    broker.little_room,
+    broker.broker_near_limit,
     broker.queue_nearly_full,
     workers.unknown_node,
     workers.time_limit_too_long,
     workers.time_limit_near,
-    workers.nothing_ends_it,
-    workers.stop_too_short,
+    workers.time_limit_not_enforced,
+    workers.stop_timeout_too_short,
     workers.waits_behind_long_tasks,
-    workers.processes_too_small,
+    workers.child_memory_too_low,
     workers.settings_not_applied,
     workers.priority_without_effect,
-    retention.store_forgets,
+    retention.store_not_durable,
     retention.store_nearly_full,
-    retention.schedule_to_nowhere,
+    retention.schedule_target_missing,
     retention.schedule_overdue,
     retention.no_backup,
-    retention.next_up_refused,
+    retention.preflight_fails,
     retention.drift,
-    retention.one_host_has_all,
+    retention.not_replicated,
     retention.workers_may_starve_servers,
 )
 
 
 @dataclass(frozen=True)
 class Finding:
-    """What a rule found: what is wrong, the values that say so, how the rule is known, and what helps."""
+    """A problem with its rule, the observed values (``seen``), the source of the rule, and a fix."""
 
     rule: str
     severity: Severity
@@ -56,27 +56,27 @@ class Finding:
     fix: str
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the finding as JSON-compatible values."""
         return asdict(self)
 
 
 def examine(cluster: Cluster, console: Console, *, drift: bool = False) -> list[Finding]:
-    """Ask ``cluster``, and return what will hurt it, the worst first; nothing is changed.
+    """Query ``cluster`` without changing it and return the findings, most severe first.
 
-    With ``drift`` hosts are compared with how the last `cluster-up` left them.
+    With ``drift``, also compare the hosts with their state after the last `cluster-up`.
 
     Raises:
-        ClusterUnreachableError: the broker or the result store does not answer.
+        ClusterUnreachableError: The broker or the result store does not respond.
     """
     with Progress(f"cluster {cluster.name}: doctor", [prepare.PREFLIGHT], console) as progress:
         return judge(facts.collect(cluster, progress, drift=drift))
 
 
 def judge(found: Facts) -> list[Finding]:
-    """Return what all rules make of the facts, the worst first."""
+    """Apply all rules to the facts and return the findings, most severe first."""
     findings = [
         Finding(rule.name, rule.severity, symptom.what, symptom.seen, rule.source, symptom.fix)
         for rule in RULES
-        for symptom in rule.look(found)
+        for symptom in rule.check(found)
     ]
     return sorted(findings, key=lambda finding: list(Severity).index(finding.severity))

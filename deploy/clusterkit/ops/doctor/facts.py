@@ -1,6 +1,6 @@
-"""What a cluster says of itself, asked once: the broker, the worker nodes, the result store and the hosts.
+"""Collect the facts that the rules use from the broker, worker nodes, result store and hosts.
 
-Answers are kept as they came, so that tests can go by recorded ones.
+Responses are stored unprocessed, so that tests can use recorded ones.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
 
-Answer = dict[str, Any]
+Response = dict[str, Any]
 
-#: What is asked of each broker node and each queue (RabbitMQ's HTTP API).
+#: Columns to request from RabbitMQ's HTTP API for each node and each queue.
 _NODE: Final = (
     *("name", "running", "mem_used", "mem_limit", "disk_free", "disk_free_limit"),
     *("mem_alarm", "disk_free_alarm"),
@@ -46,74 +46,74 @@ _QUEUE: Final = (
     *("name", "consumers", "messages_ready", "policy", "operator_policy"),
     "effective_policy_definition",
 )
-_RIGHTS: Final = ("users", "permissions", "topic_permissions")
+_ACCESS_SECTIONS: Final = ("users", "permissions", "topic_permissions")
 _CONTROL_QUEUE: Final = ".celery.pidbox"
-#: Attributes of tasks that matter here; a worker node tells those that are set.
-_OF_TASKS: Final = ("time_limit", "priority")
-#: Seconds within which a worker node has to answer.
-_ANSWER: Final = 5.0
+#: Task attributes to request. A worker reports only those that are set.
+_TASK_ATTRIBUTES: Final = ("time_limit", "priority")
+#: Timeout in seconds for replies to control commands.
+_REPLY_TIMEOUT: Final = 5.0
 _STORE_TIMEOUT: Final = 5.0
 _SETTINGS: Final = ("maxmemory", "maxmemory-policy", "appendonly")
 
 
 @dataclass(frozen=True)
 class Worker:
-    """What one worker node says, by its name in the inventory; ``wanted`` is None when it is not there."""
+    """A running worker node. ``wanted`` is its inventory entry, or None if it has none."""
 
     name: str
     wanted: WorkerNode | None
     slots: int
     queues: tuple[str, ...]
-    active: tuple[Answer, ...]
-    """Tasks that run, each with ``time_start`` in seconds since 1970."""
-    waiting: tuple[Answer, ...]
-    """Tasks that the node has taken, and that have not begun."""
-    stats: Answer
+    active: tuple[Response, ...]
+    """Running tasks, each with ``time_start`` as a Unix time."""
+    waiting: tuple[Response, ...]
+    """Prefetched tasks that have not started."""
+    stats: Response
 
     @property
     def service(self) -> str:
-        """What its service is called."""
+        """The name of the node's service."""
         return f"worker-{self.name.partition('@')[0]}"
 
 
 @dataclass(frozen=True)
 class Facts:
-    """All that the rules go by. Times are in seconds since 1970."""
+    """The input of all rules. Times are Unix times."""
 
     cluster: Cluster
-    """The whole inventory, with the worker nodes of drained hosts."""
+    """The full inventory, including the worker nodes of drained hosts."""
     now: float
     version: str
-    """RabbitMQ's."""
-    brokers: list[Answer]
-    queues: list[Answer]
-    rights: dict[str, list[Answer]]
-    """Users and permissions, as definitions have them."""
-    own_rights: dict[str, list[Answer]]
-    """The same as the inventory has them."""
+    """The RabbitMQ version."""
+    brokers: list[Response]
+    queues: list[Response]
+    access: dict[str, list[Response]]
+    """The broker's users and permissions, in the format of its definitions."""
+    expected_access: dict[str, list[Response]]
+    """The users and permissions that the inventory specifies."""
     workers: dict[str, dict[str, Any]]
-    """Of each control command the answers, by Celery's name of the worker node."""
-    store: Answer
-    """What the result store's master has used of its memory, in bytes, and some of its settings."""
-    schedule: list[Answer]
+    """Control command -> Celery node name -> reply."""
+    store: Response
+    """Used memory (bytes) and selected settings of the result store's master."""
+    schedule: list[Response]
     """The definitions of the schedule's entries."""
     tasks: Mapping[str, str | None]
-    """The tasks of the release with their queues; None: the default queue."""
+    """The release's tasks and their queues. None means the default queue."""
     backed_up: float | None
     secrets_changed: float
-    """When passwords or certificates changed last."""
+    """When the passwords or certificates last changed."""
     refused: tuple[str, ...]
-    """Why the next `cluster-up` would be refused."""
+    """Preflight problems that would stop the next `cluster-up`."""
     drift: dict[str, list[str]] | None = field(default_factory=dict)
-    """What was changed by hand on each host, if that was asked for; None when nobody can tell."""
+    """Manual changes by host, if requested. None if there is no baseline to compare with."""
     schedule_problems: tuple[tuple[str, str], ...] = ()
-    """Why entries of the schedule are not sent, each with its next step."""
+    """(problem, next step) for schedule entries that are not being sent."""
     members_down: dict[str, list[str]] = field(default_factory=dict)
     """Running broker node -> the quorum queues whose member on it is down."""
 
     @cached_property
     def nodes(self) -> tuple[Worker, ...]:
-        """The worker nodes that take tasks; not those that were replaced and only finish theirs."""
+        """The consuming worker nodes, excluding replaced workers that are only finishing their tasks."""
         wanted = dict(self.cluster.expected_nodes())
         return tuple(
             Worker(
@@ -130,7 +130,7 @@ class Facts:
         )
 
     def on_host(self, group: Group, command: str) -> str:
-        """Return how to run a program of the kit's that is on the hosts of ``group`` alone."""
+        """Return instructions for running ``command`` from the cluster's `bin` on the hosts of ``group``."""
         program = f"{self.cluster.home}/bin/{command}"
         return (
             f"on {' and '.join(self.cluster.group(group))}: sudo {program}" if self.cluster.tls else program
@@ -142,16 +142,16 @@ class Facts:
 
 
 def collect(cluster: Cluster, progress: Progress, *, drift: bool = False) -> Facts:
-    """Ask everybody at the same time; nothing is changed.
+    """Query all components concurrently, without changing anything.
 
     Raises:
-        ClusterUnreachableError: the broker or the result store does not answer.
+        ClusterUnreachableError: The broker or the result store does not respond.
     """
     app = session.operator_app(cluster)
     with ThreadPoolExecutor(2, thread_name_prefix="doctor") as pool:
-        said = pool.submit(_ask_cluster, cluster, app)
-        kept = pool.submit(_ask_store, cluster)
-        refused = _look_at_hosts(cluster, progress)
+        cluster_facts = pool.submit(_query_cluster, cluster, app)
+        store_facts = pool.submit(_query_store, cluster)
+        refused = _preflight_problems(cluster, progress)
     state = cluster.state_dir
     return Facts(
         cluster=loader.load(str(cluster.directory), cluster.root),
@@ -161,12 +161,12 @@ def collect(cluster: Cluster, progress: Progress, *, drift: bool = False) -> Fac
         secrets_changed=max(path.stat().st_mtime for path in _secrets(state)),
         refused=refused,
         drift=baseline.drift(addresses.resolved(cluster)) if drift else {},
-        **said.result(),
-        **kept.result(),
+        **cluster_facts.result(),
+        **store_facts.result(),
     )
 
 
-def _ask_cluster(cluster: Cluster, app: Celery) -> dict[str, Any]:
+def _query_cluster(cluster: Cluster, app: Celery) -> dict[str, Any]:
     with session.administrator(cluster) as broker:
         brokers, queues = broker.items("nodes", *_NODE), broker.items("queues/%2F", *_QUEUE)
         return {
@@ -174,30 +174,30 @@ def _ask_cluster(cluster: Cluster, app: Celery) -> dict[str, Any]:
             "brokers": brokers,
             "queues": queues,
             "members_down": queue_problems.members_down(broker),
-            "rights": _rights(broker.definitions()),
-            "own_rights": _rights(topology.definitions(cluster, secret_store.of(cluster))),
-            "workers": _ask_workers(cluster, app, brokers, queues),
+            "access": _access(broker.definitions()),
+            "expected_access": _access(topology.definitions(cluster, secret_store.of(cluster))),
+            "workers": _query_workers(cluster, app, brokers, queues),
         }
 
 
-def _rights(definitions: dict[str, Any]) -> dict[str, list[Answer]]:
-    return {section: definitions[section] for section in _RIGHTS}
+def _access(definitions: dict[str, Any]) -> dict[str, list[Response]]:
+    return {section: definitions[section] for section in _ACCESS_SECTIONS}
 
 
-def _ask_workers(
-    cluster: Cluster, app: Celery, brokers: list[Answer], queues: list[Answer]
+def _query_workers(
+    cluster: Cluster, app: Celery, brokers: list[Response], queues: list[Response]
 ) -> dict[str, dict[str, Any]]:
-    """Ask all worker nodes that are there, also strange ones: each has a control queue."""
+    """Query every worker node that has a control queue, including nodes not in the inventory."""
     listening = _control_queues(queues)
-    asked = ("stats", "active_queues", "active", "reserved", "registered")
-    # In an alarm a control command is held back like any publish, so nobody could answer.
+    commands = ("stats", "active_queues", "active", "reserved", "registered")
+    # During a resource alarm the broker blocks control commands like any other publish.
     if not listening or any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in brokers):
-        return {command: {} for command in asked}
+        return {command: {} for command in commands}
     connection = app.connection_for_write()
     try:
-        inspect = app.control.inspect(timeout=_ANSWER, limit=len(listening), connection=connection)
-        answers = {command: getattr(inspect, command)() or {} for command in asked[:-1]}
-        answers["registered"] = inspect.registered(*_OF_TASKS) or {}
+        inspect = app.control.inspect(timeout=_REPLY_TIMEOUT, limit=len(listening), connection=connection)
+        replies = {command: getattr(inspect, command)() or {} for command in commands[:-1]}
+        replies["registered"] = inspect.registered(*_TASK_ATTRIBUTES) or {}
         connection.release()
     except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
         raise ClusterUnreachableError(
@@ -205,11 +205,11 @@ def _ask_workers(
             next_step=cluster.make("cluster-status"),
         ) from error
     finally:
-        connection.collect()  # does not wait for a broker that is gone
-    return answers
+        connection.collect()  # Unlike release(), this does not wait for an unreachable broker.
+    return replies
 
 
-def _control_queues(queues: list[Answer]) -> list[str]:
+def _control_queues(queues: list[Response]) -> list[str]:
     """Return Celery's names of the worker nodes that listen to control commands."""
     return [
         queue["name"].removesuffix(_CONTROL_QUEUE)
@@ -218,7 +218,7 @@ def _control_queues(queues: list[Answer]) -> list[str]:
     ]
 
 
-def _ask_store(cluster: Cluster) -> dict[str, Any]:
+def _query_store(cluster: Cluster) -> dict[str, Any]:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     store = store_client(file, retry_for=RETRY_TIMEOUT, timeout=_STORE_TIMEOUT, decode_responses=True)
     try:
@@ -231,12 +231,12 @@ def _ask_store(cluster: Cluster) -> dict[str, Any]:
     except RedisError as error:
         why = str(error).partition(" : <")[0]  # redis-py appends its connections
         raise ClusterUnreachableError(
-            f"the result store did not answer: {why}", next_step=cluster.make("cluster-status")
+            f"the result store did not respond: {why}", next_step=cluster.make("cluster-status")
         ) from error
 
 
-def _look_at_hosts(cluster: Cluster, progress: Progress) -> tuple[str, ...]:
-    """Return what a preflight finds: clocks that differ, full disks, ports, packages."""
+def _preflight_problems(cluster: Cluster, progress: Progress) -> tuple[str, ...]:
+    """Run the preflight checks and return their problems."""
     progress.start(prepare.PREFLIGHT)
     try:
         prepare.look(addresses.resolved(cluster), progress)

@@ -11,49 +11,49 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.doctor.facts import Facts
 
-#: Share of a limit from which it is told of: there is still time to do something.
+#: Fraction of a limit above which a rule warns, while there is still time to act.
 NEARLY: Final = 0.8
 
 
 class Severity(StrEnum):
-    """How much a finding matters; the worst first."""
+    """The severity of a finding, most severe first."""
 
     DANGER = "danger"
-    """Tasks or results get lost, or a task is never done."""
+    """Tasks or results can be lost, or a task can never finish."""
     WARNING = "warning"
-    """Work will wait, run twice, or stop."""
+    """Tasks can be delayed, run twice, or stop."""
     NOTE = "note"
-    """The cluster could be safer. It may be meant so, and does not count as a problem."""
+    """The cluster could be safer. This may be intentional and does not count as a problem."""
 
 
 @dataclass(frozen=True)
 class Symptom:
-    """What one rule found."""
+    """A problem found by a rule."""
 
     what: str
-    """What is wrong, in words."""
+    """Description of the problem."""
     seen: str
-    """The values that say so."""
+    """The observed values that show it."""
     fix: str
-    """A command, or a line of the inventory."""
+    """The command or inventory change that fixes it."""
 
 
 @dataclass(frozen=True)
 class Rule:
-    """One thing to look for. ``source`` says how it is known: a page, or the version it was measured on."""
+    """A diagnostic check. ``source`` is its basis: a documentation page, or the version it was tested on."""
 
     name: str
     severity: Severity
     source: str
-    says: str
-    look: Callable[[Facts], Iterator[Symptom]]
+    summary: str
+    check: Callable[[Facts], Iterator[Symptom]]
 
 
 def rule(severity: Severity, source: str) -> Callable[[Callable[[Facts], Iterator[Symptom]]], Rule]:
-    """Make a rule of a function; the first line of its docstring is what the documentation says of it."""
+    """Turn a function into a rule. The first line of its docstring appears in the reference page."""
 
-    def made(look: Callable[[Facts], Iterator[Symptom]]) -> Rule:
-        says = (look.__doc__ or "").partition("\n")[0]
-        return Rule(look.__name__.replace("_", "-"), severity, source, says, look)
+    def decorate(check: Callable[[Facts], Iterator[Symptom]]) -> Rule:
+        summary = (check.__doc__ or "").partition("\n")[0]
+        return Rule(check.__name__.replace("_", "-"), severity, source, summary, check)
 
-    return made
+    return decorate

@@ -1,4 +1,4 @@
-"""Rules about worker nodes: how long their tasks run, what they have taken, and whether they are known."""
+"""Rules about worker nodes: time limits, prefetching and differences from the inventory."""
 
 from __future__ import annotations
 
@@ -18,79 +18,79 @@ if TYPE_CHECKING:
     from clusterkit.ops.doctor.facts import Facts, Worker
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds that all tasks of a node have to run before what waits behind them counts as held up.
+#: A node's prefetched tasks count as blocked once all its running tasks are this many seconds old.
 _LONG: Final = 10
-#: So many processes that were replaced are no chance, and so few tasks each are not worth a process.
-_MANY: Final = 10
-_FEW: Final = 5
-#: Pools whose tasks nothing ends (`clusterkit.ops.inventory.rules`). A busy solo node answers nobody.
+#: Warn after this many process replacements, if the processes averaged fewer than this many tasks.
+_MIN_REPLACEMENTS: Final = 10
+_MIN_TASKS_PER_PROCESS: Final = 5
+#: Pools that enforce no time limit. Solo is omitted: a busy solo node does not answer control commands.
 _UNLIMITED: Final = ("threads", "eventlet")
-#: How a worker node tells the attributes of a task: `shop.export [time_limit=9000 priority=9]`.
+#: An entry in the reply to `inspect registered`: `shop.export [time_limit=9000 priority=9]`.
 _TASK: Final = re.compile(r"(\S+)(?: \[(.*)\])?")
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout")
 def time_limit_too_long(facts: Facts) -> Iterator[Symptom]:
-    """A task may run longer than the broker waits for it: it is taken back, begins again, is never done."""
+    """A task's time limit exceeds the consumer timeout, so it may be redelivered and never finish."""
     for task, limit in _attributes(facts, "time_limit").items():
         queue = facts.queue_of(task)
-        patience = _patience(facts, queue)
-        if float(limit) <= patience:
+        timeout = _consumer_timeout(facts, queue)
+        if float(limit) <= timeout:
             continue
         nodes = [node.name for node in facts.cluster.worker_nodes if queue in node.queues]
         yield Symptom(
-            f"task {task} may run longer than the broker waits for it",
-            f"time_limit {limit} s of the task; consumer timeout of queue {queue} {patience:.0f} s",
-            f"`time_limit: {float(limit):.0f}` of worker node {' and '.join(nodes)}, then"
+            f"task {task} may run longer than the broker's consumer timeout",
+            f"the task's time_limit is {limit} s; the consumer timeout of queue {queue} is {timeout:.0f} s",
+            f"set `time_limit: {float(limit):.0f}` on worker node {' and '.join(nodes)}, then run"
             f" {facts.cluster.make('cluster-up')}",
         )
 
 
 def _attributes(facts: Facts, name: str) -> dict[str, str]:
-    """Return the value of an attribute by task, of the tasks that have it."""
+    """Return the attribute ``name`` of each registered task that sets it."""
     found = {}
     for tasks in facts.workers["registered"].values():
         for line in tasks:
-            task, said = _TASK.fullmatch(line).groups("")  # type: ignore[union-attr]  # it matches any line
-            given = dict(one.partition("=")[::2] for one in said.split())
+            task, attributes = _TASK.fullmatch(line).groups("")  # type: ignore[union-attr]  # it matches any line
+            given = dict(one.partition("=")[::2] for one in attributes.split())
             if name in given:
                 found[task] = given[name]
     return found
 
 
-def _patience(facts: Facts, queue: str) -> float:
-    """Return for how many seconds the broker leaves a task of ``queue`` with a worker node."""
+def _consumer_timeout(facts: Facts, queue: str) -> float:
+    """Return the consumer timeout that applies to ``queue``, in seconds."""
     for_each_queue = "consumer-timeout" in capabilities.of(facts.version).policy_keys
     return topology.consumer_timeout_ms(facts.cluster, queue if for_each_queue else "") / 1000
 
 
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/workers.html#stopping-the-worker")
-def stop_too_short(facts: Facts) -> Iterator[Symptom]:
-    """Tasks run longer than a node that stops waits for them: with each release they begin again."""
+def stop_timeout_too_short(facts: Facts) -> Iterator[Symptom]:
+    """A task runs longer than `stop_timeout`, so each release interrupts and restarts it."""
     for worker in facts.nodes:
         if worker.wanted is None:
             continue
-        patience = facts.cluster.stop_timeout_of(worker.wanted)
+        timeout = facts.cluster.stop_timeout_of(worker.wanted)
         task, seconds = _longest(facts, worker)
-        if patience < seconds <= worker.wanted.time_limit:
+        if timeout < seconds <= worker.wanted.time_limit:
             yield Symptom(
-                f"{worker.name} runs a task for longer than it may take to stop",
-                f"{task} for {seconds:.0f} s; stop_timeout {patience} s",
-                f"`stop_timeout: {worker.wanted.time_limit + STOP_MARGIN}`, then"
+                f"{worker.name} is running a task for longer than its stop timeout",
+                f"{task} for {seconds:.0f} s; stop_timeout {timeout} s",
+                f"set `stop_timeout: {worker.wanted.time_limit + STOP_MARGIN}`, then run"
                 f" {facts.cluster.make('cluster-up')}",
             )
 
 
 def _longest(facts: Facts, worker: Worker) -> tuple[str, float]:
-    """Return the task that has run longest, and for how many seconds."""
+    """Return the name and run time in seconds of the longest-running task."""
     ages = [(facts.now - task["time_start"], task["name"]) for task in worker.active if task["time_start"]]
     seconds, task = max(ages, default=(0.0, ""))
     return task, seconds
 
 
-@rule(Severity.WARNING, "docs/promises.md: a task over its time limit runs again until the delivery limit")
+@rule(Severity.WARNING, "docs/promises.md: a task killed by its time limit reruns up to the delivery limit")
 def time_limit_near(facts: Facts) -> Iterator[Symptom]:
-    """A task has used most of its time limit: it will be ended, and begins again from the start."""
+    """A running task is close to its time limit, at which it is killed and redelivered."""
     own = _attributes(facts, "time_limit")
     for worker in facts.nodes:
         if worker.wanted is None or worker.wanted.pool in _UNLIMITED:
@@ -100,96 +100,96 @@ def time_limit_near(facts: Facts) -> Iterator[Symptom]:
             seconds = facts.now - (task["time_start"] or facts.now)
             if NEARLY * limit < seconds <= limit:
                 yield Symptom(
-                    f"{task['name']} on {worker.name} will soon be ended, and begins again from the start",
-                    f"it has run for {seconds:.0f} s, and may run for {limit:.0f} s",
-                    "a higher `time_limit` of the worker node, or of the task, before it runs the next time",
+                    f"{task['name']} on {worker.name} is about to hit its time limit and be restarted",
+                    f"running for {seconds:.0f} s; the limit is {limit:.0f} s",
+                    "raise the `time_limit` of the worker node or the task before it runs again",
                 )
 
 
-@rule(Severity.WARNING, "run with Celery 5.7: these pools let a time limit pass")
-def nothing_ends_it(facts: Facts) -> Iterator[Symptom]:
-    """A task is over its node's time limit in a pool that enforces none: it may hang, and keeps its slot."""
+@rule(Severity.WARNING, "tested with Celery 5.7: threads and eventlet do not enforce time limits")
+def time_limit_not_enforced(facts: Facts) -> Iterator[Symptom]:
+    """A task has exceeded its time limit in a pool that does not enforce it, and may be hung."""
     for worker in facts.nodes:
         task, seconds = _longest(facts, worker)
         if worker.wanted and worker.wanted.pool in _UNLIMITED and seconds > worker.wanted.time_limit:
             queue = facts.queue_of(task)
             yield Symptom(
-                f"{task} runs on {worker.name} for longer than the time limit, and nothing ends it",
+                f"{task} on {worker.name} has exceeded a time limit that its pool does not enforce",
                 f"{seconds:.0f} s; time_limit {worker.wanted.time_limit} s, pool {worker.wanted.pool};"
-                f" after {_patience(facts, queue):.0f} s it also begins elsewhere",
+                f" after {_consumer_timeout(facts, queue):.0f} s the broker redelivers it",
                 f"if it hangs: {facts.cluster.make('cluster-restart', SERVICE=worker.service)};"
-                " if not, a higher `time_limit`; with `pool: prefork` it would end",
+                " otherwise raise `time_limit`. `pool: prefork` enforces the limit",
             )
 
 
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/optimizing.html#prefetch-limits")
 def waits_behind_long_tasks(facts: Facts) -> Iterator[Symptom]:
-    """Tasks wait on a node behind long ones, while another node of their queue has nothing to do."""
+    """Prefetched tasks wait behind long ones while another node for the same queue has free slots."""
     idle = [node for node in facts.nodes if len(node.active) < node.slots and not node.waiting]
     for worker in facts.nodes:
-        begun = [facts.now - task["time_start"] for task in worker.active if task["time_start"]]
-        if len(begun) < worker.slots or min(begun) < _LONG:
+        ages = [facts.now - task["time_start"] for task in worker.active if task["time_start"]]
+        if len(ages) < worker.slots or min(ages) < _LONG:
             continue
-        # What was delayed comes with the delay before the queue's name, which has no dots.
+        # The routing key of a delayed task is the delay, a dot, and the queue name (which has no dots).
         queues = {task["delivery_info"]["routing_key"].rpartition(".")[2] for task in worker.waiting}
         free = [node.name for node in idle if queues & set(node.queues)]
         if free:
             yield Symptom(
                 f"tasks wait on {worker.name} behind long ones, and {free[0]} could run them",
-                f"{len(worker.waiting)} wait; all slots ({worker.slots}) are busy for {min(begun):.0f} s or"
-                f" more; prefetch_count {worker.stats['prefetch_count']}",
-                f"`prefetch_multiplier: 1` of worker node {worker.name.partition('@')[0]}, then"
+                f"{len(worker.waiting)} waiting; all {worker.slots} slots busy for at least"
+                f" {min(ages):.0f} s; prefetch_count {worker.stats['prefetch_count']}",
+                f"set `prefetch_multiplier: 1` on worker node {worker.name.partition('@')[0]}, then run"
                 f" {facts.cluster.make('cluster-up')}",
             )
 
 
-@rule(Severity.DANGER, "run with Celery 5.7: a node takes tasks for as long as it has a password that works")
+@rule(Severity.DANGER, "tested with Celery 5.7: a node keeps consuming as long as its password is valid")
 def unknown_node(facts: Facts) -> Iterator[Symptom]:
-    """A worker node that is not in the inventory takes tasks, with whatever release it has."""
+    """A worker node that is not in the inventory is consuming tasks, possibly with an old release."""
     for worker in facts.nodes:
         if worker.wanted:
             continue
         node, _, host = worker.name.partition("@")
         yield Symptom(
-            f"worker node {worker.name} is not in the inventory, and no release reaches it",
-            f"it takes tasks from {', '.join(worker.queues)}",
+            f"worker node {worker.name} is not in the inventory, so it receives no new releases",
+            f"it consumes from {', '.join(worker.queues)}",
             f"{facts.cluster.make('cluster-up')} stops it"
             if host in facts.cluster.hosts
-            # The shell has to find the slots: `disable` takes no patterns.
+            # `systemctl disable` accepts no patterns, so the shell has to expand the glob.
             else "on its host: cd /etc/systemd/system &&"
             f" sudo systemctl disable --now clusterkit-worker-{node}.*service",
         )
 
 
-@rule(Severity.WARNING, "run with Celery 5.7: a node keeps the settings that it was started with")
+@rule(Severity.WARNING, "tested with Celery 5.7: a node keeps the settings that it was started with")
 def settings_not_applied(facts: Facts) -> Iterator[Symptom]:
-    """A worker node runs with other numbers than the inventory has: it was changed, and not deployed."""
+    """A worker node's settings differ from the inventory, which was changed but not deployed."""
     for worker in facts.nodes:
         if worker.wanted is None:
             continue
         differ = [
             f"{name} {has}, inventory {wants}"
-            for name, has, wants in _numbers(facts.cluster, worker)
+            for name, has, wants in _compared_settings(facts.cluster, worker)
             if (has or None) != wants
         ]
         if differ:
             yield Symptom(
-                f"{worker.name} does not run as the inventory says",
+                f"the settings of {worker.name} differ from the inventory",
                 "; ".join(differ),
                 facts.cluster.make("cluster-up"),
             )
 
 
-def _numbers(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, float | None, float | None]]:
-    """Yield what both the node and the inventory say: name, the node's value, the inventory's."""
+def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, float | None, float | None]]:
+    """Yield (setting, the running node's value, the inventory's value)."""
     wanted, pool = worker.wanted, worker.stats["pool"]
-    assert wanted  # noqa: S101 - the caller has looked
-    if not isinstance(wanted.concurrency, Sizes):  # of one that sizes itself both change all the time
+    assert wanted  # noqa: S101 - checked by the caller
+    if not isinstance(wanted.concurrency, Sizes):  # Both values vary on a self-sizing node.
         if wanted.concurrency != "auto":
             yield "concurrency", worker.slots, wanted.concurrency
         if not PROFILES[cluster.profile_of(wanted)].takes_as_needed(wanted.pool, wanted.prefetch_multiplier):
-            ahead = worker.stats["prefetch_count"] // worker.slots
-            yield "prefetch_multiplier", ahead, wanted.prefetch_multiplier
+            multiplier = worker.stats["prefetch_count"] // worker.slots
+            yield "prefetch_multiplier", multiplier, wanted.prefetch_multiplier
     if wanted.pool == "prefork":
         soft, hard = pool["timeouts"]
         yield "time_limit", hard, wanted.time_limit
@@ -197,23 +197,23 @@ def _numbers(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, float | No
 
 
 @rule(Severity.WARNING, "docs/troubleshooting.md: `pool process ... is replaced after 1 tasks`")
-def processes_too_small(facts: Facts) -> Iterator[Symptom]:
-    """Pool processes are replaced after a few tasks each, because they may have little memory."""
+def child_memory_too_low(facts: Facts) -> Iterator[Symptom]:
+    """Pool processes are replaced after only a few tasks because `max_memory_per_child` is too low."""
     for worker in facts.nodes:
         done = sum(worker.stats["total"].values())
         replaced = worker.stats.get(recycling.STATS, {}).get("memory", 0)
-        if replaced >= _MANY and done < _FEW * replaced:
+        if replaced >= _MIN_REPLACEMENTS and done < _MIN_TASKS_PER_PROCESS * replaced:
             yield Symptom(
-                f"{worker.name} starts a new process after every few tasks",
-                f"{replaced} processes replaced because of their memory, {done} tasks done",
-                f"a higher `max_memory_per_child`, then {facts.cluster.make('cluster-up')};"
-                f" {facts.cluster.make('cluster-logs', SERVICE=worker.service)} says what they had",
+                f"{worker.name} replaces its pool processes after only a few tasks",
+                f"{replaced} processes replaced for exceeding max_memory_per_child in {done} tasks",
+                f"raise `max_memory_per_child`, then run {facts.cluster.make('cluster-up')};"
+                f" {facts.cluster.make('cluster-logs', SERVICE=worker.service)} shows their memory use",
             )
 
 
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
 def priority_without_effect(facts: Facts) -> Iterator[Symptom]:
-    """Tasks have a priority, and this version of RabbitMQ ignores it."""
+    """Tasks set a priority, but this version of RabbitMQ ignores it."""
     urgent = sorted(_attributes(facts, "priority"))
     for line in routes.ignored_priorities(urgent, facts.version) if urgent else ():
         what, _, fix = line.partition("; ")

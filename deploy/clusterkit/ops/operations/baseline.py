@@ -210,7 +210,7 @@ def drift(cluster: Cluster) -> State | None:
     ]
     later = [(entry, start) for entry, start in commands if start >= int(since)]
     return {
-        host: footprint.by_hand(
+        host: footprint.manual_changes(
             before.hosts[host],
             lines,
             [(start, start + (entry.seconds or 0)) for entry, start in later if host in entry.hosts],

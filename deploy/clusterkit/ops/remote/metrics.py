@@ -85,7 +85,7 @@ def export(cluster: Cluster, folder: Path) -> Path:
     job = monitoring.job(cluster, first, {"password_file": password.name})
     files = {
         password: secrets.of(cluster).metrics[METRICS_USER],
-        folder / DASHBOARD: json.dumps(dashboard.dashboard(monitoring.SCRAPE), indent=2),
+        folder / DASHBOARD: json.dumps(dashboard.load(), indent=2),
     }
     if cluster.tls:
         job["tls_config"] = {"ca_file": ca_file.name}

@@ -1,5 +1,5 @@
-# The cluster of `make bench`: the kit as it deploys itself, one worker node per kind of work. The benchmark
-# stops them after the deployment, and starts those that a measurement is about.
+# The cluster for `make bench`: a standard deployment with one worker node per workload. The benchmark stops
+# all nodes after deployment and starts only those that a measurement needs.
 celery_app: benchwork.kit:app
 app_source: tests/benchmarks/app
 

@@ -1,5 +1,5 @@
-# The cluster of `make compare`: a worker node for each of Celery's pools, on a queue of its own. It is started
-# when a comparison begins and stopped when it ends. Its app runs nothing but what make compare allows.
+# The cluster for `make compare`: one worker node and queue per Celery pool. It runs only during a comparison,
+# and its app runs only the functions that make compare allows.
 celery_app: clusterkit.comparison.app:app
 app_source: deploy/clusterkit/comparison
 
@@ -14,7 +14,7 @@ queues:
   eventlet: {}
   solo: {}
 
-# Each node's concurrency is what the other systems of its kind get, too.
+# The systems compared with a node get the same concurrency as that node.
 worker_nodes:
   - {name: prefork, pool: prefork, queues: [prefork]}
   - {name: threads, pool: threads, queues: [threads]}

@@ -1,13 +1,12 @@
-# The cluster `compose`: containers on this machine (docs/howto/compose.md). Every key: docs/reference/inventory.md.
+# The `compose` cluster: containers on this machine (docs/howto/compose.md). All keys: docs/reference/inventory.md.
 
-# What to run. Your own app: its name as after celery -A, and app_source as a path, a wheel or a git URL.
+# The app to run. For your own, set celery_app as for celery -A, and app_source to a path, a wheel or a git URL.
 celery_app: tasks.app:app
 app_source: .
 
 service_backend: compose
 
-# Ports are port_base plus a fixed offset (AMQP +672, Flower +555, ...), inside the containers as outside, where
-# they are published on loopback only.
+# Ports are port_base plus a fixed offset (AMQP +672, Flower +555, ...), published unchanged on loopback only.
 port_base: 26000
 
 queues:
@@ -15,7 +14,7 @@ queues:
   cpu: {}
   io: {}
 
-# Each is the service worker-<name> of compose/compose.yaml. compose/variants/ has other pools for the node io.
+# Each node is the service worker-<name> in compose/compose.yaml. compose/variants/ has other pools for the io node.
 worker_nodes:
   - {name: cpu, pool: prefork, queues: [cpu], concurrency: auto}
   - {name: io, pool: prefork, queues: [io], concurrency: 4}

@@ -1,19 +1,19 @@
-# Every key: docs/reference/inventory.md.
+# All keys: docs/reference/inventory.md.
 
-# What to run. Your own app: its name as after celery -A, and app_source as a path, a wheel or a git URL.
+# The app to run. For your own, set celery_app as for celery -A, and app_source to a path, a wheel or a git URL.
 celery_app: tasks.app:app
 app_source: .
 
-# Machines that submit tasks or open Flower; the one that runs make is let in always.
+# Networks that may submit tasks or open Flower. The machine that runs make is always allowed.
 client_networks: [192.0.2.0/24]
 
-# Queues are declared when the cluster comes up. A misspelt name is an error, never a new queue.
+# Queues are declared at deployment. Publishing to an unknown queue is an error and never creates one.
 queues:
   default: {}
   cpu: {}
   io: {}
 
-# Each becomes the Celery worker node <name>@<host> on every host of the group workers, or on those of `hosts`.
+# Each entry runs as the Celery node <name>@<host> on every host in the workers group, or only on its `hosts`.
 worker_nodes:
   - {name: cpu, pool: prefork, queues: [cpu, default], concurrency: auto}
   - {name: io, pool: gevent, queues: [io, default], concurrency: 100}

@@ -1,24 +1,23 @@
-# The cluster `local`: this machine alone, private to this checkout. Every key: docs/reference/inventory.md.
+# The `local` cluster: runs on this machine, private to this checkout. All keys: docs/reference/inventory.md.
 
-# What to run. Your own app: its name as after celery -A, and app_source as a path, a wheel or a git URL.
+# The app to run. For your own, set celery_app as for celery -A, and app_source to a path, a wheel or a git URL.
 celery_app: tasks.app:app
 app_source: .
 
-# Everything the cluster writes is in .cluster/local; a copy of this inventory has a folder of its own name there.
-# Its processes are run by a supervisor of its own.
+# A private supervisord runs the processes. All files go to .cluster/<inventory name>, here .cluster/local.
 service_backend: supervisor
 
 # Ports are port_base plus a fixed offset (AMQP +672, Flower +555, ...), on loopback only.
-# Give a second checkout on the same machine another base.
+# Use a different port_base for a second checkout on the same machine.
 port_base: 24000
 
-# Queues are declared when the cluster comes up. A misspelt name is an error, never a new queue.
+# Queues are declared at deployment. Publishing to an unknown queue is an error and never creates one.
 queues:
   default: {}
   cpu: {}
   io: {}
 
-# Each becomes the Celery worker node <name>@localhost. Pools: prefork, threads, gevent, eventlet, solo.
+# Each entry runs as the Celery node <name>@localhost. Pools: prefork, threads, gevent, eventlet, solo.
 worker_nodes:
   - {name: cpu, pool: prefork, queues: [cpu], concurrency: auto}
   - {name: io, pool: prefork, queues: [io], concurrency: 4}

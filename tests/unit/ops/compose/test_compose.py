@@ -312,7 +312,7 @@ def test_images_are_of_the_debian_release_that_the_data_are_of(
 def test_servers_of_another_debian_release_do_not_get_the_data(
     data: str, asked: ComposeRelease, project_with_data: Callable[[str], compose._Compose]
 ) -> None:
-    with pytest.raises(PreflightError, match=f"which those of {asked} might not find") as caught:
+    with pytest.raises(PreflightError, match=f"the servers of {asked} may not read it") as caught:
         project_with_data(data).release(asked)
     assert "make compose-down VOLUMES=1" in str(caught.value.next_step)
 
@@ -324,7 +324,7 @@ def test_two_checkouts_have_two_projects(cluster: Cluster, tmp_path: Path) -> No
 
 
 def test_what_was_never_up_has_no_state(cluster: Cluster, tmp_path: Path) -> None:
-    with pytest.raises(NoClusterError, match="never brought up"):
+    with pytest.raises(NoClusterError, match="never been started"):
         compose.current(cluster.model_copy(update={"root": tmp_path}))
 
 

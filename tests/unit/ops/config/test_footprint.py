@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from clusterkit.ops.config.footprint import by_hand
+from clusterkit.ops.config.footprint import manual_changes
 
 BEFORE = ["bin: 755 root", "bin/a: 1 100.5", "bin/b: 2 100.5", "releases/old: 755 root", "firewall: ab -"]
 NOW = ["bin: 777 root", "bin/a: 1 300.5", "bin/b: 3 210.5", "releases/new: 755 root", "firewall: ab -"]
 
 
 def test_every_difference_counts_while_no_command_changed_the_host() -> None:
-    assert by_hand(BEFORE, NOW, []) == [
+    assert manual_changes(BEFORE, NOW, []) == [
         *("bin (changed)", "bin/a (changed)", "bin/b (changed)"),
         *("releases/new (new)", "releases/old (gone)"),
     ]
 
 
 def test_what_a_release_did_is_left_out() -> None:
-    assert by_hand(BEFORE, NOW, [(200, 220)]) == ["bin (changed)", "bin/a (changed)"]
+    assert manual_changes(BEFORE, NOW, [(200, 220)]) == ["bin (changed)", "bin/a (changed)"]

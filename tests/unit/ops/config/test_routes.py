@@ -44,12 +44,12 @@ def test_settings_that_count_otherwise_are_told_in_one_list() -> None:
         "task_serializer": ["pickle", "json"],
     }
     assert remarks(CLUSTER, {"settings": settings}) == [
-        "the app's settings say, and the kit does otherwise:\n  task_serializer = pickle; the kit: json"
+        "clusterkit overrides these settings of the app:\n  task_serializer = pickle; clusterkit: json"
     ]
     assert remarks(CLUSTER, {}) == remarks(CLUSTER, {"settings": {}}) == []
 
 
 def test_tasks_with_a_priority_are_named_where_the_broker_has_none() -> None:
     (told,) = ignored_priorities(["a", "b"], "3.10.8")
-    assert "RabbitMQ 3.10.8 ignores the priority of tasks, which these have: a, b;" in told
+    assert "RabbitMQ 3.10.8 ignores the priority of these tasks: a, b;" in told
     assert ignored_priorities(["a", "b"], "4.0.5") == []

@@ -1,8 +1,8 @@
-"""Writes what a cluster says into a file, as the tests beside it go by: ``healthy.json``, ``ill.json``.
+"""Record a cluster's facts for the doctor tests (``healthy.json``, ``ill.json``).
 
     .venv/bin/python tests/unit/ops/doctor/record.py CLUSTER tests/unit/ops/doctor/ill.json
 
-Left out is what no rule looks at: most figures of worker nodes, the arguments of tasks, hashes of passwords.
+Values that no rule uses are omitted: most worker statistics, task arguments and password hashes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from clusterkit.ops.doctor.facts import Facts
 from clusterkit.ops.operations import prepare
 from clusterkit.runtime._worker.recycling import STATS
 
-#: What the rules need of each answer to a control command.
+#: The keys that the rules use, by control command.
 KEPT = {
     "stats": ("pool", "prefetch_count", "total", STATS),
     "active_queues": ("name",),
@@ -32,14 +32,14 @@ KEPT = {
 
 
 def shortened(found: Facts) -> dict[str, Any]:
-    """Return the facts but for the inventory as JSON-safe values, without what no rule looks at."""
+    """Return the facts as JSON-compatible values, without the inventory and unused values."""
     answers = {one.name: getattr(found, one.name) for one in fields(found) if one.name != "cluster"}
-    for user in (*found.rights["users"], *found.own_rights["users"]):
+    for user in (*found.access["users"], *found.expected_access["users"]):
         user["password_hash"] = f"hash of {user['name']}"
     for command, names in KEPT.items():
-        for node, said in found.workers[command].items():
+        for node, reply in found.workers[command].items():
             one_or_many = (
-                [_only(names, item) for item in said] if isinstance(said, list) else _only(names, said)
+                [_only(names, item) for item in reply] if isinstance(reply, list) else _only(names, reply)
             )
             found.workers[command][node] = one_or_many
     temporary = ("celeryev", ".reply.")

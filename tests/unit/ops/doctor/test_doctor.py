@@ -1,8 +1,7 @@
-"""Each rule of the doctor is silent on a healthy cluster, and finds the fault that it is for.
+"""Each doctor rule passes on a healthy cluster and detects its fault.
 
-The answers are those of a real cluster (RabbitMQ 3.10.8, Redis 7.0, Celery 5.7), as `facts.collect` returned
-them: `healthy.json`, and `ill.json` after each fault had been caused on purpose. Hashes of passwords are
-left out.
+`healthy.json` and `ill.json` (with all faults injected) were recorded from `facts.collect` on a real cluster
+(RabbitMQ 3.10.8, Redis 7.0, Celery 5.7). Password hashes are omitted.
 """
 
 from __future__ import annotations
@@ -45,36 +44,45 @@ DEPLOYED: dict[str, Any] = {
     "io": "io",
     "time_limit": 3600,
 }
-#: What the inventory of the ill cluster was changed to, after the last `cluster-up`.
+#: The inventory of the faulty cluster, as edited after the last `cluster-up`.
 CHANGED: dict[str, Any] = {**DEPLOYED, "stop_timeout": 10, "prefetch": 2, "io": "web", "time_limit": 8}
 
-#: Of each rule, what it says of the ill cluster: a part of what is wrong, and of the evidence.
+#: Rule -> expected fragments of `what` and `seen` for the faulty cluster.
 FOUND = {
-    "foreign-policy": ("policy 'ours' counts for queue celery_delayed_3 and 1 more", '{"max-length": 5000}'),
-    "foreign-rights": ("user 'guest' of the broker is not the kit's", 'tags ["administrator"]'),
-    "little-room": ("the disk of broker node rabbit-doc@localhost is nearly full", "MB are free"),
+    "foreign-policy": (
+        "policy 'ours' overrides clusterkit's settings for queue celery_delayed_3 and 1 more",
+        '{"max-length": 5000}',
+    ),
+    "foreign-access": ("user 'guest' is not managed by clusterkit", 'tags ["administrator"]'),
+    "broker-near-limit": ("the disk of broker node rabbit-doc@localhost is nearly full", "MB free"),
     "queue-nearly-full": ("queue celery.dead is nearly full", "8 of 10 messages"),
-    "unknown-node": ("worker node io@localhost is not in the inventory", "takes tasks from cpu, io"),
-    "time-limit-too-long": ("task shop.export may run longer", "time_limit 9000 s of the task"),
-    "time-limit-near": ("shop.sleep on cpu@localhost will soon be ended", "may run for 45 s"),
-    "nothing-ends-it": ("shop.sleep runs on default@localhost", "time_limit 8 s, pool threads"),
-    "stop-too-short": ("cpu@localhost runs a task for longer than it may take to stop", "stop_timeout 10 s"),
-    "waits-behind-long-tasks": ("tasks wait on cpu@localhost behind long ones, and io@localhost", "3 wait"),
-    "processes-too-small": ("io@localhost starts a new process", "12 processes replaced"),
-    "settings-not-applied": ("cpu@localhost does not run as", "prefetch_multiplier 4, inventory 2"),
-    "priority-without-effect": ("RabbitMQ 3.10.8 ignores the priority of tasks", "3.10.8"),
-    "store-forgets": ("the result store drops results", "maxmemory-policy volatile-lru"),
+    "unknown-node": ("worker node io@localhost is not in the inventory", "consumes from cpu, io"),
+    "time-limit-too-long": ("task shop.export may run longer", "task's time_limit is 9000 s"),
+    "time-limit-near": ("shop.sleep on cpu@localhost is about to hit its time limit", "limit is 45 s"),
+    "time-limit-not-enforced": ("shop.sleep on default@localhost", "time_limit 8 s, pool threads"),
+    "stop-timeout-too-short": (
+        "cpu@localhost is running a task for longer than its stop timeout",
+        "stop_timeout 10 s",
+    ),
+    "waits-behind-long-tasks": (
+        "tasks wait on cpu@localhost behind long ones, and io@localhost",
+        "3 waiting",
+    ),
+    "child-memory-too-low": ("io@localhost replaces its pool processes", "12 processes replaced"),
+    "settings-not-applied": ("settings of cpu@localhost differ", "prefetch_multiplier 4, inventory 2"),
+    "priority-without-effect": ("RabbitMQ 3.10.8 ignores the priority of these tasks", "3.10.8"),
+    "store-not-durable": ("the result store evicts results", "maxmemory-policy volatile-lru"),
     "store-nearly-full": ("the result store has used most of its memory", "MiB"),
-    "schedule-to-nowhere": ("entry 'old-report' of the schedule", "task shop.monthly"),
+    "schedule-target-missing": ("schedule entry 'old-report'", "task shop.monthly"),
     "schedule-overdue": ("scheduled tasks are not sent", "overdue by 60 min"),
-    "next-up-refused": ("the next cluster-up would be refused", "/srv/reports"),
+    "preflight-fails": ("the next cluster-up would fail its preflight", "/srv/reports"),
 }
-#: They need several hosts, or go by what is on the control machine: tests of their own.
-OF_HOSTS = {"drift", "no-backup", "one-host-has-all", "replicas-down", "workers-may-starve-servers"}
+#: Rules that need several hosts or state on the control machine, and have their own tests.
+TESTED_SEPARATELY = {"drift", "no-backup", "not-replicated", "replicas-down", "workers-may-starve-servers"}
 
 
 def recorded(name: str, inventory: Inventory, hosts: str = ONE_HOST, **settings: Any) -> Facts:
-    """What a cluster said, with an inventory of these settings."""
+    """Return the recorded facts ``name``, combined with an inventory that has these settings."""
     inventory.hosts(hosts)
     inventory.write(SETTINGS.format(**{**DEPLOYED, **settings}))
     answers = json.loads(Path(__file__).with_name(f"{name}.json").read_text(encoding="utf-8"))
@@ -94,15 +102,15 @@ def ill(inventory: Inventory) -> Facts:
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
 def test_a_rule_is_silent_on_a_healthy_cluster(rule: Rule, healthy: Facts) -> None:
-    assert list(rule.look(healthy)) == []
+    assert list(rule.check(healthy)) == []
 
 
 @pytest.mark.parametrize(
-    "rule", [rule for rule in RULES if rule.name not in OF_HOSTS], ids=lambda one: one.name
+    "rule", [rule for rule in RULES if rule.name not in TESTED_SEPARATELY], ids=lambda one: one.name
 )
 def test_a_rule_finds_the_fault_that_it_is_for(rule: Rule, ill: Facts) -> None:
     what, seen = FOUND[rule.name]
-    (found,) = (symptom for symptom in rule.look(ill) if what in symptom.what)
+    (found,) = (symptom for symptom in rule.check(ill) if what in symptom.what)
     assert seen in found.seen
     assert found.fix
 
@@ -112,9 +120,9 @@ def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:
 
 
 def test_only_hosts_that_were_changed_are_named_and_not_knowing_is_a_finding(healthy: Facts) -> None:
-    (found,) = retention.drift.look(replace(healthy, drift={"h1": [], "h2": ["firewall (changed)"]}))
+    (found,) = retention.drift.check(replace(healthy, drift={"h1": [], "h2": ["firewall (changed)"]}))
     assert (found.what.split()[0], found.seen) == ("h2", "firewall (changed)")
-    (found,) = retention.drift.look(replace(healthy, drift=None))
+    (found,) = retention.drift.check(replace(healthy, drift=None))
     assert "cannot be compared" in found.what
 
 
@@ -133,12 +141,12 @@ def test_what_cluster_up_does_not_remove_is_removed_by_a_command_of_the_broker(i
 
 def test_a_worker_node_on_a_host_that_left_the_inventory_is_stopped_there(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
-    (found,) = (one for one in workers.unknown_node.look(facts) if "cpu@localhost" in one.what)
+    (found,) = (one for one in workers.unknown_node.check(facts) if "cpu@localhost" in one.what)
     assert "make cluster-up" in found.fix  # localhost still has the broker
     inventory.hosts(THREE_HOSTS.replace("localhost", "h1"))
     (found,) = (
         one
-        for one in workers.unknown_node.look(replace(facts, cluster=inventory.load()))
+        for one in workers.unknown_node.check(replace(facts, cluster=inventory.load()))
         if "cpu@localhost" in one.what
     )
     _, _, command = found.fix.partition(" && ")
@@ -147,26 +155,26 @@ def test_a_worker_node_on_a_host_that_left_the_inventory_is_stopped_there(invent
 
 def test_a_cluster_on_hosts_needs_a_backup_that_has_its_passwords(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, backend="systemd")
-    (never,) = retention.no_backup.look(facts)
+    (never,) = retention.no_backup.check(facts)
     assert never.what == "there is no backup of this cluster"
-    (old,) = retention.no_backup.look(replace(facts, backed_up=facts.secrets_changed - 60))
+    (old,) = retention.no_backup.check(replace(facts, backed_up=facts.secrets_changed - 60))
     assert old.what == "passwords or certificates changed since the last backup"
-    assert list(retention.no_backup.look(replace(facts, backed_up=facts.secrets_changed + 60))) == []
+    assert list(retention.no_backup.check(replace(facts, backed_up=facts.secrets_changed + 60))) == []
 
 
 def test_one_host_with_all_messages_is_told_of_where_there_are_hosts_enough(inventory: Inventory) -> None:
     alone = recorded("healthy", inventory, backend="systemd")
-    assert list(retention.one_host_has_all.look(alone)) == []
-    brokers, results = retention.one_host_has_all.look(
+    assert list(retention.not_replicated.check(alone)) == []
+    brokers, results = retention.not_replicated.check(
         recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
     )
-    assert brokers.what == "all tasks that wait are on localhost alone, and are lost with it"
+    assert brokers.what == "all queued tasks are stored only on localhost, and are lost if it fails"
     assert "`results`" in results.fix
 
 
 def test_worker_nodes_beside_a_broker_need_a_limit_of_memory(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, backend="systemd")
-    (found,) = retention.workers_may_starve_servers.look(facts)
+    (found,) = retention.workers_may_starve_servers.check(facts)
     assert found.seen == "localhost is in `brokers` and `results`; no memory_max: cpu, io, default"
     apart = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
-    assert list(retention.workers_may_starve_servers.look(apart)) == []
+    assert list(retention.workers_may_starve_servers.check(apart)) == []
