@@ -29,7 +29,7 @@ def test_a_second_up_changes_nothing(compose: Any) -> None:
     assert {queue: list(nodes) for queue, nodes in again["probes_ms"].items()} == {
         name: [f"{name}@worker"] for name in ("cpu", "io", "default")
     }
-    assert "has data of Debian trixie's servers" in compose.command("up", "--debian", "forky", code=4).stderr
+    assert "data is from Debian trixie" in compose.command("up", "--debian", "forky", code=4).stderr
     assert starts(compose) == before
 
 

@@ -172,7 +172,7 @@ def test_a_queue_that_tasks_are_for_cannot_leave_the_inventory(cluster: LocalClu
     refused = cluster.make("cluster-up", code=8)
     cluster.variables.write_text(good)
     assert "tasks.compute.count_primes: queue cpu" in refused.stderr
-    assert "the inventory's queues are default, compute, io" in refused.stderr
+    assert "the inventory's queues (default, compute, io)" in refused.stderr
     with cluster.broker() as broker:
         assert "compute" not in broker.queues()
     assert cluster.pids() == before

@@ -1,4 +1,4 @@
-"""An inventory in a scratch checkout, correct until a test changes a line of it."""
+"""A valid inventory in a temporary checkout, which tests can modify."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ worker_nodes:
 
 @dataclass(frozen=True)
 class Inventory:
-    """The inventory `test` of a checkout; ``problems`` are what loading it complains about."""
+    """The inventory `test` in the checkout ``root``."""
 
     root: Path
 
@@ -54,7 +54,7 @@ class Inventory:
         self.write(text, "hosts.yml")
 
     def settings(self, **replaced: str) -> None:
-        """Write the settings with each line that begins with a key of ``replaced`` put in its place."""
+        """Write the settings, replacing or appending the line for each key of ``replaced``."""
         lines = SETTINGS.splitlines()
         for key, text in replaced.items():
             found = [index for index, line in enumerate(lines) if line.startswith(f"{key}:")]
@@ -82,7 +82,7 @@ class Inventory:
 
     @property
     def problems(self) -> list[str]:
-        """What loading complains about, without the path of the inventory."""
+        """The errors from loading the inventory, without the inventory's path."""
         with pytest.raises(InventoryError) as caught:
             self.load()
         return [str(line).removeprefix("deploy/clusters/test/") for line in caught.value.problems]

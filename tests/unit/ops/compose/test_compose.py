@@ -1,4 +1,4 @@
-"""What the Compose project is made of, before there is a Docker engine."""
+"""Planning of the Compose project, without a Docker engine."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def compose_services(*variants: str) -> dict[str, dict[str, Any]]:
     return merged
 
 
-def test_without_a_variant_there_is_one_broker_and_the_inventory_s_nodes(cluster: Cluster) -> None:
+def test_default_project_has_one_broker_and_the_inventory_nodes(cluster: Cluster) -> None:
     project = composeplan.project(cluster, [])
     assert project.cluster.group("brokers") == ("broker1",)
     assert project.cluster.worker_nodes == cluster.worker_nodes
@@ -78,7 +78,7 @@ def test_without_a_variant_there_is_one_broker_and_the_inventory_s_nodes(cluster
 
 
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
-def test_a_variant_changes_the_pool_of_the_node_io_alone(pool: str, cluster: Cluster) -> None:
+def test_variant_changes_only_the_pool_of_the_io_node(pool: str, cluster: Cluster) -> None:
     varied = composeplan.project(cluster, [pool]).cluster
     changed = [
         (new.name, new.pool)
@@ -88,7 +88,7 @@ def test_a_variant_changes_the_pool_of_the_node_io_alone(pool: str, cluster: Clu
     assert changed == [("io", pool)]
 
 
-def test_with_three_brokers_clients_and_services_know_of_all(cluster: Cluster, passwords: Secrets) -> None:
+def test_three_brokers_are_known_to_clients_and_services(cluster: Cluster, passwords: Secrets) -> None:
     project = composeplan.project(cluster, ["brokers-3"])
     assert project.cluster.group("brokers") == ("broker1", "broker2", "broker3")
     services = plan(cluster, passwords, "brokers-3")
@@ -97,26 +97,24 @@ def test_with_three_brokers_clients_and_services_know_of_all(cluster: Cluster, p
         assert all(f"@{broker}.compose.internal" in members for broker in ("broker1", "broker2", "broker3"))
 
 
-def test_an_unknown_variant_names_the_known_ones(cluster: Cluster) -> None:
+def test_unknown_variant_suggests_a_known_one(cluster: Cluster) -> None:
     with pytest.raises(BadInputError, match="Did you mean 'gevent'"):
         composeplan.project(cluster, ["gvent"])
 
 
-def test_a_node_without_a_service_is_told(cluster: Cluster) -> None:
+def test_reports_node_without_a_compose_service(cluster: Cluster) -> None:
     more = cluster.worker_nodes[0].model_copy(update={"name": "gpu"})
     changed = cluster.model_copy(update={"worker_nodes": (*cluster.worker_nodes[1:], more)})
     with pytest.raises(InventoryError) as caught:
         composeplan.project(changed, [])
     assert caught.value.problems == (
-        "there is no service worker-gpu in compose/compose.yaml",
+        "compose/compose.yaml has no service worker-gpu",
         "service worker-cpu: the inventory has no such worker node",
     )
 
 
 @pytest.mark.parametrize("variants", [(), ("brokers-3",)])
-def test_ports_are_published_on_loopback_where_the_inventory_says(
-    variants: tuple[str, ...], cluster: Cluster
-) -> None:
+def test_publishes_inventory_ports_on_loopback(variants: tuple[str, ...], cluster: Cluster) -> None:
     for name, service in compose_services(*variants).items():
         for port in service.get("ports", ()):
             address = port.split(":")[0]
@@ -124,7 +122,7 @@ def test_ports_are_published_on_loopback_where_the_inventory_says(
             assert address == cluster.listen_address(name)
 
 
-def test_no_service_may_more_than_it_needs() -> None:
+def test_services_run_with_least_privilege() -> None:
     common = yaml.safe_load((FOLDER / "services.yaml").read_text())["services"]
     for name, service in compose_services("brokers-3").items():
         inherited = common[service["extends"]["service"]]
@@ -148,7 +146,7 @@ def test_no_image_runs_as_root(image: str) -> None:
     assert users[0].startswith("clusterkit-")
 
 
-def test_every_service_has_what_its_role_writes_and_runs(planned: dict[str, Service]) -> None:
+def test_services_get_files_and_command_from_their_role(planned: dict[str, Service]) -> None:
     assert planned.keys() == compose_services().keys()
     broker, store = planned["broker1"], planned["store"]
     assert broker.environment["CLUSTERKIT_COMMAND"].endswith("/rabbitmq-server")
@@ -165,14 +163,14 @@ def test_every_service_has_what_its_role_writes_and_runs(planned: dict[str, Serv
     assert " flower " in planned["flower"].environment["CLUSTERKIT_COMMAND"]
 
 
-def test_a_pool_goes_without_the_options_of_prefork(cluster: Cluster, passwords: Secrets) -> None:
+def test_other_pools_drop_prefork_options(cluster: Cluster, passwords: Secrets) -> None:
     assert "--max-tasks-per-child" in plan(cluster, passwords)["worker-io"].environment["CLUSTERKIT_COMMAND"]
     varied = plan(cluster, passwords, "gevent")["worker-io"].environment
     assert "--max-tasks-per-child" not in varied["CLUSTERKIT_COMMAND"]
     assert (varied["CLUSTERKIT_POOL"], varied["CLUSTERKIT_CONCURRENCY"]) == ("gevent", "100")
 
 
-def test_services_know_each_other_by_name_and_all_brokers_by_one(planned: dict[str, Service]) -> None:
+def test_services_use_host_names_and_one_name_for_all_brokers(planned: dict[str, Service]) -> None:
     for name, role in (("worker-io", "worker"), ("scheduler", "scheduler"), ("flower", "flower")):
         file = planned[name].files[f"{role}/cluster.json"]
         assert "@brokers.compose.internal:26672//" in file
@@ -191,7 +189,7 @@ def test_no_password_is_in_an_environment_or_a_command(
             assert not [secret for secret in known if secret in value], service.name
 
 
-def test_another_file_is_another_fingerprint_but_the_definitions_are_not_counted(
+def test_fingerprint_covers_all_files_except_the_definitions(
     cluster: Cluster, passwords: Secrets, planned: dict[str, Service]
 ) -> None:
     limit = cluster.queues["cpu"].model_copy(update={"delivery_limit": 5})
@@ -207,7 +205,7 @@ def test_another_file_is_another_fingerprint_but_the_definitions_are_not_counted
     assert fingerprint(nodes) != fingerprint(planned)  # consumer_timeout follows the longest task
 
 
-def test_files_are_for_their_containers_and_for_nobody_else_here(
+def test_generated_files_are_readable_only_by_containers_and_owner(
     cluster: Cluster, planned: dict[str, Service], tmp_path: Path
 ) -> None:
     project = composeplan.project(cluster, ["gevent"])
@@ -224,9 +222,7 @@ def test_files_are_for_their_containers_and_for_nobody_else_here(
     assert composeplan.variants_in(moved.environment_file) == ["gevent"]
 
 
-def test_directories_to_write_to_are_mounted(
-    cluster: Cluster, planned: dict[str, Service], tmp_path: Path
-) -> None:
+def test_mounts_writable_directories(cluster: Cluster, planned: dict[str, Service], tmp_path: Path) -> None:
     project = composeplan.project(cluster, [])
     own = cluster.worker_nodes[0].model_copy(update={"writable": ("/srv/reports",)})
     changes = {"root": tmp_path, "worker_nodes": (own, *cluster.worker_nodes[1:])}
@@ -242,7 +238,7 @@ def test_directories_to_write_to_are_mounted(
     assert str(moved.mounts_file) in moved.environment_file.read_text()
 
 
-def test_every_variable_of_the_compose_files_is_given(
+def test_defines_every_variable_in_the_compose_files(
     cluster: Cluster, planned: dict[str, Service], tmp_path: Path
 ) -> None:
     project = composeplan.project(cluster, ["brokers-3"])
@@ -254,7 +250,7 @@ def test_every_variable_of_the_compose_files_is_given(
         assert used <= given, file.name
 
 
-def test_what_compose_could_not_read_is_refused(
+def test_rejects_value_that_compose_cannot_parse(
     cluster: Cluster, planned: dict[str, Service], tmp_path: Path
 ) -> None:
     quoted = Service("worker-io", {}, {"CLUSTERKIT_COMMAND": "it's"}, 1)
@@ -267,9 +263,9 @@ def test_what_compose_could_not_read_is_refused(
 def project_with_data(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[[str], compose._Compose]:
-    """A project with the data of a Debian release, of nobody knows which, or with none.
+    """A factory for projects with data from a given Debian release, from an unknown one, or with no data.
 
-    Of `forky, by its containers` nothing else tells: `.cluster` was deleted.
+    With `forky, by its containers`, `.cluster` was deleted and only the containers record the release.
     """
 
     def project(data: str) -> compose._Compose:
@@ -297,7 +293,7 @@ def project_with_data(
         ("of nobody knows which", "forky", "forky"),
     ],
 )
-def test_images_are_of_the_debian_release_that_the_data_are_of(
+def test_images_use_the_debian_release_of_the_existing_data(
     data: str,
     asked: ComposeRelease | None,
     made_of: str,
@@ -309,7 +305,7 @@ def test_images_are_of_the_debian_release_that_the_data_are_of(
 @pytest.mark.parametrize(
     ("data", "asked"), [("trixie", "forky"), ("forky", "trixie"), ("forky, by its containers", "trixie")]
 )
-def test_servers_of_another_debian_release_do_not_get_the_data(
+def test_rejects_debian_release_that_differs_from_the_data(
     data: str, asked: ComposeRelease, project_with_data: Callable[[str], compose._Compose]
 ) -> None:
     with pytest.raises(PreflightError, match=f"the servers of {asked} may not read it") as caught:
@@ -323,7 +319,7 @@ def test_two_checkouts_have_two_projects(cluster: Cluster, tmp_path: Path) -> No
     assert here.name != there.name
 
 
-def test_what_was_never_up_has_no_state(cluster: Cluster, tmp_path: Path) -> None:
+def test_status_fails_for_a_project_that_was_never_started(cluster: Cluster, tmp_path: Path) -> None:
     with pytest.raises(NoClusterError, match="never been started"):
         compose.current(cluster.model_copy(update={"root": tmp_path}))
 
@@ -337,7 +333,7 @@ def test_what_was_never_up_has_no_state(cluster: Cluster, tmp_path: Path) -> Non
         ({"Status": "exited", "Running": False, "Health": {"Status": "unhealthy"}}, "exited"),
     ],
 )
-def test_a_service_runs_when_its_container_is_healthy(
+def test_service_is_running_only_when_its_container_is_healthy(
     container: dict[str, Any], shown: str, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = {"Pid": 7, "StartedAt": "2026-01-02T03:04:05.123456789Z", **container}
@@ -348,18 +344,18 @@ def test_a_service_runs_when_its_container_is_healthy(
     assert found["broker1"].state == "missing"
 
 
-def test_other_clusters_are_sent_to_their_own_commands() -> None:
+def test_rejects_cluster_that_is_not_a_compose_project() -> None:
     with pytest.raises(BadInputError, match="not a Compose project") as caught:
         cli._load("local")
     assert "make cluster-up CLUSTER=local" in str(caught.value.next_step)
 
 
-def test_a_role_that_lacks_a_variable_says_which() -> None:
+def test_undefined_role_variable_is_reported() -> None:
     with pytest.raises(DeployError, match="role valkey"):
         RoleValues(ROOT, {}).container("valkey", "store")
 
 
-def test_each_container_that_runs_the_app_has_its_variables(cluster: Cluster, passwords: Secrets) -> None:
+def test_app_containers_get_the_app_environment(cluster: Cluster, passwords: Secrets) -> None:
     nodes = [node.model_copy(update={"environment": {"A": node.name}}) for node in cluster.worker_nodes]
     varied = cluster.model_copy(update={"environment": {"A": "all"}, "worker_nodes": tuple(nodes)})
     found = {name: one.environment.get(VARIABLE) for name, one in plan(varied, passwords).items()}

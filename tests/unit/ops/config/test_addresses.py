@@ -1,4 +1,4 @@
-"""Where hosts are as numbers, and what their certificates vouch for."""
+"""Address resolution and the names in host certificates."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[4]
 
 
-def test_names_become_addresses(inventory: Inventory) -> None:
+def test_resolves_names_to_addresses(inventory: Inventory) -> None:
     inventory.hosts(
         "all: {hosts: {h1: {ansible_host: localhost}}, children: {brokers: {hosts: {h1: }},"
         " results: {hosts: {h1: }}, workers: {hosts: {h1: }}, schedulers: {hosts: {h1: }},"
@@ -26,7 +26,7 @@ def test_names_become_addresses(inventory: Inventory) -> None:
     assert addresses.resolved(inventory.load()).hosts["h1"].address == "127.0.0.1"
 
 
-def test_a_name_nobody_knows_and_an_address_of_two_hosts_are_told_at_once(inventory: Inventory) -> None:
+def test_reports_unresolvable_and_duplicate_addresses_together(inventory: Inventory) -> None:
     inventory.hosts(
         "brokers: {hosts: {h1: {ansible_host: nowhere.invalid}}}\n"
         "results: {hosts: {h1: }}\n"
@@ -39,11 +39,11 @@ def test_a_name_nobody_knows_and_an_address_of_two_hosts_are_told_at_once(invent
     problems = [str(problem) for problem in caught.value.problems]
     assert problems[0].startswith("h1: nowhere.invalid: ")
     assert problems[1].startswith("h4: 2001:db8::4: ")
-    assert problems[2:] == ["h3: 192.0.2.2 is the address of h2 too"]
+    assert problems[2:] == ["h3: 192.0.2.2 is also the address of h2"]
     assert "cluster_address" in caught.value.next_step
 
 
-def test_a_certificate_is_for_the_hosts_own_names_its_groups_and_its_address() -> None:
+def test_certificate_covers_host_names_groups_and_address() -> None:
     found = addresses.identities(loader.load("example", ROOT))["h1"]
     assert found.names == (
         "h1.example.internal",

@@ -1,7 +1,7 @@
-"""Each alert fires in time and clears, and none fires for what is usual: promtool tries the rules.
+"""Each alert fires in time and clears, and none fires in normal operation (tested with promtool).
 
-The metrics are as a real cluster has them. A line has one, and its values every 30 s in promtool's words:
-`4x9` is 4 ten times, `0+5x9` grows by 5, `_` is no value, and at `stale` the metric ends.
+Each line of a series is a metric and its values every 30 s, in promtool's notation: `4x9` is 4 ten times,
+`0+5x9` grows by 5, `_` is a missing sample, and `stale` ends the series.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 JOB = "clusterkit-test"
 FIRING = 'ALERTS{alertstate="firing"}'
 
-#: A cluster that is well, but for its worker nodes.
+#: Metrics of a healthy cluster, except for its worker nodes.
 PARTS = """
 up{job="clusterkit-test"} 1x900
 clusterkit_source_up{source="results"} 1x900
@@ -49,7 +49,7 @@ clusterkit_queue_messages_ready{queue="io"} 0x900
 clusterkit_queue_consumers{queue="io"} 2x900
 clusterkit_dead_letters_total{queue="io",reason="rejected"} 0x900
 """
-#: One of its worker nodes.
+#: Metrics of one healthy worker node.
 NODE = """
 clusterkit_node_up{node="NODE"} 1x900
 clusterkit_node_consuming{node="NODE"} 1x900
@@ -70,15 +70,15 @@ WELL = PARTS + "".join(NODE.replace("NODE", node) for node in ("cpu@h1", "cpu@h2
 
 @dataclass(frozen=True)
 class Case:
-    """Something that goes wrong, and is mended."""
+    """A fault that occurs and is then fixed."""
 
     alert: str
     times: tuple[str, str, str]
-    """When it has lasted too short, when the alert has fired, and when it has cleared."""
+    """Three times: before the alert fires, while it fires, and after it has cleared."""
     labels: dict[str, str]
-    """Those that the alert's texts name."""
+    """The labels that the alert's annotations use."""
     series: str
-    """What is other than in a cluster that is well."""
+    """The series that differ from a healthy cluster."""
     rules: int = 1
     """How many rules of this name fire."""
 
@@ -187,7 +187,7 @@ CASES = (
         {"host": "h2"},
         'clusterkit_host_disk_free_bytes{host="h2"} 0x39 50000x900',
     ),
-    # Full after 250 minutes; somebody makes room after 100.
+    # Full after 250 minutes; space is freed after 100.
     Case(
         "ClusterkitDiskFills",
         ("70m", "95m", "240m"),
@@ -235,9 +235,9 @@ CASES = (
     Case("ClusterkitMetricsMissing", ("4m", "6m", "21m"), {}, f'up{{job="{JOB}"}} _x39 1x900'),
 )
 
-#: What happens -> what is other than in a cluster that is well.
+#: Scenario -> the series that differ from a healthy cluster.
 QUIET = {
-    # The old worker finishes a long task and gives back the others. The new one is full of long tasks.
+    # The old worker finishes a long task and requeues the others. The new one is full of long tasks.
     "a release": """
         clusterkit_queue_messages_ready{queue="cpu"} 3x900
         clusterkit_queue_consumers{queue="cpu"} 2x20 4x1 2x900
@@ -280,7 +280,7 @@ QUIET = {
     "an idle night, or no schedule": "\n".join(
         line.replace("0+10x900", "500x900") for line in WELL.splitlines() if "0+10x900" in line
     ),
-    # Its counters begin anew, under the same name.
+    # Its counters reset, under the same name.
     "a node that is killed and comes back": """
         clusterkit_node_up{node="cpu@h1"} 1x20 0x3 1x900
         clusterkit_node_consuming{node="cpu@h1"} 1x20 0x3 1x900
@@ -317,14 +317,14 @@ QUIET = {
 
 
 def promtool(folder: Path, inventory: Inventory, tests: list[dict[str, Any]]) -> str:
-    """Return what is wrong when the rules are put to ``tests``, as promtool says it."""
+    """Run ``tests`` against the rules and return promtool's failure output."""
     rules = folder / "rules.yml"
     rules.write_text(yaml.safe_dump(alerts.rules(inventory.load(), JOB)))
     return prometheus.problems(rules, tests)
 
 
-def put_to_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str, Any]:
-    """Return a test of promtool with ``series`` in a cluster that is otherwise well."""
+def promtool_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str, Any]:
+    """Return a promtool test with ``series`` in an otherwise healthy cluster."""
     values = dict(line.strip().split(" ", 1) for line in (WELL + series).splitlines() if line.strip())
     return {
         "name": name,
@@ -347,17 +347,17 @@ def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Pat
             {"expr": f"count by ({','.join(labels)}) ({FIRING})", "eval_time": time, "exp_samples": samples}
             for time, samples in zip(case.times, ([], firing, []), strict=True)
         ]
-        tests.append(put_to_test(case.alert, case.series, *expected))
+        tests.append(promtool_test(case.alert, case.series, *expected))
     assert promtool(tmp_path, inventory, tests) == ""
 
 
 @pytest.mark.integration
-def test_nothing_fires_for_what_is_usual(inventory: Inventory, tmp_path: Path) -> None:
+def test_no_alert_fires_during_normal_operation(inventory: Inventory, tmp_path: Path) -> None:
     ever = {"expr": f"count_over_time({FIRING}[4h])", "eval_time": "200m"}
-    assert promtool(tmp_path, inventory, [put_to_test(*quiet, ever) for quiet in QUIET.items()]) == ""
+    assert promtool(tmp_path, inventory, [promtool_test(*quiet, ever) for quiet in QUIET.items()]) == ""
 
 
-def test_each_alert_has_a_test_and_a_section(inventory: Inventory) -> None:
+def test_each_alert_has_a_test_and_a_runbook_section(inventory: Inventory) -> None:
     (group,) = alerts.rules(inventory.load(), JOB)["groups"]
     names = {rule["alert"] for rule in group["rules"]}
     page = (ROOT / alerts.PAGE).read_text(encoding="utf-8")
@@ -366,7 +366,7 @@ def test_each_alert_has_a_test_and_a_section(inventory: Inventory) -> None:
     assert {*re.findall(r"`make ([a-z-]+)", page)} <= make.targets().keys()
 
 
-def test_rules_name_metrics_that_exist_and_labels_that_alerts_have(inventory: Inventory) -> None:
+def test_rules_use_existing_metrics_and_labels(inventory: Inventory) -> None:
     (group,) = alerts.rules(inventory.load(), JOB)["groups"]
     labels = {case.alert: set(case.labels) for case in CASES}
     for rule in group["rules"]:
@@ -378,9 +378,7 @@ def test_rules_name_metrics_that_exist_and_labels_that_alerts_have(inventory: In
 @pytest.mark.parametrize(
     ("profile", "longest"), [("default", "65m"), ("throughput", "6m"), ("long-tasks", "1445m")]
 )
-def test_a_node_is_stuck_when_its_tasks_should_have_ended(
-    inventory: Inventory, profile: str, longest: str
-) -> None:
+def test_stuck_threshold_follows_the_time_limit(inventory: Inventory, profile: str, longest: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{profile: {profile}}}, io: {{}}}}")
     (group,) = alerts.rules(inventory.load(), JOB)["groups"]
     (stuck,) = (rule["expr"] for rule in group["rules"] if rule["alert"] == "ClusterkitWorkerNodeStuck")

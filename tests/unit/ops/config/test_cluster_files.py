@@ -1,4 +1,4 @@
-"""Where each role finds broker and result store, as whom, and whom it trusts."""
+"""The URLs, credentials and CA in each role's cluster file."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ SECRETS = Secrets(
 )
 
 
-def test_a_private_cluster_is_reached_on_loopback_without_tls() -> None:
+def test_private_cluster_uses_loopback_without_tls() -> None:
     file = cluster_files.cluster_file(loader.load("local", ROOT), SECRETS, "worker")
     assert file.broker_url == "amqp://worker:b-worker@127.0.0.1:24672//"
     assert file.result_url == "redis://worker:r-worker@127.0.0.1:24379/0"
     assert (file.ca_file, file.broker_name, file.result_master) == ("", "", "")
 
 
-def test_hosts_find_the_brokers_under_one_name_and_the_store_through_sentinel() -> None:
+def test_hosts_use_one_broker_name_and_sentinel() -> None:
     file = cluster_files.cluster_file(loader.load("example", ROOT), SECRETS, "worker")
     assert file.broker_url == "amqps://worker:b-worker@brokers.example.internal:5671//"
     assert file.result_url == ";".join(
@@ -46,7 +46,7 @@ def test_hosts_find_the_brokers_under_one_name_and_the_store_through_sentinel() 
     assert file.ca_file == "/opt/clusterkit/ca.pem"
 
 
-def test_the_control_machine_knows_no_such_name_and_has_every_address() -> None:
+def test_control_machine_gets_every_broker_address() -> None:
     cluster = loader.load("example", ROOT)
     file = cluster_files.cluster_file(cluster, SECRETS, "producer")
     assert file.broker_url.split(";") == [
@@ -68,7 +68,7 @@ def test_no_role_on_a_host_has_the_operators_password(role: str) -> None:
     assert "operator" not in text
 
 
-def test_each_producer_has_a_file_here_until_it_leaves_the_inventory(inventory: Inventory) -> None:
+def test_producer_file_is_deleted_when_it_leaves_the_inventory(inventory: Inventory) -> None:
     inventory.settings(producers="producers: [{name: web, queues: [cpu]}]")
     cluster = inventory.load()
     cluster_files.write_here(cluster, secrets.of(cluster), {"tasks.add": "cpu"})
@@ -84,7 +84,7 @@ def test_each_producer_has_a_file_here_until_it_leaves_the_inventory(inventory: 
     assert ClusterFile.load(cluster_files.path_of(cluster, "client")).producer == "client"
 
 
-def test_a_copied_file_finds_the_authority_beside_it(tmp_path: Path) -> None:
+def test_copied_file_uses_the_ca_in_its_directory(tmp_path: Path) -> None:
     file = cluster_files.cluster_file(loader.load("example", ROOT), SECRETS, "producer")
     cluster_files.write(replace(file, ca_file="ca.pem"), tmp_path / "cluster.json")
     assert ClusterFile.load(tmp_path / "cluster.json").ca_file == str(tmp_path / "ca.pem")

@@ -1,4 +1,4 @@
-"""Who only looks at Flower can change nothing with it."""
+"""Flower's read-only and admin instances."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ SECRETS = Secrets(
 )
 
 
-def users(told: dict[str, Any]) -> dict[str, set[str]]:
-    return {"looks" if one["read_only"] else "acts": {*one["users"]} for one in told["instances"]}
+def users(variables: dict[str, Any]) -> dict[str, set[str]]:
+    return {"looks" if one["read_only"] else "acts": {*one["users"]} for one in variables["instances"]}
 
 
-def test_on_hosts_a_viewer_has_pages_that_change_nothing(inventory: Inventory) -> None:
+def test_viewer_can_access_only_the_read_only_instance(inventory: Inventory) -> None:
     cluster = inventory.load()
-    told = flower.to_ansible(cluster, SECRETS)
-    assert users(told) == {"looks": {"viewer", "admin"}, "acts": {"admin"}}
-    assert told["address"] == "127.0.0.1", "others come through the proxy, which has the certificate"
+    variables = flower.to_ansible(cluster, SECRETS)
+    assert users(variables) == {"looks": {"viewer", "admin"}, "acts": {"admin"}}
+    assert variables["address"] == "127.0.0.1", "others come through the proxy, which has the certificate"
     assert urls.flower_pages(cluster) == {"viewer": "https://h1/", "admin": "https://h1/admin/"}
 
 
-def test_a_private_cluster_has_one_flower_without_a_viewer(inventory: Inventory) -> None:
+def test_private_cluster_has_only_an_admin_instance(inventory: Inventory) -> None:
     inventory.hosts(ONE_HOST)
     inventory.settings(**PRIVATE)
     cluster = inventory.load()

@@ -1,4 +1,4 @@
-"""What of the differences on a host was done by hand."""
+"""Detection of manual changes on a host."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ BEFORE = ["bin: 755 root", "bin/a: 1 100.5", "bin/b: 2 100.5", "releases/old: 75
 NOW = ["bin: 777 root", "bin/a: 1 300.5", "bin/b: 3 210.5", "releases/new: 755 root", "firewall: ab -"]
 
 
-def test_every_difference_counts_while_no_command_changed_the_host() -> None:
+def test_reports_every_difference_when_no_command_ran() -> None:
     assert manual_changes(BEFORE, NOW, []) == [
         *("bin (changed)", "bin/a (changed)", "bin/b (changed)"),
         *("releases/new (new)", "releases/old (gone)"),
     ]
 
 
-def test_what_a_release_did_is_left_out() -> None:
+def test_ignores_changes_made_during_a_command() -> None:
     assert manual_changes(BEFORE, NOW, [(200, 220)]) == ["bin (changed)", "bin/a (changed)"]

@@ -1,4 +1,4 @@
-"""Each host has the packages that its services need, and those of the app where the app runs."""
+"""The packages that each host needs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 
-def test_packages_of_the_app_are_for_hosts_that_get_a_release_and_for_the_bundle(
+def test_system_packages_go_to_release_hosts_and_the_bundle(
     inventory: Inventory,
 ) -> None:
     inventory.hosts(

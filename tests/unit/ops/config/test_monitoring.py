@@ -1,4 +1,4 @@
-"""The Prometheus and the Alertmanager that run on monitors: what they go by, and where they listen."""
+"""Configuration of Prometheus and Alertmanager on the monitor hosts."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ alerts:
 
 def files(cluster: Cluster) -> dict[str, str]:
     """Return the text of each file that monitors get."""
-    told = monitoring.to_ansible(cluster, secrets.of(cluster), app_environment.load(cluster).alerts)
-    return {name: base64.b64decode(content).decode() for name, content in told.items()}
+    variables = monitoring.to_ansible(cluster, secrets.of(cluster), app_environment.load(cluster).alerts)
+    return {name: base64.b64decode(content).decode() for name, content in variables.items()}
 
 
-def test_without_prometheus_in_the_inventory_there_is_none(inventory: Inventory) -> None:
+def test_no_files_when_prometheus_is_disabled(inventory: Inventory) -> None:
     cluster = inventory.load()
     assert files(cluster) == {}
     assert urls.pages(cluster).keys() == {"flower", "rabbitmq"}
 
 
 @pytest.mark.integration
-def test_prometheus_takes_its_files_and_asks_the_metrics_beside_it(
+def test_prometheus_config_is_valid_and_scrapes_the_local_exporter(
     inventory: Inventory, tmp_path: Path
 ) -> None:
     inventory.settings(x="prometheus: true")
@@ -62,7 +62,7 @@ def test_prometheus_takes_its_files_and_asks_the_metrics_beside_it(
     assert f'up{{job="{job["job_name"]}"}} == 0' in found["rules.yml"]
 
 
-def test_alerts_go_where_the_inventory_says_with_secrets_that_are_not_in_it(
+def test_receivers_come_from_the_inventory_with_resolved_secrets(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TEST_WEBHOOK", "https://chat.example.org/hooks/hunter3")
@@ -74,7 +74,7 @@ def test_alerts_go_where_the_inventory_says_with_secrets_that_are_not_in_it(
     assert (mail["auth_username"], mail["auth_password"]) == ("cluster", "hunter2")
 
 
-def test_a_secret_of_alerts_that_is_not_to_be_had_is_told_with_its_place(
+def test_reports_missing_alert_secret_with_its_location(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("TEST_WEBHOOK", raising=False)
@@ -87,7 +87,7 @@ def test_a_secret_of_alerts_that_is_not_to_be_had_is_told_with_its_place(
 
 
 @pytest.mark.parametrize(
-    ("written", "complaint"),
+    ("written", "message"),
     [
         ("alerts: {webhook: {variable: A}}", "alerts: requires `prometheus: true`"),
         (
@@ -105,9 +105,9 @@ def test_a_secret_of_alerts_that_is_not_to_be_had_is_told_with_its_place(
         ),
     ],
 )
-def test_what_would_send_nothing_is_refused(inventory: Inventory, written: str, complaint: str) -> None:
+def test_rejects_incomplete_alert_settings(inventory: Inventory, written: str, message: str) -> None:
     inventory.settings(x=written)
-    assert complaint in "\n".join(inventory.problems)
+    assert message in "\n".join(inventory.problems)
     assert "hunter2" not in "\n".join(inventory.problems)
 
 
@@ -131,7 +131,7 @@ def commands(cluster: Cluster, host: str) -> dict[str, list[str]]:
     return {one["name"]: one["command"].split() for one in services}
 
 
-def test_one_alone_listens_on_loopback_only(inventory: Inventory) -> None:
+def test_single_monitor_listens_on_loopback_only(inventory: Inventory) -> None:
     file = inventory.directory / "hosts.yml"
     file.write_text(file.read_text().replace("{h1: }", "{h1: {ansible_host: 192.0.2.1}}", 1))
     inventory.settings(x="prometheus: true")
@@ -147,7 +147,7 @@ def test_one_alone_listens_on_loopback_only(inventory: Inventory) -> None:
     assert not open_ports & {"prometheus", "alertmanager", "alertmanager_peers"}
 
 
-def test_alertmanagers_of_two_monitors_talk_to_each_other_and_to_nobody_else() -> None:
+def test_alertmanager_peer_port_is_open_only_to_monitors() -> None:
     example = load("example", ROOT)
     first, second = list(example.hosts)[:2]
     members = {**example.members, "monitors": (first, second)}

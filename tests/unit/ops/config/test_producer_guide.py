@@ -1,4 +1,4 @@
-"""What a producer's machine gets to read is right for that producer."""
+"""The README that is exported with a producer's credentials."""
 
 from __future__ import annotations
 
@@ -29,9 +29,7 @@ FILE = ClusterFile(
         (("io",), "tasks.crawl.crawl"),
     ],
 )
-def test_the_examples_are_python_and_send_a_task_that_the_producer_may_send(
-    queues: tuple[str, ...], task: str
-) -> None:
+def test_examples_are_valid_python_and_use_a_permitted_task(queues: tuple[str, ...], task: str) -> None:
     texts = producer_guide.texts(Producer(name="web", queues=queues), FILE, "runtime.whl")
     examples = re.findall("```python\n(.+?)```", texts["README.md"], re.DOTALL)
     for example in examples:
@@ -40,6 +38,6 @@ def test_the_examples_are_python_and_send_a_task_that_the_producer_may_send(
     assert set(re.findall(r'send_task\("([^"]+)"', texts["README.md"])) == {task}
 
 
-def test_who_may_not_read_results_is_not_told_to_wait() -> None:
+def test_examples_do_not_wait_without_result_permission() -> None:
     blind = Producer(name="web", queues=("cpu",), results=False)
     assert "client.wait" not in producer_guide.texts(blind, FILE, "runtime.whl")["README.md"]

@@ -1,4 +1,4 @@
-"""A release with tasks that nobody could submit is refused."""
+"""Checks of a release's queues and settings against the cluster."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ CLUSTER = loader.load("local", Path(__file__).resolve().parents[4])
     [{"tasks": {"a": None, "b": "cpu"}}, {"tasks": {"a": "io"}, "schedule": {"nightly": "default"}}],
     ids=["of an older kit", "with a schedule"],
 )
-def test_a_release_whose_queues_are_there_is_fine(manifest: dict[str, Any]) -> None:
+def test_accepts_release_whose_queues_exist(manifest: dict[str, Any]) -> None:
     assert refusal(CLUSTER, manifest) is None
 
 
-def test_what_has_no_queue_is_named_with_the_queues_there_are() -> None:
+def test_error_lists_unknown_and_available_queues() -> None:
     manifest = {
         "tasks": {"a": None, "b": "compute", "c": "cpu"},
         "schedule": {"nightly": "nights"},
@@ -32,13 +32,13 @@ def test_what_has_no_queue_is_named_with_the_queues_there_are() -> None:
     assert refused
     assert str(refused).splitlines()[1:] == [
         "  b: queue compute",
-        "  entry 'nightly' of the schedule: queue nights",
+        "  schedule entry 'nightly': queue nights",
         "  task_routes other.*: queue others",
     ]
-    assert "default, cpu, io: add compute, nights, others" in refused.next_step
+    assert "add compute, nights, others to the inventory's queues (default, cpu, io)" in refused.next_step
 
 
-def test_settings_that_count_otherwise_are_told_in_one_list() -> None:
+def test_lists_overridden_settings_in_one_message() -> None:
     settings = {
         "task_default_queue": ["default", "that of the inventory"],
         "task_serializer": ["pickle", "json"],
@@ -49,7 +49,7 @@ def test_settings_that_count_otherwise_are_told_in_one_list() -> None:
     assert remarks(CLUSTER, {}) == remarks(CLUSTER, {"settings": {}}) == []
 
 
-def test_tasks_with_a_priority_are_named_where_the_broker_has_none() -> None:
+def test_warns_about_priorities_that_the_broker_ignores() -> None:
     (told,) = ignored_priorities(["a", "b"], "3.10.8")
     assert "RabbitMQ 3.10.8 ignores the priority of these tasks: a, b;" in told
     assert ignored_priorities(["a", "b"], "4.0.5") == []

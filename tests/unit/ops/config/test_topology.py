@@ -1,6 +1,6 @@
-"""The broker's definitions say what Celery will declare, and each user's rights hold no more than its names.
+"""The broker definitions match what Celery declares, and permissions are minimal.
 
-That they work is shown against a real broker: tests/integration/test_permissions.py.
+tests/integration/test_permissions.py tests them against a real broker.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def document(cluster: Cluster) -> dict[str, Any]:
 
 
 def declared_by_celery(names: list[str]) -> dict[str, set[Any]]:
-    """Return what a worker with queues ``names`` asks the broker for."""
+    """Return what a worker with the queues ``names`` declares."""
     channel = MagicMock()
     channel.prepare_queue_arguments = lambda arguments, **_: arguments
     connection = MagicMock()
@@ -81,7 +81,7 @@ def declared_by_celery(names: list[str]) -> dict[str, set[Any]]:
     }
 
 
-def test_everything_is_as_celery_declares_it_plus_the_dead_letters(document: dict[str, Any]) -> None:
+def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any]) -> None:
     ours: dict[str, set[Any]] = {
         "exchanges": {(one["name"], one["type"], one["durable"]) for one in document["exchanges"]},
         "queues": {
@@ -105,13 +105,13 @@ def test_everything_is_as_celery_declares_it_plus_the_dead_letters(document: dic
     assert EXCHANGE in {one["name"] for one in document["exchanges"]}
 
 
-def test_nothing_is_there_twice(document: dict[str, Any]) -> None:
+def test_has_no_duplicates(document: dict[str, Any]) -> None:
     for name, entries in document.items():
         texts = [json.dumps(entry, sort_keys=True) for entry in entries]
         assert len(set(texts)) == len(texts), name
 
 
-def test_the_same_cluster_gives_the_same_document(cluster: Cluster, document: dict[str, Any]) -> None:
+def test_definitions_are_deterministic(cluster: Cluster, document: dict[str, Any]) -> None:
     assert json.dumps(definitions(cluster, SECRETS)) == json.dumps(document)
 
 
@@ -142,13 +142,13 @@ def test_each_task_queue_has_one_policy_with_its_limits(document: dict[str, Any]
         assert names == ([] if queue.startswith("celery_delayed_") else [queue])
 
 
-def test_no_password_stands_in_the_document(document: dict[str, Any]) -> None:
+def test_definitions_contain_no_plaintext_password(document: dict[str, Any]) -> None:
     assert "password-of" not in json.dumps(document)
     assert {user["name"] for user in document["users"]} == set(ROLES)
     assert "guest" not in json.dumps(document)
 
 
-def test_a_password_hash_is_what_rabbitmq_computes() -> None:
+def test_password_hash_matches_rabbitmq() -> None:
     hashed = base64.b64decode(password_hash("worker", "secret"))
     assert hashed[4:] == hashlib.sha256(hashed[:4] + b"secret").digest()
     assert password_hash("worker", "secret") == password_hash("worker", "secret")
@@ -216,7 +216,7 @@ FORBIDDEN = {
 
 
 @pytest.mark.parametrize(("role", "act"), [*dict.fromkeys([*ALLOWED, *FORBIDDEN])])
-def test_rights_hold_the_names_a_role_needs_and_no_other(cluster: Cluster, role: str, act: str) -> None:
+def test_permissions_match_only_the_names_a_role_needs(cluster: Cluster, role: str, act: str) -> None:
     (rights,) = [rights for rights in matrix(cluster) if rights.role == role]
     pattern = getattr(rights, act)
     assert pattern.startswith("^") or role == "operator"
@@ -224,7 +224,7 @@ def test_rights_hold_the_names_a_role_needs_and_no_other(cluster: Cluster, role:
     assert [name for name in FORBIDDEN.get((role, act), []) if re.search(pattern, name)] == []
 
 
-def test_publishers_are_held_to_the_queues_names(cluster: Cluster) -> None:
+def test_publishers_are_restricted_to_queue_routing_keys(cluster: Cluster) -> None:
     for rights in matrix(cluster):
         if rights.role not in {"producer", "revoker", "scheduler"}:
             assert not any(
@@ -241,7 +241,7 @@ def test_publishers_are_held_to_the_queues_names(cluster: Cluster) -> None:
         assert not re.search(later, "0." * 27 + "cpu")
 
 
-def test_a_producer_of_the_inventory_is_held_to_its_own_queues(inventory: Inventory) -> None:
+def test_producer_is_restricted_to_its_own_queues(inventory: Inventory) -> None:
     inventory.settings(producers="producers: [{name: web, queues: [cpu]}, {name: desk, revoke: true}]")
     rights = {one.role: one for one in matrix(inventory.load())}
     web, desk = (rights[f"producer-{name}"].routing_keys for name in ("web", "desk"))
@@ -253,7 +253,7 @@ def test_a_producer_of_the_inventory_is_held_to_its_own_queues(inventory: Invent
     assert [bool(re.search(keys["celery"], REVOKES)) for keys in (web, desk)] == [False, True]
 
 
-def test_only_administrators_and_watchers_may_use_the_http_api(cluster: Cluster) -> None:
+def test_only_administrators_and_monitors_may_use_the_http_api(cluster: Cluster) -> None:
     assert {rights.role: rights.tags for rights in matrix(cluster)} == {
         "operator": ("administrator",),
         "worker": (),
@@ -274,7 +274,7 @@ def test_only_administrators_and_watchers_may_use_the_http_api(cluster: Cluster)
         ("queues: [cpu, io, default], time_limit: 3600", 11_100_000),
     ],
 )
-def test_the_broker_waits_for_the_longest_task_behind_its_prefetched_ones(
+def test_consumer_timeout_covers_all_prefetched_tasks(
     inventory: Inventory, node: str, milliseconds: int
 ) -> None:
     inventory.nodes(f"name: long, {node}", "name: short, queues: [io, default], time_limit: 1")
@@ -284,12 +284,12 @@ def test_the_broker_waits_for_the_longest_task_behind_its_prefetched_ones(
     assert policies["cpu"]["consumer-timeout"] == milliseconds
 
 
-def test_a_queue_of_short_tasks_does_not_wait_as_long_as_one_of_long_ones(inventory: Inventory) -> None:
+def test_consumer_timeout_is_per_queue(inventory: Inventory) -> None:
     inventory.nodes(
         "name: long, queues: [cpu], time_limit: 86400", "name: short, queues: [io, default], time_limit: 60"
     )
     assert consumer_timeout_ms(inventory.load(), "io") == 1_800_000
 
 
-def test_a_cluster_has_its_own_name_at_the_broker(document: dict[str, Any]) -> None:
+def test_definitions_set_the_cluster_name(document: dict[str, Any]) -> None:
     assert document["global_parameters"] == [{"name": "cluster_name", "value": "test"}]

@@ -101,14 +101,14 @@ def ill(inventory: Inventory) -> Facts:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
-def test_a_rule_is_silent_on_a_healthy_cluster(rule: Rule, healthy: Facts) -> None:
+def test_rule_passes_on_a_healthy_cluster(rule: Rule, healthy: Facts) -> None:
     assert list(rule.check(healthy)) == []
 
 
 @pytest.mark.parametrize(
     "rule", [rule for rule in RULES if rule.name not in TESTED_SEPARATELY], ids=lambda one: one.name
 )
-def test_a_rule_finds_the_fault_that_it_is_for(rule: Rule, ill: Facts) -> None:
+def test_rule_detects_its_fault(rule: Rule, ill: Facts) -> None:
     what, seen = FOUND[rule.name]
     (found,) = (symptom for symptom in rule.check(ill) if what in symptom.what)
     assert seen in found.seen
@@ -119,14 +119,14 @@ def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:
     assert judge(replace(healthy, brokers=[{"name": "rabbit@h1", "running": True}])) == []
 
 
-def test_only_hosts_that_were_changed_are_named_and_not_knowing_is_a_finding(healthy: Facts) -> None:
+def test_drift_reports_changed_hosts_and_a_missing_baseline(healthy: Facts) -> None:
     (found,) = retention.drift.check(replace(healthy, drift={"h1": [], "h2": ["firewall (changed)"]}))
     assert (found.what.split()[0], found.seen) == ("h2", "firewall (changed)")
     (found,) = retention.drift.check(replace(healthy, drift=None))
     assert "cannot be compared" in found.what
 
 
-def test_the_worst_comes_first_and_nothing_is_said_twice(ill: Facts) -> None:
+def test_findings_are_unique_and_sorted_by_severity(ill: Facts) -> None:
     found = judge(ill)
     severities = [finding.severity for finding in found]
     assert severities == sorted(severities, key=list(Severity).index)
@@ -134,12 +134,12 @@ def test_the_worst_comes_first_and_nothing_is_said_twice(ill: Facts) -> None:
     assert len({(finding.what, finding.seen) for finding in found}) == len(found)
 
 
-def test_what_cluster_up_does_not_remove_is_removed_by_a_command_of_the_broker(ill: Facts) -> None:
+def test_fix_for_operator_policy_is_a_rabbitmqctl_command(ill: Facts) -> None:
     (found,) = (finding for finding in judge(ill) if "operator policy" in finding.what)
     assert found.fix.endswith("/bin/rabbitmqctl clear_operator_policy short")
 
 
-def test_a_worker_node_on_a_host_that_left_the_inventory_is_stopped_there(inventory: Inventory) -> None:
+def test_fix_for_node_on_a_removed_host_is_a_systemctl_command(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
     (found,) = (one for one in workers.unknown_node.check(facts) if "cpu@localhost" in one.what)
     assert "make cluster-up" in found.fix  # localhost still has the broker
@@ -153,7 +153,7 @@ def test_a_worker_node_on_a_host_that_left_the_inventory_is_stopped_there(invent
     assert command == "sudo systemctl disable --now clusterkit-worker-cpu.*service"
 
 
-def test_a_cluster_on_hosts_needs_a_backup_that_has_its_passwords(inventory: Inventory) -> None:
+def test_reports_missing_or_outdated_backup(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, backend="systemd")
     (never,) = retention.no_backup.check(facts)
     assert never.what == "there is no backup of this cluster"
@@ -162,7 +162,7 @@ def test_a_cluster_on_hosts_needs_a_backup_that_has_its_passwords(inventory: Inv
     assert list(retention.no_backup.check(replace(facts, backed_up=facts.secrets_changed + 60))) == []
 
 
-def test_one_host_with_all_messages_is_told_of_where_there_are_hosts_enough(inventory: Inventory) -> None:
+def test_reports_unreplicated_data_only_with_enough_hosts(inventory: Inventory) -> None:
     alone = recorded("healthy", inventory, backend="systemd")
     assert list(retention.not_replicated.check(alone)) == []
     brokers, results = retention.not_replicated.check(
@@ -172,7 +172,7 @@ def test_one_host_with_all_messages_is_told_of_where_there_are_hosts_enough(inve
     assert "`results`" in results.fix
 
 
-def test_worker_nodes_beside_a_broker_need_a_limit_of_memory(inventory: Inventory) -> None:
+def test_reports_unlimited_workers_that_share_a_host_with_servers(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, backend="systemd")
     (found,) = retention.workers_may_starve_servers.check(facts)
     assert found.seen == "localhost is in `brokers` and `results`; no memory_max: cpu, io, default"

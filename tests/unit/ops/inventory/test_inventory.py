@@ -53,7 +53,7 @@ ONE_HOST = "".join(
 PRIVATE = {"service_backend": "service_backend: supervisor"}
 
 
-def test_a_private_cluster_is_one_host_without_tls(inventory: Inventory) -> None:
+def test_private_cluster_is_one_host_without_tls(inventory: Inventory) -> None:
     inventory.hosts(ONE_HOST)
     inventory.settings(**PRIVATE)
     cluster = inventory.load()
@@ -77,7 +77,7 @@ def test_a_private_cluster_is_one_host_without_tls(inventory: Inventory) -> None
     )
 
 
-def test_a_private_cluster_of_two_hosts_is_refused(inventory: Inventory) -> None:
+def test_rejects_private_cluster_with_two_hosts(inventory: Inventory) -> None:
     inventory.settings(**PRIVATE)
     assert inventory.problems == [
         (
@@ -87,7 +87,7 @@ def test_a_private_cluster_of_two_hosts_is_refused(inventory: Inventory) -> None
     ]
 
 
-def test_hosts_know_each_other_by_internal_names_and_listen_on_their_own_address(
+def test_hosts_have_internal_names_and_listen_on_their_own_address(
     inventory: Inventory,
 ) -> None:
     cluster = inventory.load()
@@ -95,7 +95,7 @@ def test_hosts_know_each_other_by_internal_names_and_listen_on_their_own_address
     assert cluster.listen_address("h2") == "192.0.2.2"
 
 
-def test_the_address_between_hosts_can_differ_from_the_one_ansible_uses(inventory: Inventory) -> None:
+def test_cluster_address_overrides_ansible_host(inventory: Inventory) -> None:
     inventory.hosts(ONE_HOST.replace("h1: ", "h1: {ansible_host: 192.0.2.1, cluster_address: 10.0.0.1}", 1))
     assert inventory.load().hosts["h1"].address == "10.0.0.1"
 
@@ -120,7 +120,7 @@ def test_auto_concurrency_counts_the_cores_a_node_may_use(
     assert node.concurrency_on(8) == auto
 
 
-def test_a_node_may_take_as_long_to_stop_as_its_longest_task(inventory: Inventory) -> None:
+def test_stop_timeout_defaults_to_time_limit_plus_margin(inventory: Inventory) -> None:
     inventory.nodes("name: n, queues: [cpu, io, default], time_limit: 600")
     cluster = inventory.load()
     assert cluster.stop_timeout_of(cluster.worker_nodes[0]) == 630
@@ -129,7 +129,7 @@ def test_a_node_may_take_as_long_to_stop_as_its_longest_task(inventory: Inventor
     assert cluster.stop_timeout_of(cluster.worker_nodes[0]) == 5
 
 
-def test_ports_are_the_well_known_ones_or_follow_from_the_base_unless_set(inventory: Inventory) -> None:
+def test_ports_are_standard_or_derived_from_port_base_unless_overridden(inventory: Inventory) -> None:
     ports = inventory.load().ports
     assert (ports.amqp, ports.management, ports.results, ports.flower) == (5_671, 15_671, 6_379, 443)
     inventory.settings(port_base="port_base: 5000", ports="ports: {flower: 8080}")
@@ -137,7 +137,7 @@ def test_ports_are_the_well_known_ones_or_follow_from_the_base_unless_set(invent
     assert (ports.amqp, ports.flower) == (5_672, 8_080)
 
 
-def test_hosts_know_their_groups_and_groups_their_hosts(inventory: Inventory) -> None:
+def test_maps_hosts_to_groups_and_groups_to_hosts(inventory: Inventory) -> None:
     cluster = inventory.load()
     assert cluster.group("workers") == ("h1", "h2")
     assert cluster.hosts["h2"] == Host(name="h2", groups=("workers",), address="192.0.2.2")
@@ -145,7 +145,7 @@ def test_hosts_know_their_groups_and_groups_their_hosts(inventory: Inventory) ->
     assert cluster.hosts["h1"].address == "h1"
 
 
-def test_a_node_runs_on_all_workers_or_on_the_hosts_it_names(inventory: Inventory) -> None:
+def test_node_runs_on_all_workers_unless_it_lists_hosts(inventory: Inventory) -> None:
     inventory.nodes("name: cpu, queues: [cpu, default]", "name: io, queues: [io], hosts: [h2]")
     cluster = inventory.load()
     assert [name for name, _ in cluster.expected_nodes()] == ["cpu@h1", "cpu@h2", "io@h2"]
@@ -153,7 +153,7 @@ def test_a_node_runs_on_all_workers_or_on_the_hosts_it_names(inventory: Inventor
     assert [node.name for node in cluster.nodes_on("h2")] == ["cpu", "io"]
 
 
-def test_groups_can_be_children_of_others_and_ranges_stand_for_hosts(inventory: Inventory) -> None:
+def test_supports_child_groups_and_host_ranges(inventory: Inventory) -> None:
     inventory.hosts(
         "all:\n"
         "  vars: {ansible_user: admin}\n"
@@ -182,12 +182,12 @@ def test_later_files_replace_whole_keys_as_ansible_does(inventory: Inventory) ->
     ]
 
 
-def test_an_empty_mapping_may_be_left_out(inventory: Inventory) -> None:
+def test_key_without_value_is_an_empty_mapping(inventory: Inventory) -> None:
     inventory.settings(queues="queues: {default: , cpu: , io: }", ports="ports:")
     assert inventory.load().queues["io"].delivery_limit == 20
 
 
-def test_anchors_and_merges_are_yaml_too(inventory: Inventory) -> None:
+def test_supports_yaml_anchors_and_merge_keys(inventory: Inventory) -> None:
     inventory.write(
         "celery_app: a:b\n"
         "queues: {default: &limits {delivery_limit: 5}, io: {<<: *limits, max_length: 9}}\n"
@@ -206,7 +206,7 @@ def test_anchors_and_merges_are_yaml_too(inventory: Inventory) -> None:
         ("git+https://git.example/app@v1#subdirectory=jobs", "git"),
     ],
 )
-def test_an_app_comes_from_a_path_a_wheel_or_git(inventory: Inventory, source: str, kind: str) -> None:
+def test_app_source_is_a_path_wheel_or_git_url(inventory: Inventory, source: str, kind: str) -> None:
     (inventory.root / "app-1-py3-none-any.whl").touch()
     inventory.settings(app_source=f"app_source: {source}")
     app = inventory.load().app
@@ -215,12 +215,12 @@ def test_an_app_comes_from_a_path_a_wheel_or_git(inventory: Inventory, source: s
 
 
 @pytest.mark.parametrize("name", ["mysite", "mysite.celery", "mycompany.worker:app"])
-def test_an_app_is_named_as_after_celerys_option(inventory: Inventory, name: str) -> None:
+def test_accepts_app_names_in_celery_syntax(inventory: Inventory, name: str) -> None:
     inventory.settings(celery_app=f"celery_app: {name}")
     assert inventory.load().celery_app == name
 
 
-def test_the_extras_of_an_app_are_told_from_its_place(inventory: Inventory) -> None:
+def test_parses_extras_in_app_source(inventory: Inventory) -> None:
     inventory.settings(app_source="app_source: ./[worker,reports]")
     app = inventory.load().app
     assert (app.location, app.extras) == (str(inventory.root), "[worker,reports]")
@@ -245,12 +245,12 @@ def test_auto_concurrency_depends_on_the_pool(inventory: Inventory, pool: str, a
     assert node.auto_concurrency.on(4) == auto
 
 
-def test_a_stated_concurrency_is_the_same_on_every_host(inventory: Inventory) -> None:
+def test_fixed_concurrency_is_the_same_on_every_host(inventory: Inventory) -> None:
     inventory.nodes("name: n, pool: gevent, queues: [cpu, io, default], concurrency: 7")
     assert inventory.load().worker_nodes[0].concurrency_on(64) == 7
 
 
-def test_playbooks_get_everything_as_json(inventory: Inventory) -> None:
+def test_ansible_variables_are_json_serializable(inventory: Inventory) -> None:
     dumped = json.loads(json.dumps(inventory.load().to_ansible()))
     assert dumped["ports"]["amqp"] == 5_671
     assert dumped["home"] == "/opt/clusterkit"
@@ -264,7 +264,7 @@ def test_playbooks_get_everything_as_json(inventory: Inventory) -> None:
     assert dumped["app"] == {"kind": "path", "location": str(inventory.root), "extras": ""}
 
 
-def test_a_cluster_cannot_be_changed(inventory: Inventory) -> None:
+def test_cluster_is_immutable(inventory: Inventory) -> None:
     with pytest.raises(ValidationError):
         inventory.load().stop_timeout = 1  # type: ignore[misc]
 
@@ -282,12 +282,12 @@ def test_every_field_is_described() -> None:
 # Which inventory
 
 
-def test_an_inventory_can_be_named_by_its_path(inventory: Inventory) -> None:
+def test_loads_inventory_by_path(inventory: Inventory) -> None:
     for cluster in (inventory.directory, str(inventory.directory), "deploy/clusters/test"):
         assert load(cluster, inventory.root) == inventory.load()
 
 
-def test_a_cluster_that_is_not_there_is_named_with_the_likely_one(inventory: Inventory) -> None:
+def test_unknown_cluster_suggests_a_similar_name(inventory: Inventory) -> None:
     assert clusters(inventory.root) == ["test"]
     with pytest.raises(NoClusterError, match=r"no cluster 'tset' .*Did you mean 'test'\?"):
         load("tset", inventory.root)
@@ -295,7 +295,7 @@ def test_a_cluster_that_is_not_there_is_named_with_the_likely_one(inventory: Inv
         load("nowhere/at/all", inventory.root)
 
 
-def test_the_cluster_is_named_after_its_directory(inventory: Inventory) -> None:
+def test_rejects_directory_name_that_is_not_a_valid_cluster_name(inventory: Inventory) -> None:
     renamed = inventory.directory.rename(inventory.directory.parent / "My Cluster")
     with pytest.raises(InventoryError, match="invalid cluster name: rename the directory"):
         load(renamed, inventory.root)
@@ -529,7 +529,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize(("replaced", "problem"), MISTAKES.values(), ids=MISTAKES)
-def test_a_mistake_in_the_settings(inventory: Inventory, replaced: dict[str, str], problem: str) -> None:
+def test_reports_invalid_setting(inventory: Inventory, replaced: dict[str, str], problem: str) -> None:
     inventory.settings(**replaced)
     assert inventory.problems == [f"group_vars/all.yml:{problem.format(root=inventory.root)}"]
 
@@ -584,7 +584,9 @@ NO_SOURCE = (
         ),
     ],
 )
-def test_a_mistake_in_the_apps_variables(inventory: Inventory, written: str, problem: str) -> None:
+def test_reports_invalid_environment_variable_or_secret(
+    inventory: Inventory, written: str, problem: str
+) -> None:
     inventory.settings(x=written)
     line = 7 + written.count("\n")
     assert inventory.problems == [f"group_vars/all.yml:{line}: {problem}"]
@@ -603,12 +605,12 @@ def test_a_mistake_in_the_apps_variables(inventory: Inventory, written: str, pro
         ("time_limit: 0", "hooks.time_limit: must be at least 1, got 0"),
     ],
 )
-def test_a_mistake_in_the_hooks(inventory: Inventory, written: str, problem: str) -> None:
+def test_reports_invalid_hook(inventory: Inventory, written: str, problem: str) -> None:
     inventory.settings(x=f"hooks:\n  {written}")
     assert inventory.problems == [f"group_vars/all.yml:8: {problem}"]
 
 
-def test_a_nodes_own_variables_are_checked_alike(inventory: Inventory) -> None:
+def test_validates_per_node_variables(inventory: Inventory) -> None:
     inventory.nodes("name: all, queues: [cpu, io, default], secrets: {A: {}}, environment: {1A: x}")
     assert [problem.split(" ")[1] for problem in inventory.problems] == [
         "worker_nodes[0].environment.1A:",
@@ -616,7 +618,7 @@ def test_a_nodes_own_variables_are_checked_alike(inventory: Inventory) -> None:
     ]
 
 
-def test_the_apps_variables_and_hooks_may_look_like_templates_and_are_not_handed_to_ansible(
+def test_app_variables_and_hooks_may_contain_jinja_and_are_not_passed_to_ansible(
     inventory: Inventory,
 ) -> None:
     inventory.settings(
@@ -650,14 +652,14 @@ SYSTEM_DIRECTORY = "is a system directory: use a dedicated one, such as /srv/rep
         ),
     ],
 )
-def test_a_mistake_in_what_the_app_needs_of_its_hosts(
+def test_reports_invalid_package_or_writable_directory(
     inventory: Inventory, written: str, problem: str
 ) -> None:
     inventory.settings(x=written)
     assert inventory.problems == [f"group_vars/all.yml:7: {problem}"]
 
 
-def test_a_node_may_write_to_its_own_directories_and_to_those_of_all(inventory: Inventory) -> None:
+def test_writable_combines_node_and_cluster_directories(inventory: Inventory) -> None:
     nodes = "[{name: a, queues: [cpu, io], writable: [/data]}, {name: b, queues: [default]}]"
     inventory.write(
         "celery_app: a\nqueues: {default: , cpu: , io: }\n"
@@ -671,7 +673,7 @@ def test_a_node_may_write_to_its_own_directories_and_to_those_of_all(inventory: 
 
 
 @pytest.mark.parametrize("name", ["CPU", "a.b", "1st", "a b", "x" * 41, ""])
-def test_a_bad_queue_name(inventory: Inventory, name: str) -> None:
+def test_rejects_invalid_queue_name(inventory: Inventory, name: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{}}, io: {{}}, '{name}': {{}}}}")
     assert inventory.problems[0] == (
         f"group_vars/all.yml:3: queues.{name}: invalid name {name!r}: use up to 40 of a-z, 0-9, - and _,"
@@ -680,7 +682,7 @@ def test_a_bad_queue_name(inventory: Inventory, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["celeryev", "celery_delayed_3", "celery_delayed_delivery"])
-def test_a_queue_name_that_celery_uses_itself(inventory: Inventory, name: str) -> None:
+def test_rejects_queue_name_reserved_by_celery(inventory: Inventory, name: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{}}, io: {{}}, {name}: {{}}}}")
     assert (
         f"group_vars/all.yml:3: queues.{name}: {name!r} is reserved by Celery: choose another name"
@@ -688,7 +690,7 @@ def test_a_queue_name_that_celery_uses_itself(inventory: Inventory, name: str) -
     )
 
 
-def test_what_is_required_is_named(inventory: Inventory) -> None:
+def test_reports_missing_required_keys(inventory: Inventory) -> None:
     inventory.write("stop_timeout: 5\n")
     assert inventory.problems == [
         "group_vars/all.yml: celery_app: is required but missing",
@@ -697,7 +699,7 @@ def test_what_is_required_is_named(inventory: Inventory) -> None:
     ]
 
 
-def test_a_default_queue_that_is_only_implied_is_checked_too(inventory: Inventory) -> None:
+def test_validates_the_implicit_default_queue(inventory: Inventory) -> None:
     inventory.write("celery_app: a:b\nqueues: {cpu: {}}\nworker_nodes: [{name: n, queues: [cpu]}]\n")
     assert inventory.problems == [
         (
@@ -808,7 +810,7 @@ NODE_MISTAKES = {
 
 
 @pytest.mark.parametrize(("node", "problem"), NODE_MISTAKES.values(), ids=NODE_MISTAKES)
-def test_a_mistake_in_a_worker_node(inventory: Inventory, node: str, problem: str) -> None:
+def test_reports_invalid_worker_node(inventory: Inventory, node: str, problem: str) -> None:
     inventory.nodes(node)
     assert inventory.problems == [f"group_vars/all.yml:5: worker_nodes[0].{problem}"]
 
@@ -820,7 +822,7 @@ def test_a_mistake_in_a_worker_node(inventory: Inventory, node: str, problem: st
         ("celery_settings: stock\ndrills: true", "nodes cannot be resized with celery_settings: stock"),
     ],
 )
-def test_bounds_are_refused_where_nothing_would_size_the_node(
+def test_rejects_concurrency_limits_where_nodes_cannot_resize(
     inventory: Inventory, settings: str, problem: str
 ) -> None:
     inventory.nodes(f"name: n, {NODE}, concurrency: {{max: 4}}")
@@ -829,14 +831,14 @@ def test_bounds_are_refused_where_nothing_would_size_the_node(
     assert any(f"worker_nodes[0].concurrency: {problem}" in line for line in inventory.problems)
 
 
-def test_a_node_gives_nothing_back_to_a_queue_whose_messages_would_die_of_it(inventory: Inventory) -> None:
+def test_low_delivery_limit_fixes_the_prefetch(inventory: Inventory) -> None:
     inventory.nodes("name: a, queues: [io, default]", "name: b, queues: [io, cpu]")
     cluster = inventory.load()
     cluster.queues["cpu"] = QueueSettings(delivery_limit=3)
     assert [node["prefetch_fixed"] for node in cluster.to_ansible()["worker_nodes"]] == [False, True]
 
 
-def test_a_node_gets_what_the_profile_of_its_queues_says(inventory: Inventory) -> None:
+def test_node_inherits_defaults_from_its_queue_profile(inventory: Inventory) -> None:
     inventory.profiled("name: a, queues: [cpu]", "name: b, queues: [io]", "name: c, queues: [default]")
     cluster = inventory.load()
     found = [
@@ -847,7 +849,7 @@ def test_a_node_gets_what_the_profile_of_its_queues_says(inventory: Inventory) -
     assert rendered == ["throughput", "long-tasks", "latency"], "older releases reject the name `default`"
 
 
-def test_what_the_inventory_says_of_a_node_is_more_than_its_profile(inventory: Inventory) -> None:
+def test_rejects_node_with_mixed_profiles(inventory: Inventory) -> None:
     inventory.profiled(
         "name: a, queues: [cpu], prefetch_multiplier: 8, time_limit: 7", "name: b, queues: [io, default]"
     )
@@ -882,7 +884,9 @@ def test_what_the_inventory_says_of_a_node_is_more_than_its_profile(inventory: I
         ),
     ],
 )
-def test_what_contradicts_a_profile_is_refused(inventory: Inventory, cpu: str, io: str, problem: str) -> None:
+def test_rejects_settings_that_contradict_the_profile(
+    inventory: Inventory, cpu: str, io: str, problem: str
+) -> None:
     inventory.profiled(f"name: a, {cpu}", f"name: b, {io}", "name: c, queues: [default]")
     assert len(inventory.problems) == 1
     assert inventory.problems[0].endswith(problem)
@@ -912,19 +916,19 @@ def test_what_contradicts_a_profile_is_refused(inventory: Inventory, cpu: str, i
     ],
     ids=["unknown queue", "a queue twice", "misspelt key", "no yes or no", "bad name", "a name of the kit's"],
 )
-def test_a_mistake_in_a_producer(inventory: Inventory, producer: str, problem: str) -> None:
+def test_reports_invalid_producer(inventory: Inventory, producer: str, problem: str) -> None:
     inventory.settings(producers=f"producers:\n  - {{{producer}}}")
     assert inventory.problems == [f"group_vars/all.yml:8: {problem}"]
 
 
-def test_two_producers_of_one_name(inventory: Inventory) -> None:
+def test_rejects_duplicate_producer_name(inventory: Inventory) -> None:
     inventory.settings(producers="producers:\n  - {name: web}\n  - {name: web, revoke: true}")
     assert inventory.problems == [
         "group_vars/all.yml:9: producers[1].name: 'web' is already used by producers[0]: choose a unique name"
     ]
 
 
-def test_two_nodes_of_one_name(inventory: Inventory) -> None:
+def test_rejects_duplicate_node_name(inventory: Inventory) -> None:
     inventory.nodes(f"name: n, {NODE}", "name: n, queues: [io]")
     assert inventory.problems == [
         (
@@ -934,7 +938,7 @@ def test_two_nodes_of_one_name(inventory: Inventory) -> None:
     ]
 
 
-def test_a_misspelt_host(inventory: Inventory) -> None:
+def test_unknown_host_suggests_a_similar_name(inventory: Inventory) -> None:
     inventory.hosts((inventory.directory / "hosts.yml").read_text().replace("h2:", "worker-2:"))
     inventory.nodes(f"name: n, {NODE}, hosts: [worker2]")
     assert inventory.problems == [
@@ -942,7 +946,7 @@ def test_a_misspelt_host(inventory: Inventory) -> None:
     ]
 
 
-def test_a_host_that_is_no_worker(inventory: Inventory) -> None:
+def test_rejects_node_host_outside_the_workers_group(inventory: Inventory) -> None:
     hosts = (inventory.directory / "hosts.yml").read_text()
     inventory.hosts(hosts.replace("monitors: {hosts: {h1", "monitors: {hosts: {m1"))
     inventory.nodes(f"name: n, {NODE}, hosts: [m1]")
@@ -951,17 +955,17 @@ def test_a_host_that_is_no_worker(inventory: Inventory) -> None:
     ]
 
 
-def test_a_cluster_without_worker_nodes(inventory: Inventory) -> None:
+def test_rejects_empty_worker_nodes(inventory: Inventory) -> None:
     inventory.write("celery_app: a:b\nqueues: {default: {}}\nworker_nodes: []\n")
     assert inventory.problems == ["group_vars/all.yml:3: worker_nodes: is empty; add at least one entry"]
 
 
-def test_worker_nodes_that_are_no_list(inventory: Inventory) -> None:
+def test_rejects_worker_nodes_that_is_not_a_list(inventory: Inventory) -> None:
     inventory.write("celery_app: a:b\nqueues: {default: {}}\nworker_nodes: {name: cpu}\n")
     assert inventory.problems == ["group_vars/all.yml:3: worker_nodes: must be a list, not a mapping"]
 
 
-def test_a_node_without_queues(inventory: Inventory) -> None:
+def test_rejects_node_without_queues(inventory: Inventory) -> None:
     inventory.nodes(f"name: a, {NODE}", "name: b, queues: []", "name: c")
     assert inventory.problems == [
         "group_vars/all.yml:6: worker_nodes[1].queues: is empty; add at least one entry",
@@ -969,14 +973,14 @@ def test_a_node_without_queues(inventory: Inventory) -> None:
     ]
 
 
-def test_a_node_that_is_no_mapping_is_told_once(inventory: Inventory) -> None:
+def test_reports_non_mapping_node_once(inventory: Inventory) -> None:
     inventory.write("celery_app: a:b\nqueues: {default: {}}\nworker_nodes:\n  - cpu\n")
     assert inventory.problems == [
         "group_vars/all.yml:4: worker_nodes[0]: must be a mapping, not the string 'cpu'"
     ]
 
 
-def test_all_problems_of_all_files_are_told_at_once(inventory: Inventory) -> None:
+def test_reports_all_problems_of_all_files_together(inventory: Inventory) -> None:
     inventory.hosts((inventory.directory / "hosts.yml").read_text().replace("workers:", "worker:"))
     inventory.nodes("name: n, queues: [cpuu], concurrncy: 4", "name: n, pool: x, queues: [io], time_limit: 0")
     assert [problem.split(": ")[:2] for problem in inventory.problems] == [
@@ -993,7 +997,7 @@ def test_all_problems_of_all_files_are_told_at_once(inventory: Inventory) -> Non
     ]
 
 
-def test_the_message_counts_the_problems_and_says_that_nothing_changed(inventory: Inventory) -> None:
+def test_error_counts_the_problems_and_states_that_nothing_changed(inventory: Inventory) -> None:
     inventory.settings(stop_timeout="stop_timout: 5")
     with pytest.raises(InventoryError) as caught:
         inventory.load()
@@ -1005,7 +1009,9 @@ def test_the_message_counts_the_problems_and_says_that_nothing_changed(inventory
     assert "nothing was changed" in caught.value.next_step
 
 
-def test_paths_are_shown_from_where_one_stands(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_are_relative_to_the_current_directory(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     inventory.settings(stop_timeout="stop_timout: 5")
     monkeypatch.chdir(inventory.directory)
     assert inventory.problems[0].startswith("group_vars/all.yml:7: ")
@@ -1030,7 +1036,7 @@ def test_paths_are_shown_from_where_one_stands(inventory: Inventory, monkeypatch
         ("pool: solo", []),
     ],
 )
-def test_a_limit_that_the_pool_does_not_enforce_is_a_warning(
+def test_warns_about_time_limit_that_the_pool_ignores(
     inventory: Inventory, node: str, keys: list[str]
 ) -> None:
     inventory.nodes(f"name: n, {NODE}, {node}")
@@ -1039,7 +1045,7 @@ def test_a_limit_that_the_pool_does_not_enforce_is_a_warning(
     assert [warning.removeprefix(place).partition(":")[0] for warning in warnings] == keys
 
 
-def test_the_pool_eventlet_is_taken_with_a_warning_that_names_its_successor(inventory: Inventory) -> None:
+def test_warns_that_eventlet_is_deprecated(inventory: Inventory) -> None:
     inventory.nodes(f"name: n, {NODE}, pool: eventlet")
     cluster = inventory.load()
     assert cluster.worker_nodes[0].pool == "eventlet"
@@ -1149,14 +1155,16 @@ HOSTS_MISTAKES = {
 
 
 @pytest.mark.parametrize(("change", "problems"), HOSTS_MISTAKES.values(), ids=HOSTS_MISTAKES)
-def test_a_mistake_in_the_hosts(inventory: Inventory, change: tuple[str, str], problems: list[str]) -> None:
+def test_reports_invalid_hosts_file(
+    inventory: Inventory, change: tuple[str, str], problems: list[str]
+) -> None:
     text = (inventory.directory / "hosts.yml").read_text()
     assert change[0] in text
     inventory.hosts(text.replace(*change))
     assert inventory.problems == problems
 
 
-def test_an_inventory_without_hosts(inventory: Inventory) -> None:
+def test_rejects_empty_or_missing_hosts_file(inventory: Inventory) -> None:
     inventory.hosts("")
     assert inventory.problems == ["hosts.yml: defines no groups"]
     inventory.hosts("- a\n")
@@ -1165,14 +1173,14 @@ def test_an_inventory_without_hosts(inventory: Inventory) -> None:
     assert inventory.problems == ["hosts.yml: cannot be read: No such file or directory"]
 
 
-def test_an_inventory_without_settings(inventory: Inventory) -> None:
+def test_rejects_missing_or_non_mapping_settings_file(inventory: Inventory) -> None:
     (inventory.directory / "group_vars" / "all.yml").unlink()
     assert inventory.problems == ["group_vars/all.yml: file not found: create it with the cluster's settings"]
     inventory.write("- a\n")
     assert inventory.problems == ["group_vars/all.yml: must be a mapping: `key: value` lines"]
 
 
-def test_settings_that_are_not_yaml(inventory: Inventory) -> None:
+def test_reports_yaml_syntax_error_in_settings(inventory: Inventory) -> None:
     inventory.settings(queues="queues:\n\t- default")
     assert inventory.problems == [
         (
@@ -1182,7 +1190,7 @@ def test_settings_that_are_not_yaml(inventory: Inventory) -> None:
     ]
 
 
-def test_settings_in_a_place_the_kit_does_not_read(inventory: Inventory) -> None:
+def test_rejects_settings_outside_group_vars_all(inventory: Inventory) -> None:
     inventory.write("ansible_user: admin\nstop_timeout: 5\n", "group_vars/workers.yml")
     inventory.write("port_base: 5000\n", "host_vars/h1/main.yml")
     effect = (
@@ -1194,7 +1202,7 @@ def test_settings_in_a_place_the_kit_does_not_read(inventory: Inventory) -> None
     ]
 
 
-def test_a_second_inventory_file_that_only_ansible_would_read(inventory: Inventory) -> None:
+def test_rejects_extra_inventory_file(inventory: Inventory) -> None:
     inventory.write("# notes\n", "README.md")
     inventory.write("", ".hidden")
     assert inventory.load()
@@ -1204,12 +1212,12 @@ def test_a_second_inventory_file_that_only_ansible_would_read(inventory: Invento
     ]
 
 
-def test_settings_of_which_ansible_would_read_only_half(inventory: Inventory) -> None:
+def test_rejects_both_all_file_and_all_directory(inventory: Inventory) -> None:
     inventory.write("log_level: DEBUG\n", "group_vars/all/main.yml")
     assert "group_vars/all.yml: is ignored because group_vars/all exists: merge the two" in inventory.problems
 
 
-def test_a_vault_is_passed_over_with_a_warning(inventory: Inventory) -> None:
+def test_skips_vault_file_with_a_warning(inventory: Inventory) -> None:
     settings = (inventory.directory / "group_vars" / "all.yml").read_text()
     (inventory.directory / "group_vars" / "all.yml").unlink()
     inventory.write(settings, "group_vars/all/main.yml")
@@ -1222,7 +1230,7 @@ def test_a_vault_is_passed_over_with_a_warning(inventory: Inventory) -> None:
     )
 
 
-def test_loading_needs_no_ansible() -> None:
+def test_loading_does_not_import_ansible() -> None:
     code = (
         "import sys, clusterkit.ops.inventory.loader;"
         " print([m for m in sys.modules if m.startswith('ansible')])"
@@ -1237,7 +1245,7 @@ def test_loading_needs_no_ansible() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_what_an_operator_types_names_the_cluster_unless_it_is_the_usual_one(
+def test_make_commands_name_the_cluster_unless_it_is_the_default(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CLUSTER", "production")

@@ -1,4 +1,4 @@
-"""YAML read with the place of every key."""
+"""Reading YAML with line numbers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "some.yml"
 
 
-def test_every_key_and_item_has_its_line(file: Path) -> None:
+def test_records_the_line_of_every_key_and_item(file: Path) -> None:
     file.write_text("# note\na:\n  b: 1\n  c:\n    - x\n    - {d: 2,\n       e: 3}\n")
     document = read(file)
     assert document.data == {"a": {"b": 1, "c": ["x", {"d": 2, "e": 3}]}}
@@ -34,7 +34,7 @@ def test_every_key_and_item_has_its_line(file: Path) -> None:
     }
 
 
-def test_a_merged_key_has_the_line_it_was_written_on(file: Path) -> None:
+def test_merged_key_has_the_line_of_its_definition(file: Path) -> None:
     file.write_text("base: &base {a: 1, b: 2}\nmine:\n  <<: *base\n  b: 3\n")
     document = read(file)
     assert document.data["mine"] == {"a": 1, "b": 3}
@@ -43,7 +43,7 @@ def test_a_merged_key_has_the_line_it_was_written_on(file: Path) -> None:
     assert not document.problems
 
 
-def test_values_have_the_types_ansible_gives_them(file: Path) -> None:
+def test_values_have_the_same_types_as_in_ansible(file: Path) -> None:
     file.write_text("a: yes\nb: 0x10\nc: '5'\nd: 1.5\ne: ~\nf: !vault |\n  secret\n")
     assert read(file).data == {"a": True, "b": 16, "c": "5", "d": 1.5, "e": None, "f": Tagged("!vault")}
 
@@ -65,14 +65,14 @@ def test_values_have_the_types_ansible_gives_them(file: Path) -> None:
         ("a: 1\n---\nb: 2\n", 2, "not valid YAML: but found another document"),
     ],
 )
-def test_a_mistake_is_told_with_its_line(file: Path, text: str, line: int, message: str) -> None:
+def test_reports_errors_with_their_line(file: Path, text: str, line: int, message: str) -> None:
     file.write_text(text)
     (problem,) = read(file).problems
     assert problem.position == Position(file, line)
     assert problem.message.startswith(message)
 
 
-def test_a_file_that_cannot_be_read_is_a_problem_too(file: Path) -> None:
+def test_reports_unreadable_file(file: Path) -> None:
     assert [problem.message for problem in read(file).problems] == [
         "cannot be read: No such file or directory"
     ]
@@ -82,13 +82,13 @@ def test_a_file_that_cannot_be_read_is_a_problem_too(file: Path) -> None:
     assert read(file).problems[0].message.startswith("not valid YAML: ")
 
 
-def test_an_encrypted_file_says_so(file: Path) -> None:
+def test_detects_vault_file(file: Path) -> None:
     file.write_text("$ANSIBLE_VAULT;1.1;AES256\n6162\n")
     document = read(file)
     assert document.encrypted
     assert document.data is None
 
 
-def test_a_path_is_written_as_people_write_it() -> None:
+def test_formats_key_path() -> None:
     assert format_path(("worker_nodes", 1, "queues", 0)) == "worker_nodes[1].queues[0]"
     assert format_path(()) == ""
