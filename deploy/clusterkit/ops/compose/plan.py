@@ -283,7 +283,7 @@ def _variables(cluster: Cluster, secrets: Secrets, release: str) -> dict[str, An
         "cluster_secrets": secrets.to_ansible(),
         "cluster_pki": {"ca": "", "hosts": {}},
         "cluster_consumer_timeout": topology.consumer_timeout_ms(cluster),
-        "cluster_result_users": [rights.to_ansible() for rights in result_acl.matrix(cluster)],
+        "cluster_result_users": [acl.to_ansible() for acl in result_acl.matrix(cluster)],
         "cluster_flower": flower.to_ansible(cluster, secrets),
         "cluster_release": {"id": release},
         "service_home": str(cluster.home),

@@ -53,7 +53,7 @@ FOUND = {
         "policy 'ours' overrides clusterkit's settings for queue celery_delayed_3 and 1 more",
         '{"max-length": 5000}',
     ),
-    "foreign-access": ("user 'guest' is not managed by clusterkit", 'tags ["administrator"]'),
+    "foreign-permissions": ("user 'guest' is not managed by clusterkit", 'tags ["administrator"]'),
     "broker-near-limit": ("the disk of broker node rabbit-doc@localhost is nearly full", "MB free"),
     "queue-nearly-full": ("queue celery.dead is nearly full", "8 of 10 messages"),
     "unknown-node": ("worker node io@localhost is not in the inventory", "consumes from cpu, io"),
