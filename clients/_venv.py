@@ -1,7 +1,5 @@
 """Importing this module restarts the script with the Python of the checkout's `.venv`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

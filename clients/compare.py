@@ -8,8 +8,6 @@ Examples:
   compare.py mymodule:resize --args '["picture.png", 200]'
 """
 
-from __future__ import annotations
-
 import _venv  # noqa: F401  # isort: skip - switches to the checkout's .venv
 
 import os

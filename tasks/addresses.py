@@ -32,8 +32,7 @@ def resolve(host: str, port: int, *, allow_private: bool = False) -> list[str]:
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except UnicodeError as error:  # a label exceeds the DNS length limit
-        message = f"{host[:100]}: not a host name: {error}"
-        raise OSError(message) from None
+        raise OSError(f"{host[:100]}: not a host name: {error}") from None
     addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))
     allowed = [address for address in addresses if allow_private or is_public(address)]
     if not allowed:

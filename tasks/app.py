@@ -1,7 +1,5 @@
 """The example Celery app. Only its last line, `configure(app)`, is required to run an app on a cluster."""
 
-from __future__ import annotations
-
 from celery import Celery
 
 from clusterkit.runtime import configure

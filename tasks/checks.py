@@ -30,8 +30,7 @@ def checked(function: Callable[P, R]) -> Callable[P, R]:
         try:
             arguments = signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            message = f"{function.__name__}: {error}"
-            raise ValueError(message) from None
+            raise ValueError(f"{function.__name__}: {error}") from None
         try:
             # By name, so that the message says "n" and not "argument 0".
             return validated(**arguments)  # type: ignore[call-arg]

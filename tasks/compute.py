@@ -138,11 +138,9 @@ def plan_tiles(
     if a size is invalid or there would be more than 20,000 tiles.
     """
     if not (1 <= tile <= MAX_TILE_SIDE and width >= 1 and height >= 1):
-        message = f"a tile is 1 to {MAX_TILE_SIDE} pixels wide, a picture at least 1 x 1"
-        raise BadInputError(message)
+        raise BadInputError(f"a tile is 1 to {MAX_TILE_SIDE} pixels wide, a picture at least 1 x 1")
     if (tiles := -(-width // tile) * -(-height // tile)) > MAX_TILES:
-        message = f"{tiles} tiles, at most {MAX_TILES}: choose larger ones"
-        raise BadInputError(message)
+        raise BadInputError(f"{tiles} tiles, at most {MAX_TILES}: choose larger ones")
     if fault := _too_much_work(min(tile, width), min(tile, height), iterations):
         raise BadInputError(fault)
     real, imaginary, span = view

@@ -79,8 +79,7 @@ def crawl(  # noqa: PLR0913
             job = _Crawl(_normalize(httpx.URL(url)), fetcher, depth, max_pages, max_page_bytes)
             job.check_address(job.site)
         except (httpx.InvalidURL, ValueError, OSError, SkipError) as error:
-            message = f"crawl: {url!r} cannot be crawled: {error}"
-            raise ValueError(message) from None
+            raise ValueError(f"crawl: {url!r} cannot be crawled: {error}") from None
         return asdict(job.run())
 
 

@@ -87,8 +87,7 @@ def _last_boundary(piece: bytes) -> int:
     """Return the index after the last byte of `piece` that is not a letter."""
     if cut := len(piece.rstrip(LETTERS)):
         return cut
-    message = f"a word is longer than {len(piece)} bytes: it starts with {piece[:20].decode()}"
-    raise BadInputError(message)
+    raise BadInputError(f"a word is longer than {len(piece)} bytes: it starts with {piece[:20].decode()}")
 
 
 @contextlib.contextmanager

@@ -24,8 +24,7 @@ MEBIBYTE = 1024 * 1024
 def _short(value: Any) -> Any:
     size = len(json.dumps(value))
     if size > MAX_ECHO_BYTES:
-        message = f"should be at most {MAX_ECHO_BYTES} bytes of JSON (it is {size})"
-        raise ValueError(message)
+        raise ValueError(f"should be at most {MAX_ECHO_BYTES} bytes of JSON (it is {size})")
     return value
 
 

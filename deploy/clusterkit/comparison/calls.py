@@ -50,8 +50,7 @@ def resolve(name: str) -> Callable[..., Any]:
     for attribute in path.split("."):
         found = getattr(found, attribute)
     if not callable(found):
-        message = f"{name} is not a function"
-        raise TypeError(message)
+        raise TypeError(f"{name} is not a function")
     return found  # type: ignore[no-any-return]
 
 

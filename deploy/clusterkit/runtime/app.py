@@ -3,8 +3,6 @@
 Monitoring therefore keeps working when the user's app cannot be imported.
 """
 
-from __future__ import annotations
-
 from celery import Celery
 
 from clusterkit.runtime import configure

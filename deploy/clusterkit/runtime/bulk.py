@@ -210,18 +210,17 @@ def submit_many(  # noqa: PLR0913
     pipeline = Pipeline(app, counter, window=window, timeout=seconds)
     try:
         _send(Maker(app, task, options), pipeline, iterable, submission, counter, on_progress)
-    except PublishTimeoutError as error:
-        submission.unknown = _numbers(pipeline.unconfirmed)
+    except BaseException as error:
+        submission.unknown = tuple(sorted(message.number for message in pipeline.unconfirmed))
+        if not isinstance(error, PublishTimeoutError):
+            _attach(submission, error)
+            raise
         timed_out = SubmissionTimeoutError(
             f"{submission.confirmed} of {submission.sent} tasks are confirmed, then: {error}",
             next_step=error.next_step,
         )
         timed_out.submission = submission
         raise timed_out from error
-    except BaseException as error:
-        submission.unknown = _numbers(pipeline.unconfirmed)
-        _attach(submission, error)
-        raise
     finally:
         pipeline.close()
     if counter.first:
@@ -294,10 +293,6 @@ def _send(  # noqa: PLR0913, PLR0917
     pipeline.finish()
     if on_progress:
         on_progress(submission.confirmed, submission.sent)
-
-
-def _numbers(messages: Iterable[Message]) -> tuple[int, ...]:
-    return tuple(sorted(message.number for message in messages))
 
 
 def _attach(submission: Submission, error: BaseException) -> None:

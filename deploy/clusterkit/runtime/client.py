@@ -24,7 +24,6 @@ from celery import Celery
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime import configure
 from clusterkit.runtime._compat import internals
 from clusterkit.runtime._config.cluster_file import (
     CONFIG_VARIABLE,
@@ -33,7 +32,7 @@ from clusterkit.runtime._config.cluster_file import (
     ClusterFile,
 )
 from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._setup import join
+from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import describe_store, ping_store
 from clusterkit.runtime.errors import (

@@ -33,6 +33,7 @@ _PANELS: Final[
     ),
     ("memory MB", lambda result: result.memory / MEGABYTE, lambda _: 0.0, "{:.0f}"),
 )
+_PANEL_WIDTH: Final = (_WIDTH - _NAMES) / len(_PANELS)
 _STYLE: Final = """
 .cmp { --ground:#fff; --ink:#1b1f24; --soft:#59636e; --line:#d6dbe1; --plain:#8b949e; --local:#0b63ce;
        --celery:#1a7f37; --bad:#c62828; font:12px system-ui,sans-serif }
@@ -74,19 +75,15 @@ def _work(compared: Compared, top: int) -> str:
         parts.append(f'<text class="name" x="{_NAMES - 8}" y="{y}" text-anchor="end">{escape(name)}</text>')
         if result.problem:
             text = escape(result.problem[:60])
-            parts.append(f'<text class="bad" x="{_NAMES + _panel_width()}" y="{y}">{text}</text>')
+            parts.append(f'<text class="bad" x="{_NAMES + _PANEL_WIDTH}" y="{y}">{text}</text>')
     parts += [_panel(compared, number, first) for number in range(len(_PANELS))]
     return "".join(parts)
 
 
-def _panel_width() -> float:
-    return (_WIDTH - _NAMES) / len(_PANELS)
-
-
 def _panel(compared: Compared, number: int, first: int) -> str:
     title, value, part, form = _PANELS[number]
-    left = _NAMES + number * _panel_width()
-    max_width = _panel_width() - _GAP - _VALUE
+    left = _NAMES + number * _PANEL_WIDTH
+    max_width = _PANEL_WIDTH - _GAP - _VALUE
     largest = max((value(result) for result in compared.ran), default=0.0) or 1.0
     parts = [f'<text x="{left:.1f}" y="{first - 10}">{title}</text>']
     for row, result in enumerate(compared.measurements):

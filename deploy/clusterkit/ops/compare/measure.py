@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import statistics
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.comparison.app import CALL
@@ -179,18 +179,14 @@ def _check_baseline(plain: _Trial, work: Work) -> None:
 def _summarize(trial: _Trial, work: Work, setting: Setting) -> Measurement:
     variant, calls = trial.variant, len(work.calls)
     at_once = variant.at_once(setting.cores, setting.concurrency)
+    result = Measurement(variant.name, variant.title, variant.kind, at_once, calls, problem=trial.problem)
     if not trial.seconds:
-        return Measurement(variant.name, variant.title, variant.kind, at_once, calls, problem=trial.problem)
-    return Measurement(
-        variant.name,
-        variant.title,
-        variant.kind,
-        at_once,
-        calls,
+        return result
+    return replace(
+        result,
         seconds=statistics.median(trial.seconds),
         processor=statistics.median(trial.processor) / calls,
         servers=statistics.median(trial.server_processor) / calls,
         queued=statistics.median(trial.queued),
         memory=trial.memory,
-        problem=trial.problem,
     )

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from clusterkit.comparison import calls as comparison
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 Selection = Literal["cpu", "io", "all"]
 Limit = Literal["cpu", "io", "own"]
@@ -126,8 +123,3 @@ def _check_importable(function: str) -> None:
             f"{function} cannot be used: {type(error).__name__}: {error}",
             next_step="it must be importable from the current directory, or from PYTHONPATH",
         ) from error
-
-
-def functions(works: Sequence[Work]) -> list[str]:
-    """Return the functions that ``works`` call."""
-    return sorted({work.function for work in works})

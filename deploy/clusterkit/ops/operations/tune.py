@@ -22,7 +22,7 @@ from clusterkit.ops.operations import scale
 from clusterkit.ops.remote import discover
 from clusterkit.ops.state import inventory_edit
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.runtime import client
+from clusterkit.runtime import client, script
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.profiles import PROFILES
 from clusterkit.runtime._worker.workload import FULL, MEMORY_SHARE
@@ -122,7 +122,7 @@ class Sample:
             UnknownTaskError: the deployed release has no such task.
             BadInputError: the arguments are not a JSON list or object.
         """
-        return cls(task, client.queue_of(app, task), *client.read_arguments(arguments), number)
+        return cls(task, client.queue_of(app, task), *script.read_arguments(arguments), number)
 
 
 @dataclass

@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 DEFAULT = "(default)"
 #: The module prefix of the built-in tasks.
 _KIT: Final = "clusterkit.runtime."
-_ARGUMENTS: Final = (2, 3)
 _STDOUT, _STDERR = 1, 2
 
 
@@ -176,7 +175,7 @@ def _inspect_app(name: str) -> dict[str, Any]:
 
 def main() -> None:
     """Print the manifest of the app named on the command line."""
-    if len(sys.argv) not in _ARGUMENTS:
+    if len(sys.argv) not in {2, 3}:
         sys.exit("usage: python -m clusterkit.runtime.manifest MODULE:APP [OUTBOX]")
     atexit.register(gc.freeze)  # skips the collection at exit
     os.environ.setdefault("HOME", str(Path("~").expanduser()))  # services have one

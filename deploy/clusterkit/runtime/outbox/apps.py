@@ -1,7 +1,5 @@
 """The outbox as a Django app: add `clusterkit.runtime.outbox` to `INSTALLED_APPS`."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 

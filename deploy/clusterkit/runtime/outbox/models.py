@@ -1,7 +1,5 @@
 """The outbox tables as Django models. `database.add_tables` defines the same for SQLAlchemy."""
 
-from __future__ import annotations
-
 from django.db import models
 
 from clusterkit.runtime.outbox.database import MESSAGES, RELAY
