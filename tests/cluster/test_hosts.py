@@ -20,7 +20,7 @@ from labcluster import FIGURES, LabCluster, up_result
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations import baseline
 from clusterkit.ops.operations.baseline import Baseline
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.state import app_environment
 from clusterkit.runtime import client
 
@@ -265,7 +265,7 @@ def test_what_was_changed_by_hand_is_found_and_mended_while_a_worker_host_is_rem
     ):
         cluster.on(host, command)
         with pytest.raises(baseline.ChangedError, match=told):
-            baseline.as_it_was(cluster.model, before)
+            baseline.verify(cluster.model, before)
     findings = json.loads(cluster.make("cluster-doctor", "DRIFT=yes", "JSON=yes", code=7).stdout)["findings"]
     seen = {one["what"].split()[0]: one["seen"] for one in findings if one["rule"] == "drift"}
     assert sorted(seen) == ["h3", "h4", "h5", "h6", "h7"]
@@ -340,7 +340,7 @@ def test_a_second_checkout_cannot_change_the_hosts(cluster: LabCluster, tmp_path
         assert not (model.state_dir / "secrets.yml").exists()
         refused.append(cluster.make("cluster-destroy", "YES=1", code=4).stderr)
         # As after a deployment of the same name to other hosts.
-        Keys.load(addresses.resolved(model))
+        Credentials.load(addresses.resolved(model))
         refused.append(cluster.make("cluster-restart", "SERVICE=rabbitmq", code=4).stderr)
     assert "another checkout" in advice
     assert all("another checkout" in said and "h1" in said for said in refused)

@@ -57,7 +57,7 @@ def test_what_was_changed_by_hand_is_found_and_an_up_mends_it(cluster: LocalClus
     ):
         subprocess.run([*map(str, command)], check=True, capture_output=True)
         with pytest.raises(baseline.ChangedError, match=told):
-            baseline.as_it_was(cluster.model, before)
+            baseline.verify(cluster.model, before)
     cluster.make("cluster-up")
     after = Baseline.load(cluster.model)
     assert after

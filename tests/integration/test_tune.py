@@ -27,7 +27,7 @@ def test_measures_sample_tasks_and_writes_the_proposal_to_the_inventory(cluster:
     finally:
         cluster.settings()
     assert (found["node"], found["pool"], found["concurrency"]) == ("default", "prefork", 2)
-    assert found["tasks"] >= tune.ENOUGH
+    assert found["tasks"] >= tune.MIN_TASKS
     assert found["mean"] >= SLEEP
     assert found["share"] < 1, "sleeping tasks do not use a whole core"
     assert node.concurrency == found["better_concurrency"]

@@ -43,7 +43,7 @@ def test_tasks_that_compute_are_recognised(cluster: LocalCluster) -> None:
     assert found["node"] == "work"
     # All of a core, on a machine that does nothing else.
     assert found["share"] > 0.5 or "all busy" in found["why"], found
-    assert found["better_concurrency"] < tune.MOST_PER_CORE, found
+    assert found["better_concurrency"] < tune.MAX_PER_CORE, found
 
 
 def test_a_node_whose_tasks_wait_gets_more_processes(cluster: LocalCluster) -> None:

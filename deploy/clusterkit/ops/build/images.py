@@ -39,14 +39,14 @@ _LOG_TAIL: Final = 15
 
 
 def docker(
-    *arguments: str, deadline: float | None = 60, environment: dict[str, str] | None = None, typed: str = ""
+    *arguments: str, deadline: float | None = 60, environment: dict[str, str] | None = None, stdin: str = ""
 ) -> str:
     """Run `docker ARGUMENTS` and return its output. ``environment`` replaces the inherited environment.
 
     Raises:
         DeployError: the command failed, or took more than ``deadline`` seconds.
     """
-    done = _run("docker", *arguments, deadline=deadline, environment=environment, typed=typed)
+    done = _run("docker", *arguments, deadline=deadline, environment=environment, stdin=stdin)
     if done.returncode:
         raise DeployError(f"docker {arguments[0]} failed: {done.stderr.strip() or done.stdout.strip()}")
     return done.stdout
@@ -58,7 +58,7 @@ def engine_problem() -> str:
     return (done.stderr.strip() or "docker version failed") if done.returncode else ""
 
 
-def ensure_engine(log: Path, tell: Report) -> None:
+def ensure_engine(log: Path, report: Report) -> None:
     """Check that the Docker engine responds. As root, install and start it if necessary.
 
     Without systemd, the engine is started in the background and logs to ``log``.
@@ -76,18 +76,18 @@ def ensure_engine(log: Path, tell: Report) -> None:
     if os.geteuid() != 0 or os.environ.get("DOCKER_HOST"):
         raise PreflightError("cannot connect to Docker", [problem], next_step=_advice(problem))
     if not shutil.which("dockerd"):
-        install("docker.io", tell=tell)
+        install("docker.io", report=report)
     if engine_problem():
-        tell("starting the Docker engine")
+        report("starting the Docker engine")
         _start_engine(log)
 
 
-def install(*packages: str, tell: Report) -> None:
+def install(*packages: str, report: Report) -> None:
     """Install ``packages`` on this machine with apt-get, or raise `PreflightError`. Requires root."""
     names = " ".join(packages)
     if not shutil.which("apt-get"):
         raise PreflightError(f"cannot install {names}: this machine has no apt-get")
-    tell(f"installing {names}")
+    report(f"installing {names}")
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     wait = f"DPkg::Lock::Timeout={APT_LOCK_TIMEOUT}"
     for command in (["update"], ["install", "--yes", *packages]):
@@ -100,7 +100,7 @@ def install(*packages: str, tell: Report) -> None:
             )
 
 
-def ensure_image(root: Path, name: str, release: str, tell: Report) -> str:
+def ensure_image(root: Path, name: str, release: str, report: Report) -> str:
     """Build the image `compose/images/NAME` on Debian ``release`` if necessary, and return its tag.
 
     The tag contains a digest of the build context and the base image, so any change triggers a new build.
@@ -109,11 +109,11 @@ def ensure_image(root: Path, name: str, release: str, tell: Report) -> str:
         PreflightError: the base image cannot be pulled or created.
         DeployError: the build failed.
     """
-    base = ensure_base(release, tell)
+    base = ensure_base(release, report)
     context = root / "compose" / "images" / name
     tag = f"clusterkit-{name}:{release}-{_digest(context, docker('image', 'inspect', '-f', '{{.Id}}', base))}"
     if not _image_exists(tag):
-        tell(f"building the image {name} on Debian {release}")
+        report(f"building the image {name} on Debian {release}")
         docker(
             *("build", "--quiet", "--build-arg", f"DEBIAN={release}", "--tag", tag, str(context)),
             deadline=BUILD_DEADLINE,
@@ -121,7 +121,7 @@ def ensure_image(root: Path, name: str, release: str, tell: Report) -> str:
     return tag
 
 
-def ensure_base(release: str, tell: Report) -> str:
+def ensure_base(release: str, report: Report) -> str:
     """Return the tag of Debian's slim image for ``release``, pulling it or creating it with debootstrap.
 
     Raises:
@@ -130,7 +130,7 @@ def ensure_base(release: str, tell: Report) -> str:
     tag = f"debian:{release}-slim"
     if _image_exists(tag):
         return tag
-    tell(f"pulling {tag}")
+    report(f"pulling {tag}")
     try:
         docker("pull", "--quiet", tag, deadline=PULL_DEADLINE)
     except DeployError as error:
@@ -141,14 +141,14 @@ def ensure_base(release: str, tell: Report) -> str:
                 next_step="give Docker a registry it can reach (registry-mirrors in /etc/docker/daemon.json),"
                 " or run this once as root",
             ) from error
-        _debootstrap(release, tag, tell)
+        _debootstrap(release, tag, report)
     return tag
 
 
-def _debootstrap(release: str, tag: str, tell: Report) -> None:
+def _debootstrap(release: str, tag: str, report: Report) -> None:
     if not shutil.which("debootstrap"):
-        install("debootstrap", "debian-archive-keyring", tell=tell)
-    tell(f"no registry is reachable: creating {tag} with debootstrap")
+        install("debootstrap", "debian-archive-keyring", report=report)
+    report(f"no registry is reachable: creating {tag} with debootstrap")
     # Avoid /tmp, which may be mounted nodev or be too small.
     with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="clusterkit-debian-") as folder:
         system = Path(folder, "system")  # the temporary folder itself has mode 0700
@@ -257,13 +257,13 @@ def _tail(text: str) -> list[str]:
 
 
 def _run(
-    *command: str, deadline: float | None, environment: dict[str, str] | None = None, typed: str = ""
+    *command: str, deadline: float | None, environment: dict[str, str] | None = None, stdin: str = ""
 ) -> subprocess.CompletedProcess[str]:
     """Run a command. Report a missing command or a timeout with a shell's exit codes, 127 and 124."""
     try:
         return subprocess.run(
             command,
-            input=typed,
+            input=stdin,
             capture_output=True,
             text=True,
             check=False,

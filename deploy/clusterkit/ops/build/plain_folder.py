@@ -85,7 +85,7 @@ def _advice(folder: Path) -> str:
 
 def _folders(folder: Path) -> Iterator[Path]:
     names = {path.name for path in folder.iterdir()}
-    left = project.leavings(folder, names, top=True)
+    left = project.excluded(folder, names, top=True)
     return (folder / name for name in sorted(names - left) if (folder / name).is_dir())
 
 
@@ -109,7 +109,7 @@ def left_out(folder: Path) -> list[str]:
         for path in paths
         if path.name == ".env"
         or not (
-            path.name.startswith(".") or project.leavings(path.parent, [path.name], top=path.parent == folder)
+            path.name.startswith(".") or project.excluded(path.parent, [path.name], top=path.parent == folder)
         )
     )
 

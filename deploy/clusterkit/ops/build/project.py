@@ -19,7 +19,7 @@ _TESTS: Final = {"test", "tests"}
 _IMPORT: Final = re.compile(r"^[ \t]*(?:from|import)[ \t]+(\w+)", re.MULTILINE)
 
 
-def leavings(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
+def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
     """Return the ``names`` in ``folder`` that are not source files. ``top`` marks the project's root.
 
     ``.env`` files are excluded: they hold local settings, and passwords that any user on a host could read.
@@ -38,7 +38,7 @@ def leavings(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
 def files(folder: Path, without: Collection[Path] = (), *, top: bool = True) -> Iterator[Path]:
     """Yield a project's source files, except those in ``without``."""
     paths = {path.name: path for path in folder.iterdir() if path not in without}
-    for name in paths.keys() - leavings(folder, paths, top=top):
+    for name in paths.keys() - excluded(folder, paths, top=top):
         if paths[name].is_dir() and not paths[name].is_symlink():
             yield from files(paths[name], without, top=False)
         else:
@@ -49,7 +49,7 @@ def copy(source: Path, target: Path, without: Collection[Path] = ()) -> None:
     """Copy a project's source files to ``target``, except those in ``without``."""
 
     def ignore(folder: str, names: list[str]) -> set[str]:
-        left = leavings(Path(folder), names, top=Path(folder) == source)
+        left = excluded(Path(folder), names, top=Path(folder) == source)
         return left | {name for name in names if Path(folder, name) in without}
 
     shutil.copytree(source, target, ignore=ignore, ignore_dangling_symlinks=True)

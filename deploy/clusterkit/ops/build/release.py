@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.build.app_wheel import App
     from clusterkit.ops.inventory.model import AppSource, Cluster
 
-__all__ = ["Release", "Target", "build", "kept", "own_target"]
+__all__ = ["Release", "Target", "build", "existing", "own_target"]
 
 Report = Callable[[str], None]
 #: The source of the runtime library that workers and producers install.
@@ -67,7 +67,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         return found
     with tempfile.TemporaryDirectory(dir=builds) as temporary, ThreadPoolExecutor() as pool:
         work = Path(temporary)
-        report("building the app and the kit's runtime; fetching wheels")
+        report("building the app and the clusterkit runtime; fetching wheels")
         app_future = pool.submit(app_wheel.make, cluster.app, cluster.celery_app, work / "app")
         runtime = pool.submit(runtime_wheel, cluster.root)
         cache = cluster.root / ".cluster" / "wheels"
@@ -141,7 +141,7 @@ def _same_siblings(resolved: Path, app: App) -> bool:
     return not recorded.get("beside") or recorded.get("app") == str(app.folder)
 
 
-def kept(cluster: Cluster, release_id: str, targets: Collection[Target]) -> Release:
+def existing(cluster: Cluster, release_id: str, targets: Collection[Target]) -> Release:
     """Return an existing release without building anything.
 
     Raises:

@@ -54,7 +54,7 @@ def backup(
 
     loaded = load_deployed(cluster)
     path = file or backups.default_path(loaded)
-    made = backups.make(loaded, path, _vault(password_file, new=True), stderr)
+    made = backups.create(loaded, path, _vault(password_file, new=True), stderr)
     if as_json:
         print_json(
             {
@@ -102,8 +102,8 @@ def restore(
 
     content = backups.read(file, _vault(password_file, new=False))
     directory = _directory(cluster, content.cluster)
-    described = load(str(directory)) if keep_inventory else backups.loaded(content, ROOT)
-    found = backups.in_the_way(content, directory, described.state_dir, keep_inventory=keep_inventory)
+    described = load(str(directory)) if keep_inventory else backups.load_cluster(content, ROOT)
+    found = backups.conflicts(content, directory, described.state_dir, keep_inventory=keep_inventory)
     if found and not force:
         raise BadInputError(
             "\n  ".join(
@@ -112,7 +112,7 @@ def restore(
             ),
             next_step="--force moves them aside; --keep-inventory keeps the existing inventory",
         )
-    moved_to = backups.put_in_place(content, described, directory, keep_inventory=keep_inventory)
+    moved_to = backups.restore_files(content, described, directory, keep_inventory=keep_inventory)
     if moved_to:  # reported now, because the next step fails if the hosts reject the backup's CA
         stderr.print(
             f"moved aside: the previous files are in {moved_to}",
@@ -120,7 +120,7 @@ def restore(
             markup=False,
             soft_wrap=True,
         )
-    done = backups.finish(content, load(str(directory)), force=force, console=stderr)
+    done = backups.finish_restore(content, load(str(directory)), force=force, console=stderr)
     if as_json:
         print_json(
             {

@@ -86,7 +86,7 @@ def upgrade(
         if not unfinished:
             steps = broker_full_stop.steps(loaded, done)
             confirm_steps(steps, "this upgrade stops all brokers", yes=yes)
-        switched = broker_full_stop.switch(loaded, done, stderr, gate_timeout=timeout, force=force)
+        switched = broker_full_stop.upgrade(loaded, done, stderr, gate_timeout=timeout, force=force)
         if as_json:
             print_json(switched.to_json())
         else:

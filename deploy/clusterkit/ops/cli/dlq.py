@@ -14,7 +14,7 @@ from rich.text import Text
 from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.queues.dead_message import HIDDEN, Letter, Reason, Selection, readable
+from clusterkit.ops.queues.dead_message import HIDDEN, DeadLetter, Reason, Selection, readable
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
@@ -60,7 +60,7 @@ def list_dead_letters(
     from clusterkit.ops.queues import dead_letters
 
     loaded = load_deployed(cluster, containers=True)
-    found = dead_letters.letters(loaded, Selection((), task, queue, reason), _warn)
+    found = dead_letters.read(loaded, Selection((), task, queue, reason), _warn)
     shown = islice(found, limit or None)
     if as_json:
         _print_list(shown, redact=redact)
@@ -87,7 +87,7 @@ def _table() -> Table:
     return table
 
 
-def _row(letter: Letter, *, redact: bool) -> list[Text]:
+def _row(letter: DeadLetter, *, redact: bool) -> list[Text]:
     arguments = HIDDEN if redact else letter.arguments
     cells = (
         letter.name[: len("01234567-89ab")],
@@ -101,7 +101,7 @@ def _row(letter: Letter, *, redact: bool) -> list[Text]:
     return [Text(readable(cell)) for cell in cells]
 
 
-def _print_list(found: Iterable[tuple[int, Letter]], *, redact: bool) -> None:
+def _print_list(found: Iterable[tuple[int, DeadLetter]], *, redact: bool) -> None:
     """Stream the dead letters as one JSON document, because they may not fit in memory."""
     typer.echo('{"letters": [', nl=False)
     number, total = 0, 0
@@ -138,7 +138,7 @@ def show(
         _show(letter, redact=redact)
 
 
-def _show(letter: Letter, *, redact: bool) -> None:
+def _show(letter: DeadLetter, *, redact: bool) -> None:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="bold", no_wrap=True)
     grid.add_column(overflow="fold")
@@ -241,12 +241,12 @@ def drop(
     selection = _selected(names, task, queue, reason, every=every)
     loaded = load_deployed(cluster, containers=True)
     found = dead_letters.survey(loaded, selection, lambda _: None)
-    if found.meant:
+    if found.matched:
         _confirm_drop(loaded, found, yes=yes)
     # Microseconds, because a script may run this command twice within a second.
     path = loaded.state_dir / "dropped" / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
     dropped = 0
-    if found.meant:
+    if found.matched:
         title = f"cluster {loaded.name}: drop dead letters"
         with audited(loaded), Progress(title, ["Drop"], stderr) as progress:
             progress.start("Drop")
@@ -264,7 +264,7 @@ def drop(
 def _confirm_drop(cluster: Cluster, found: Survey, *, yes: bool) -> None:
     if yes:
         return
-    question = f"Drop {found.meant} of {found.total} dead letters of cluster {cluster.name!r}?"
+    question = f"Drop {found.matched} of {found.total} dead letters of cluster {cluster.name!r}?"
     refusal = BadInputError(
         question, next_step=f"to confirm: {cluster.make('dlq-drop', YES='yes')}, or --yes"
     )

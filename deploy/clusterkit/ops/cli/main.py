@@ -395,7 +395,7 @@ def rotate(
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations import rotate
 
-    expiry = rotate.rotate(loaded, stderr, authority=authority, only=due.hosts if due else ())
+    expiry = rotate.rotate(loaded, stderr, ca=authority, only=due.hosts if due else ())
     views.show_certificates(expiry, stdout)
     if authority:
         print_line(

@@ -183,7 +183,7 @@ def run_hook(network: str, image: str, release: str, order: str) -> str:
         f"--entrypoint=/opt/clusterkit/releases/{release}/venv/bin/python",
         *(image, "-I", "-m", "clusterkit.runtime.base.hook"),
         deadline=None,  # Each hook command has its own timeout.
-        typed=order,
+        stdin=order,
     )
 
 

@@ -19,7 +19,7 @@ from clusterkit.ops.dev.deployed import Supervisor
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.dev.source import Source
 from clusterkit.ops.operations import up
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote.logs import Printer
 from clusterkit.ops.state import dev_session, releases
 from clusterkit.ops.state.dev_session import DevProcess, DevSession
@@ -92,7 +92,7 @@ class _Session:
     def __init__(self, cluster: Cluster, source: Source, console: Console) -> None:
         self._cluster, self._source = cluster, source
         self._printer = Printer(console)
-        self._keys = Keys.load(cluster)
+        self._keys = Credentials.load(cluster)
         self._deployed_tasks = self._tasks = releases.tasks_of_clients(cluster)
         self._supervisor = Supervisor(cluster)
         self._services = self._supervisor.services(source.import_root)

@@ -83,7 +83,7 @@ def _scan(folders: Iterable[Path]) -> _Snapshot:
             skipped = {name for name in directories + files if _IGNORED.fullmatch(name)}
             skipped |= {name for name in directories + files if place / name in ignored}
             with contextlib.suppress(PermissionError):
-                skipped |= project.leavings(place, directories, top=place == folder)
+                skipped |= project.excluded(place, directories, top=place == folder)
             directories[:] = [name for name in directories if name not in skipped]
             for name in set(files) - skipped:
                 with contextlib.suppress(OSError):  # deleted meanwhile, or a dangling link

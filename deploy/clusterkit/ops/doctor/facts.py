@@ -239,7 +239,7 @@ def _preflight_problems(cluster: Cluster, progress: Progress) -> tuple[str, ...]
     """Run the preflight checks and return their problems."""
     progress.start(prepare.PREFLIGHT)
     try:
-        prepare.look(addresses.resolved(cluster), progress)
+        prepare.check_hosts(addresses.resolved(cluster), progress)
     except PreflightError as error:
         return tuple(map(str, error.problems)) or (str(error),)
     except DeployError as error:  # a host cannot be reached

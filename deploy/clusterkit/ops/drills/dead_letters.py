@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.drills.publish_log import id_prefix
-from clusterkit.ops.queues.dead_message import Letter
+from clusterkit.ops.queues.dead_message import DeadLetter
 from clusterkit.ops.queues.transport import Reader, connected, wait_for_others
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 
@@ -28,7 +28,7 @@ def take(cluster: Cluster, drill: str, *, keep: bool) -> set[str]:
         wait_for_others(connection, DEAD_LETTERS)
         with Reader(connection, DEAD_LETTERS) as reader:
             for message in reader.messages(reader.ready):
-                task = Letter.of(message).id
+                task = DeadLetter.of(message).id
                 if task.startswith(prefix):
                     found.add(task)
                     if not keep:

@@ -52,7 +52,7 @@ def ensure_client(report: Callable[[str], None]) -> None:
         raise PreflightError(
             "the ssh client is not installed", next_step="sudo apt-get install openssh-client"
         )
-    images.install("openssh-client", tell=report)
+    images.install("openssh-client", report=report)
 
 
 def ensure_key(lab: Lab) -> None:

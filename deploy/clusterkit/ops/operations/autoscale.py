@@ -240,7 +240,7 @@ class Autoscaler:
             return
         with self._locked():
             with self._progress(prepare.PREFLIGHT) as progress:  # before a machine costs money
-                prepare.look(addresses.resolved(self._cluster), progress)
+                prepare.check_hosts(addresses.resolved(self._cluster), progress)
             try:
                 self._join(hosts)
             except InterruptedByUserError:

@@ -131,7 +131,7 @@ def default_path(cluster: Cluster) -> Path:
     return cluster.root / ".cluster" / "backups" / f"{cluster.name}-{stamp}.backup"
 
 
-def make(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Backup:
+def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Backup:
     """Write an encrypted backup of the running ``cluster`` to the new file ``path``, with mode 0600.
 
     Raises:
@@ -204,7 +204,7 @@ def _are_secrets(content: bytes) -> bool:
         return False
 
 
-def loaded(backup: Backup, root: Path) -> Cluster:
+def load_cluster(backup: Backup, root: Path) -> Cluster:
     """Load and validate the inventory in ``backup``.
 
     Raises:
@@ -225,7 +225,7 @@ def loaded(backup: Backup, root: Path) -> Cluster:
         os.close(lock)
 
 
-def in_the_way(
+def conflicts(
     backup: Backup, directory: Path, state_dir: Path, *, keep_inventory: bool = False
 ) -> list[Path]:
     """Return the existing inventory, secrets and certificate paths that differ from ``backup``."""
@@ -257,7 +257,7 @@ class Restored:
     """Schedule entries that the app had already created, and that were left unchanged."""
 
 
-def put_in_place(backup: Backup, cluster: Cluster, directory: Path, *, keep_inventory: bool) -> Path | None:
+def restore_files(backup: Backup, cluster: Cluster, directory: Path, *, keep_inventory: bool) -> Path | None:
     """Restore the inventory to ``directory``, and secrets and certificates to the state directory.
 
     Conflicting files are moved aside. Return the directory that holds them, or None if there were none.
@@ -266,7 +266,7 @@ def put_in_place(backup: Backup, cluster: Cluster, directory: Path, *, keep_inve
     # The deployment that follows checks the cluster's home against the restored secrets.
     with cluster_lock(cluster.model_copy(update={"directory": directory}), state_only=True):
         state_dir = cluster.state_dir
-        found = in_the_way(backup, directory, state_dir, keep_inventory=keep_inventory)
+        found = conflicts(backup, directory, state_dir, keep_inventory=keep_inventory)
         if found:
             aside = state_dir / time.strftime("replaced-%Y%m%d-%H%M%S", time.gmtime())
             aside.mkdir(mode=0o700)
@@ -286,7 +286,7 @@ def put_in_place(backup: Backup, cluster: Cluster, directory: Path, *, keep_inve
     return aside
 
 
-def finish(backup: Backup, cluster: Cluster, *, force: bool, console: Console) -> Restored:
+def finish_restore(backup: Backup, cluster: Cluster, *, force: bool, console: Console) -> Restored:
     """Deploy ``cluster`` from the restored files, then restore its broker definitions and schedule.
 
     Raises:

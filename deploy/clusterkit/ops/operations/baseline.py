@@ -19,7 +19,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import footprint, topology
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.operations import extra_vars
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import problems, services, session
 from clusterkit.ops.remote.playbook import Task
 from clusterkit.ops.state import audit, broker_upgrade
@@ -92,7 +92,7 @@ def forget(cluster: Cluster) -> None:
     _path(cluster).unlink(missing_ok=True)
 
 
-def keep(
+def capture(
     cluster: Cluster,
     digest: str,
     hosts: dict[str, HostFacts],
@@ -109,7 +109,7 @@ def keep(
     # The run has succeeded. If the broker is too busy to respond, the next run is merely slower.
     with contextlib.suppress(ClusterUnreachableError):
         facts = {name: replace(found, running=True) for name, found in hosts.items()}
-        Baseline(digest, facts, _host_state(outcome), _at_broker(cluster)).save(cluster)
+        Baseline(digest, facts, _host_state(outcome), _broker_state(cluster)).save(cluster)
 
 
 def unchanged(
@@ -151,11 +151,11 @@ def _release(
     targets = set(extra_vars.targets(cluster, before.facts).values())
     try:
         if release_id:
-            return release.kept(cluster, release_id, targets)
+            return release.existing(cluster, release_id, targets)
         # Build even if the source changed: it may produce the same release.
         built = release.build(cluster, targets, progress.doing)
     except ReleaseError:
-        _raise_if_any([difference(before.hosts, _ask_hosts(cluster)[1])])
+        _raise_if_any([difference(before.hosts, _query_hosts(cluster)[1])])
         raise
     progress.notify(*built.remarks)
     # `undrain` deploys a release without running its hooks.
@@ -167,32 +167,32 @@ def _release(
 def _compare(
     cluster: Cluster, environment: AppEnvironment, record: Record, built: release.Release, before: Baseline
 ) -> Unchanged:
-    keys = Keys.load(cluster)
+    keys = Credentials.load(cluster)
     variables = extra_vars.for_release(cluster, keys, environment, built, before.facts)
-    if order(cluster, variables) != before.order:
-        raise ChangedError("the inventory, the app, a secret, a certificate or the kit")
+    if input_digest(cluster, variables) != before.order:
+        raise ChangedError("the inventory, the app, a secret, a certificate or clusterkit")
     keys.write_cluster_files(cluster, record.current.tasks if record.current else {})
-    return Unchanged(built.id, as_it_was(cluster, before))
+    return Unchanged(built.id, verify(cluster, before))
 
 
 class ChangedError(Exception):
     """The cluster differs from its baseline. The message names the difference."""
 
 
-def as_it_was(cluster: Cluster, before: Baseline) -> tuple[NodeStatus, ...]:
+def verify(cluster: Cluster, before: Baseline) -> tuple[NodeStatus, ...]:
     """Compare the cluster with the baseline ``before`` and return the worker node statuses.
 
     Raises:
         ChangedError: a host, the broker or a worker node has changed or is not responding.
     """
-    hosts, found = _ask_hosts(cluster)
+    hosts, found = _query_hosts(cluster)
     # Check services first: querying a stopped one would block until a timeout.
     _raise_if_any(problems.of_services(cluster, hosts.services))
     _raise_if_any([difference(before.hosts, found)])
     status = session.status_of(cluster, lambda: hosts)
     _raise_if_any(status.problems)
     try:
-        _raise_if_any([difference({"broker": before.broker}, {"broker": _at_broker(cluster)})])
+        _raise_if_any([difference({"broker": before.broker}, {"broker": _broker_state(cluster)})])
     except ClusterUnreachableError as error:
         raise ChangedError(str(error)) from error
     return status.nodes
@@ -215,7 +215,7 @@ def drift(cluster: Cluster) -> State | None:
             lines,
             [(start, start + (entry.seconds or 0)) for entry, start in later if host in entry.hosts],
         )
-        for host, lines in _ask_hosts(cluster)[1].items()
+        for host, lines in _query_hosts(cluster)[1].items()
         if host in before.hosts
     }
 
@@ -229,7 +229,7 @@ def _path(cluster: Cluster) -> Path:
     return cluster.state_dir / "baseline.json"
 
 
-def order(cluster: Cluster, variables: dict[str, Any]) -> str:
+def input_digest(cluster: Cluster, variables: dict[str, Any]) -> str:
     """Return a digest of a run's inputs: the playbooks, their variables and the inventory."""
     trees = [release.tree_digest(place) for place in (cluster.directory, cluster.root / "ansible")]
     return _digest([variables, *trees])
@@ -239,7 +239,7 @@ def _digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
 
 
-def _ask_hosts(cluster: Cluster) -> tuple[Hosts, State]:
+def _query_hosts(cluster: Cluster) -> tuple[Hosts, State]:
     """Query all hosts in parallel for the state of their services and of the files that clusterkit owns."""
     command = footprint.command(cluster)
     if cluster.service_backend == "supervisor":  # the only host is this machine
@@ -255,7 +255,7 @@ def _host_state(outcome: Outcome) -> State:
     return {host: result["stdout"].splitlines() for host, result in outcome.of(Task.LIST_FILES).items()}
 
 
-def _at_broker(cluster: Cluster) -> list[str]:
+def _broker_state(cluster: Cluster) -> list[str]:
     """Describe the broker's version, users, permissions, policies, nodes and queues, one line each.
 
     Raises:

@@ -35,7 +35,7 @@ _DOCS: Final = "docs/howto/brokers.md#from-debian-13-to-14"
 
 
 @dataclass(frozen=True)
-class SwitchResult:
+class UpgradeResult:
     """The result of an upgrade: versions, client downtime (``away``, seconds) and verified counts."""
 
     before: str
@@ -49,7 +49,7 @@ class SwitchResult:
         return asdict(self)
 
 
-def planned(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
+def plan(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
     """Plan a full-stop upgrade to the offered version, without changing anything.
 
     Raises:
@@ -101,9 +101,9 @@ def missing(before: Holdings, after: Holdings) -> list[str]:
     return [*found, *gone[:_MAX_LISTED], *more]
 
 
-def switch(
+def upgrade(
     cluster: Cluster, state: BrokerUpgrade, console: Console, *, gate_timeout: int, force: bool = False
-) -> SwitchResult:
+) -> UpgradeResult:
     """Run the remaining stages of the upgrade. ``force`` accepts only the losses that the last run reported.
 
     Raises:
@@ -132,7 +132,7 @@ def switch(
             ) from error
         held = run.state.held
         away = round(time.time() - run.state.since, 1)
-        return SwitchResult(state.before, state.after, away, held.total, len(held.declared))
+        return UpgradeResult(state.before, state.after, away, held.total, len(held.declared))
 
 
 class _Run:
@@ -199,7 +199,7 @@ class _Run:
             return Holdings(definitions.titles(broker.definitions()), messages)
 
 
-def show(cluster: Cluster, result: SwitchResult, console: Console) -> None:
+def show(cluster: Cluster, result: UpgradeResult, console: Console) -> None:
     """Print the result of the upgrade."""
     console.print(
         f"[green]done[/]      {len(cluster.group('brokers'))} brokers, RabbitMQ {result.before} ->"

@@ -115,13 +115,13 @@ class Offer:
         )
 
 
-def checked(offers: list[Offer], *, allow_untested: bool) -> tuple[str, ...]:
+def validate(offers: list[Offer], *, allow_untested: bool) -> tuple[str, ...]:
     """Validate the upgrade and return warnings about untested versions.
 
     Raises:
         PreflightError: the upgrade is not supported; nothing was changed.
     """
-    reasons = refusals(offers, allow_untested=allow_untested)
+    reasons = problems(offers, allow_untested=allow_untested)
     if reasons:
         raise PreflightError(
             "nothing was changed; cannot install this RabbitMQ version on the brokers:",
@@ -136,7 +136,7 @@ def checked(offers: list[Offer], *, allow_untested: bool) -> tuple[str, ...]:
     )
 
 
-def refusals(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
+def problems(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
     """Return the reasons why the brokers cannot be upgraded to their candidates, if any."""
     found = [line for offer in offers for line in _host_problems(offer, allow_untested=allow_untested)]
     targets = {offer.candidate for offer in offers}
@@ -148,7 +148,7 @@ def refusals(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
     return found + _mixed_versions(offers)
 
 
-def at_once(offers: list[Offer]) -> bool:
+def needs_full_stop(offers: list[Offer]) -> bool:
     """Return whether the upgrade requires stopping all brokers. The offers must have been validated."""
     steps = [STEPS.get((parts(offer.running)[:2], parts(offer.candidate)[:2])) for offer in offers]
     return any(step and not step.rolling for step in steps)

@@ -141,7 +141,7 @@ def upgrade(
         return RestartResult(packages, done.mended, progress.seconds, kept)
 
 
-def at_once(cluster: Cluster, release: str, progress: Progress) -> BrokerUpgrade | None:
+def plan_full_stop(cluster: Cluster, release: str, progress: Progress) -> BrokerUpgrade | None:
     """Plan a full-stop upgrade to the RabbitMQ of Debian ``release``. Return None if none is needed.
 
     Raises:
@@ -157,8 +157,8 @@ def _check_versions(
 ) -> tuple[list[Offer], BrokerUpgrade | None]:
     """Return each broker's offer, and a full-stop upgrade plan if a rolling upgrade is impossible."""
     offers = _offers(playbook.run(cluster, _VERSIONS, variables, progress))
-    progress.notify(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))
-    if not broker_versions.at_once(offers):
+    progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
+    if not broker_versions.needs_full_stop(offers):
         return offers, None
     if variables["broker_bundle"]:
         raise PreflightError(
@@ -166,7 +166,7 @@ def _check_versions(
             " `rabbitmq_packages`",
             next_step=cluster.make("broker-upgrade", TO="forky"),
         )
-    return offers, broker_full_stop.planned(cluster, offers, variables["broker_release"])
+    return offers, broker_full_stop.plan(cluster, offers, variables["broker_release"])
 
 
 def remove(cluster: Cluster, host: str, console: Console) -> None:

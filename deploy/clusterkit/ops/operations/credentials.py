@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Keys:
+class Credentials:
     """A cluster's passwords and, if it uses TLS, its certificates."""
 
     secrets: Secrets
     pki: Pki | None
 
     @classmethod
-    def load(cls, cluster: Cluster) -> Keys:
+    def load(cls, cluster: Cluster) -> Credentials:
         """Load the credentials and generate missing ones. ``cluster`` must have resolved addresses."""
         passwords = secrets.of(cluster)
         certs = pki.ensure(cluster.state_dir / "pki", addresses.identities(cluster)) if cluster.tls else None
@@ -33,15 +33,15 @@ class Keys:
         """Rewrite the operator's cluster file, which is needed to query new workers during a deployment."""
         path = cluster.state_dir / "operator.json"
         tasks = ClusterFile.load(path).tasks if path.exists() else {}
-        self.write_authority(cluster)
+        self.write_ca(cluster)
         cluster_files.write(cluster_files.cluster_file(cluster, self.secrets, "operator", tasks), path)
 
     def write_cluster_files(self, cluster: Cluster, tasks: dict[str, str | None]) -> None:
         """Write the cluster files of clients and the operator. ``tasks`` maps task names to queues."""
-        self.write_authority(cluster)
+        self.write_ca(cluster)
         cluster_files.write_here(cluster, self.secrets, tasks)
 
-    def write_authority(self, cluster: Cluster) -> None:
+    def write_ca(self, cluster: Cluster) -> None:
         """Write the CA certificate that connections from the control machine trust, if there is one."""
         if self.pki:
             (cluster.state_dir / cluster_files.CA_FILE).write_text(self.pki.ca, encoding="utf-8")

@@ -17,23 +17,21 @@ if TYPE_CHECKING:
 
 def down(cluster: Cluster, console: Console) -> None:
     """Stop all services and keep their data."""
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: down", playbook.phases(cluster, "down"), console) as progress,
-    ):
-        playbook.run(cluster, "down", session.base_variables(cluster), progress)
+    _run(cluster, "down", console)
 
 
 def destroy(cluster: Cluster, console: Console) -> None:
     """Stop all services and delete the cluster's files, including its messages and secrets."""
     if cluster.state_dir.exists() or cluster.home.exists():
-        with (
-            cluster_lock(cluster),
-            Progress(
-                f"cluster {cluster.name}: destroy", playbook.phases(cluster, "destroy"), console
-            ) as progress,
-        ):
-            playbook.run(cluster, "destroy", session.base_variables(cluster), progress)
+        _run(cluster, "destroy", console)
     if not cluster.tls:  # the playbook removes the home on hosts, but here Ansible was working in it
         shutil.rmtree(cluster.home, ignore_errors=True)
     shutil.rmtree(cluster.state_dir, ignore_errors=True)
+
+
+def _run(cluster: Cluster, name: str, console: Console) -> None:
+    with (
+        cluster_lock(cluster),
+        Progress(f"cluster {cluster.name}: {name}", playbook.phases(cluster, name), console) as progress,
+    ):
+        playbook.run(cluster, name, session.base_variables(cluster), progress)

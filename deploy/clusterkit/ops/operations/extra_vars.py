@@ -18,7 +18,7 @@ from clusterkit.ops.config import (
     result_acl,
     topology,
 )
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.app_environment import COMMON
 
@@ -45,7 +45,7 @@ def targets(cluster: Cluster, hosts: dict[str, HostFacts]) -> dict[str, release.
 
 def for_release(
     cluster: Cluster,
-    keys: Keys,
+    keys: Credentials,
     environment: AppEnvironment,
     built: release.Release,
     hosts: dict[str, HostFacts],
@@ -86,10 +86,10 @@ def _for_logs(environment: AppEnvironment) -> str:
 
 def for_brokers(cluster: Cluster) -> dict[str, Any]:
     """Return the variables for playbooks that act on running brokers. Addresses must be resolved."""
-    return for_servers(cluster, Keys.load(cluster), {})
+    return for_servers(cluster, Credentials.load(cluster), {})
 
 
-def for_servers(cluster: Cluster, keys: Keys, hosts: dict[str, HostFacts]) -> dict[str, Any]:
+def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]) -> dict[str, Any]:
     """Return the variables for playbooks that configure brokers, result stores, Flower and the network."""
     return {
         **session.base_variables(cluster),

@@ -36,7 +36,7 @@ _NEXT: Final = {"bookworm": "trixie", "trixie": "forky"}
 
 
 @dataclass(frozen=True)
-class Turn:
+class HostPlan:
     """One host's upgrade according to apt: the number of packages, download size and packages to remove."""
 
     host: str
@@ -51,8 +51,8 @@ class Plan:
     """The remaining work: the hosts in upgrade order, preceded by a full-stop broker upgrade if needed."""
 
     release: str
-    turns: tuple[Turn, ...]
-    at_once: BrokerUpgrade | None
+    turns: tuple[HostPlan, ...]
+    full_stop: BrokerUpgrade | None
 
 
 @dataclass(frozen=True)
@@ -98,13 +98,13 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
             )
         else:
             _check_health(cluster)
-        facts = prepare.look(cluster, progress)
-        skipped = left_out(cluster, release)
+        facts = prepare.check_hosts(cluster, progress)
+        skipped = skipped_hosts(cluster, release)
         candidates = [host for host in cluster.hosts if host not in skipped]
         variables = {**session.base_variables(cluster), "hosts_asked": candidates, "host_release": release}
         found = playbook.run(cluster, _OFFERS, variables, progress).of(playbook.Task.QUERY_PACKAGE)
         due = [host for host in candidates if found[host]["order"] != "same" or host in in_progress]
-        reasons = refusals(
+        reasons = problems(
             cluster, release, {host: found[host]["version"] for host in due}, facts, force=force
         )
         if reasons:
@@ -118,23 +118,23 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
         progress.start(prepare.BUILD)
         targets = {Target(found[host]["python"], facts[host].machine) for host in due}
         prepare.running_release(cluster, targets, progress)
-        at_once = None
+        full_stop = None
         if not in_progress and {*cluster.group("brokers")} & {*due}:
-            at_once = brokers.at_once(cluster, release, progress)
+            full_stop = brokers.plan_full_stop(cluster, release, progress)
         turns = tuple(
-            Turn(
+            HostPlan(
                 host,
                 found[host]["version"],
                 len(found[host]["changes"]),
                 found[host]["megabytes"],
                 tuple(found[host]["removed"]),
             )
-            for host in ordered(cluster, due, session.store_master(cluster), in_progress)
+            for host in upgrade_order(cluster, due, session.store_master(cluster), in_progress)
         )
-        return Plan(release, turns, at_once)
+        return Plan(release, turns, full_stop)
 
 
-def refusals(
+def problems(
     cluster: Cluster, release: str, before: dict[str, str], facts: dict[str, HostFacts], *, force: bool
 ) -> list[str]:
     """Return the reasons why hosts cannot be upgraded. ``before`` maps each host to its Debian release."""
@@ -152,7 +152,7 @@ def refusals(
     return found
 
 
-def left_out(cluster: Cluster, release: str) -> list[str]:
+def skipped_hosts(cluster: Cluster, release: str) -> list[str]:
     """Return the hosts that cannot be upgraded in place because they run the only broker or result store.
 
     For Debian 13 that is every broker and result store host: there is no RabbitMQ upgrade path from 12.
@@ -167,7 +167,9 @@ def orphaned_queues(cluster: Cluster, host: str) -> list[str]:
     return sorted({queue for node in cluster.nodes_on(host) for queue in node.queues} - others)
 
 
-def ordered(cluster: Cluster, hosts: Collection[str], master: str, in_progress: Collection[str]) -> list[str]:
+def upgrade_order(
+    cluster: Cluster, hosts: Collection[str], master: str, in_progress: Collection[str]
+) -> list[str]:
     """Sort hosts into upgrade order: partly upgraded hosts, hosts without data, then servers.
 
     The result store's ``master`` is last: a replica can follow an older master, but not a newer one.
@@ -178,7 +180,9 @@ def ordered(cluster: Cluster, hosts: Collection[str], master: str, in_progress: 
 
 def steps(cluster: Cluster, planned: Plan) -> str:
     """Describe the steps of the upgrade for the confirmation prompt."""
-    lines = [broker_full_stop.steps(cluster, planned.at_once), "", "After that:"] if planned.at_once else []
+    lines = (
+        [broker_full_stop.steps(cluster, planned.full_stop), "", "After that:"] if planned.full_stop else []
+    )
     lines.append(f"Debian {planned.release} on {len(planned.turns)} hosts of {cluster.name}, one at a time:")
     for turn in planned.turns:
         removed = f"; removes {', '.join(turn.removed)}" if turn.removed else ""
@@ -191,7 +195,7 @@ def steps(cluster: Cluster, planned: Plan) -> str:
         "are upgraded, which takes minutes, and it returns to service before the next host starts.",
         "A host cannot be downgraded, nor can the result store once its first host is upgraded.",
     ]
-    if skipped := left_out(cluster, planned.release):
+    if skipped := skipped_hosts(cluster, planned.release):
         lines.append(f"Skipped because of their brokers or result stores: {', '.join(skipped)}")
     return "\n".join(lines)
 
@@ -205,8 +209,8 @@ def upgrade(cluster: Cluster, planned: Plan, console: Console, *, force: bool = 
     """
     command = cluster.make("cluster-upgrade", TO=planned.release)
     with cluster_lock(cluster):
-        if planned.at_once:
-            broker_full_stop.switch(cluster, planned.at_once, console, gate_timeout=brokers.GATE_TIMEOUT)
+        if planned.full_stop:
+            broker_full_stop.upgrade(cluster, planned.full_stop, console, gate_timeout=brokers.GATE_TIMEOUT)
             up.up(cluster, console, keep_release=True)  # verifies that the worker nodes have reconnected
         for turn in planned.turns:
             try:
@@ -278,7 +282,7 @@ def show(cluster: Cluster, result: Upgraded, console: Console) -> None:
         text = f"[green]done[/]      Debian {result.release} on {hosts}; reboot to use the new kernel"
     else:
         text = f"[green]nothing to do[/] every host of cluster {cluster.name} runs Debian {result.release}"
-        if skipped := left_out(cluster, result.release):
+        if skipped := skipped_hosts(cluster, result.release):
             text += f", except these broker or result store hosts: {', '.join(skipped)}"
             text += "\nnext      to replace them, move to a second cluster: docs/howto/move.md"
     console.print(text, highlight=False, soft_wrap=True)

@@ -14,7 +14,7 @@ from clusterkit.ops.config import addresses, host_requirements
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.operations import broker_versions, extra_vars
 from clusterkit.ops.operations.broker_versions import Offer
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.state import app_environment, broker_upgrade, variable_changes
@@ -39,7 +39,7 @@ class Prepared:
     """The inputs of a deployment: host facts, credentials, the release and the playbook variables."""
 
     hosts: dict[str, HostFacts]
-    keys: Keys
+    keys: Credentials
     built: release.Release
     variables: dict[str, Any]
     environment: AppEnvironment
@@ -66,7 +66,7 @@ def prepare(
     with servers.prefetched(cluster):
         hosts, built = _check_and_build(cluster, progress, release_id, app_only=app_only)
         progress.notify(*servers.provide(cluster, progress.doing))
-    keys = Keys.load(cluster)
+    keys = Credentials.load(cluster)
     keys.write_operator_file(cluster)
     changes = variable_changes.compare(cluster, environment, keys.secrets)
     progress.notify(*changes.remarks())
@@ -82,13 +82,13 @@ def _check_and_build(
     with ThreadPoolExecutor(1) as pool:
         # Several targets may include a Python from before a host upgrade, which later releases would inherit.
         early = pool.submit(release.build, cluster, expected) if len(expected) == 1 else None
-        hosts = look(cluster, progress, app_only=app_only)
+        hosts = check_hosts(cluster, progress, app_only=app_only)
         progress.start(BUILD)
     targets = set(extra_vars.targets(cluster, hosts).values())
     if current and current.id == release_id:
         built = running_release(cluster, targets, progress)
     elif release_id:
-        built = release.kept(cluster, release_id, targets)
+        built = release.existing(cluster, release_id, targets)
     else:
         prebuilt = early.result() if early and targets == expected else None
         built = prebuilt or release.build(cluster, targets, progress.doing)
@@ -115,7 +115,7 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
             "no release has been deployed to all hosts yet", next_step=cluster.make("cluster-up")
         )
     with contextlib.suppress(ReleaseError):
-        return release.kept(cluster, current.id, targets)
+        return release.existing(cluster, current.id, targets)
     built = release.build(cluster.model_copy(update={"app_source": current.source}), targets, progress.doing)
     if built.id != current.id:
         pythons = ", ".join(sorted({target.python for target in targets}))
@@ -158,10 +158,10 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
     app_environment.load(cluster)
     cluster = addresses.resolved(cluster)
     with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console) as progress:
-        return look(cluster, progress)
+        return check_hosts(cluster, progress)
 
 
-def look(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dict[str, HostFacts]:
+def check_hosts(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dict[str, HostFacts]:
     """Run the `preflight` checks as a phase of ``progress``. ``app_only`` limits them to the app's hosts."""
     broker_upgrade.refuse(cluster)
     variables = {
@@ -198,7 +198,7 @@ def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progr
     found = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
     others = _running_version(cluster)
     offers = [Offer.of_new(host, package, others) for host, package in found.items()]
-    progress.notify(*broker_versions.checked(offers, allow_untested=cluster.allow_untested))
+    progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
 
 
 def _running_version(cluster: Cluster) -> str:

@@ -11,7 +11,7 @@ from clusterkit.ops.build import release
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, cluster_files, producer_guide
 from clusterkit.ops.operations import extra_vars, prepare
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import secrets
@@ -82,9 +82,9 @@ def rotate(cluster: Cluster, name: str, console: Console) -> None:
         cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: rotate {name}", phases, console) as progress,
     ):
-        hosts = prepare.look(cluster, progress)
+        hosts = prepare.check_hosts(cluster, progress)
         secrets.forget(cluster, producer.user)
-        keys = Keys.load(cluster)
+        keys = Credentials.load(cluster)
         playbook.run(cluster, "rotate", extra_vars.for_servers(cluster, keys, hosts), progress)
         keys.write_cluster_files(cluster, tasks)
 

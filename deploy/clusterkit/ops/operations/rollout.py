@@ -177,10 +177,10 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         entry = releases.new_entry(
             ready.built.id, action.how, cluster.app_source, tasks, pinned=action.pinned
         )
-        changed = _Names(releases.tasks_of_clients(cluster), old_tasks, tasks)
+        changed = _TaskChanges(releases.tasks_of_clients(cluster), old_tasks, tasks)
         with prepare.hooks(cluster, ready, record, action.how, progress).around():
             record.start(entry)
-            _tell_first(cluster, ready, changed, progress)
+            _withdraw_tasks(cluster, ready, changed, progress)
             try:
                 roll_out(_for_rollout(ready, order))
             except playbook.PlaybookError as error:
@@ -188,19 +188,19 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
                 if batch:
                     raise _failed(cluster, ready.built.id, order, batch, error) from None
                 record.abandon()
-                _take_back(cluster, ready, changed, before, progress)
+                _restore_tasks(cluster, ready, changed, before, progress)
                 raise _canary_failed(ready.built.id, order[0], record.unfinished, error) from error
             add_to_audit(workers, ready.built.id)
             ready.keys.write_cluster_files(cluster, tasks)
             ready.app_variables.save()
             record.complete()
-            _prove(cluster, progress)
+            _health_check(cluster, progress)
         nodes = status.nodes(cluster, session.operator_app(cluster))
         return RolloutResult(ready.built.id, before.id if before else "", order, progress.seconds, nodes)
 
 
 @dataclass(frozen=True)
-class _Names:
+class _TaskChanges:
     """Task name -> queue, as ``known`` to clients, in the ``old`` release and in the ``new`` release."""
 
     known: dict[str, str | None]
@@ -222,7 +222,7 @@ class _Names:
         return {name: queue for name, queue in self.known.items() if name in self.new}
 
 
-def _tell_first(cluster: Cluster, ready: Prepared, names: _Names, progress: Progress) -> None:
+def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, progress: Progress) -> None:
     """Stop clients, and schedulers where possible, from sending tasks that the release removes."""
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.staying())
@@ -230,8 +230,8 @@ def _tell_first(cluster: Cluster, ready: Prepared, names: _Names, progress: Prog
         playbook.run(cluster, _SWITCH, ready.variables, progress)
 
 
-def _take_back(
-    cluster: Cluster, ready: Prepared, names: _Names, before: ReleaseEntry | None, progress: Progress
+def _restore_tasks(
+    cluster: Cluster, ready: Prepared, names: _TaskChanges, before: ReleaseEntry | None, progress: Progress
 ) -> None:
     """Undo `_withdraw_tasks` after the canary failed."""
     if names.gone:
@@ -255,7 +255,7 @@ def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[st
     }
 
 
-def _prove(cluster: Cluster, progress: Progress) -> None:
+def _health_check(cluster: Cluster, progress: Progress) -> None:
     """Send a probe task to each worker node through each of its empty queues.
 
     Behind a backlog a probe could take hours, and the handover already saw each new node start a task.

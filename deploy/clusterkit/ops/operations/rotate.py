@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, flower
 from clusterkit.ops.operations import extra_vars, prepare
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import certificates, playbook, session
 from clusterkit.ops.state import pki, secrets
@@ -25,7 +25,7 @@ _ALERTMANAGER: Final = "alertmanager"
 
 
 def rotate(
-    cluster: Cluster, console: Console, *, authority: bool = False, only: Collection[str] = ()
+    cluster: Cluster, console: Console, *, ca: bool = False, only: Collection[str] = ()
 ) -> dict[str, datetime]:
     """Replace the host certificates without dropping connections, and return their expiry dates.
 
@@ -41,21 +41,21 @@ def rotate(
     directory, identities = cluster.state_dir / "pki", addresses.identities(cluster)
     names = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
     with cluster_lock(cluster), Progress(f"cluster {cluster.name}: rotate", names, console) as progress:
-        hosts = prepare.look(cluster, progress)
+        hosts = prepare.check_hosts(cluster, progress)
         passwords = secrets.of(cluster)
-        if only and not authority:
+        if only and not ca:
             certs = pki.renew(directory, identities, only)
         else:
-            certs = pki.rotate(directory, identities, ca=authority)
+            certs = pki.rotate(directory, identities, ca=ca)
         while True:
-            keys = Keys(passwords, certs)
+            keys = Credentials(passwords, certs)
             variables = extra_vars.for_servers(cluster, keys, hosts)
             playbook.run(cluster, "rotate", variables, progress)
-            keys.write_authority(cluster)
+            keys.write_ca(cluster)
             certs = pki.advance(directory, identities, certs)
             if certs.step == "settled":  # every host already has the final certificates
                 break
-        if authority:
+        if ca:
             # These services read the CA only at start-up, and nothing depends on them.
             services = flower.services(cluster)
             # If `prometheus: true` was just added, Alertmanager does not exist until the next `up`.

@@ -30,7 +30,7 @@ _PREFIXES: Final = (
 )
 _BATCH_SIZE: Final = 200
 #: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
-_REPLICATED: Final = 4_000
+_REPLICA_TIMEOUT_MS: Final = 4_000
 #: PTTL replies for a missing key and for a key without expiry.
 _MISSING, _NO_EXPIRY = -2, -1
 
@@ -83,7 +83,7 @@ def wait_for_replica(store: redis.Redis) -> None:
     with store.pipeline(transaction=False) as pipeline:
         # WAIT covers only writes on its own connection, and a retry may have had nothing to write.
         pipeline.set("clusterkit:moved", "", ex=60)
-        pipeline.wait(1, _REPLICATED)
+        pipeline.wait(1, _REPLICA_TIMEOUT_MS)
         if not pipeline.execute()[-1]:
             raise NotConfirmedError("no replica of the result store has confirmed a write")
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from clusterkit.runtime._config.profiles import Profile
 
 #: The number of tasks that a worker node must finish to get a recommendation.
-ENOUGH: Final = 20
+MIN_TASKS: Final = 20
 #: Seconds of work to prefetch per slot so that it never waits for the broker: a few dozen round trips.
 _PREFETCH_SECONDS: Final = 0.1
 #: About the prefetch multiplier of the `throughput` profile, which is meant for millisecond tasks.
@@ -47,7 +47,7 @@ _MAX_PREFETCH: Final = 64
 _IO_BOUND_SHARE: Final = 0.2
 _POLL_INTERVAL: Final = 0.05  # seconds
 #: The maximum number of processes per core, for I/O-bound tasks.
-MOST_PER_CORE: Final = 8
+MAX_PER_CORE: Final = 8
 
 
 @dataclass
@@ -133,21 +133,21 @@ class Watch:
     ``in_flight`` holds the ids of the sample tasks that have not succeeded yet.
     """
 
-    ended: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
-    under_way: set[str] = field(default_factory=set)
-    begun: threading.Event = field(default_factory=threading.Event)
-    over: threading.Event = field(default_factory=threading.Event)
+    finished: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
+    in_flight: set[str] = field(default_factory=set)
+    listening: threading.Event = field(default_factory=threading.Event)
+    stopped: threading.Event = field(default_factory=threading.Event)
 
     def succeeded(self, event: dict[str, Any]) -> None:
         """Record a task-succeeded event."""
         ran = (event["timestamp"], event["runtime"])
-        self.ended.setdefault(logical(event["hostname"]), []).append(ran)
-        self.under_way.discard(event["uuid"])
+        self.finished.setdefault(logical(event["hostname"]), []).append(ran)
+        self.in_flight.discard(event["uuid"])
 
     def durations(self, node: str, host: HostResources) -> Durations:
         """Return the run times of the tasks that ``node`` finished while ``host`` was being measured."""
         found = Durations()
-        for when, seconds in self.ended.get(f"{node}@{host.name}", ()):
+        for when, seconds in self.finished.get(f"{node}@{host.name}", ()):
             if host.begin <= when <= host.end:
                 found.add(seconds)
         return found
@@ -163,7 +163,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
         try:
             found = discover.discover(cluster, seconds)
         finally:
-            watch.over.set()
+            watch.stopped.set()
         for one in futures:
             one.result()
     proposals, unknown = [], {}
@@ -175,7 +175,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
             if use.name == node.name
         ]
         count = sum(one.count for one, _, _ in measured)
-        if count < ENOUGH:
+        if count < MIN_TASKS:
             unknown[node.name] = count
         else:
             proposals.append(propose(node, measured, PROFILES[cluster.profile_of(node)]))
@@ -189,8 +189,8 @@ def listen(app: Celery, watch: Watch) -> None:
         receiver = app.events.Receiver(connection, handlers={"task-succeeded": watch.succeeded})
         # Timestamps are compared with the sending host's clock, so Celery must not add a time zone offset.
         receiver.event_from_message = functools.partial(receiver.event_from_message, localize=False)
-        receiver.on_consume_ready = lambda *_, **__: watch.begun.set()
-        while not watch.over.is_set():
+        receiver.on_consume_ready = lambda *_, **__: watch.listening.set()
+        while not watch.stopped.is_set():
             try:
                 receiver.capture(limit=None, timeout=0.5, wakeup=False)
             except TimeoutError:
@@ -199,11 +199,11 @@ def listen(app: Celery, watch: Watch) -> None:
 
 def feed(app: Celery, sample: Sample, watch: Watch) -> None:
     """Keep the sample tasks in flight until ``watch`` is stopped. Failed tasks are not replaced."""
-    while not watch.over.wait(_POLL_INTERVAL):
-        missing = sample.number - len(watch.under_way) if watch.begun.is_set() else 0
+    while not watch.stopped.wait(_POLL_INTERVAL):
+        missing = sample.number - len(watch.in_flight) if watch.listening.is_set() else 0
         for _ in range(missing):
             task_id = uuid()
-            watch.under_way.add(task_id)
+            watch.in_flight.add(task_id)
             app.send_task(
                 sample.task,
                 sample.arguments,
@@ -241,12 +241,12 @@ def propose(
         slots,
         better,
         node.prefetch_multiplier,
-        1 if profile.takes_as_needed(node.pool, 1) else ahead(mean),
+        1 if profile.takes_as_needed(node.pool, 1) else prefetch_for(mean),
         why,
     )
 
 
-def ahead(mean: float) -> int:
+def prefetch_for(mean: float) -> int:
     """Return the prefetch multiplier for tasks with a mean run time of ``mean`` seconds."""
     return min(max(math.ceil(_PREFETCH_SECONDS / max(mean, 0.0001)), 1), _MAX_PREFETCH)
 
@@ -255,7 +255,7 @@ def _processes(
     node: WorkerNode, share: float, measured: list[tuple[Durations, NodeUse, HostResources]]
 ) -> tuple[int, str]:
     """Return the process count that keeps the cores busy on the node's smallest host, and the reason."""
-    per_core = min(1 / max(share, 1 / MOST_PER_CORE), MOST_PER_CORE)
+    per_core = min(1 / max(share, 1 / MAX_PER_CORE), MAX_PER_CORE)
     found = []
     for _, use, host in measured:
         others = sum(other.cores for other in host.nodes if other.name != use.name)

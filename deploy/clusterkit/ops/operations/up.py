@@ -105,13 +105,13 @@ def up(  # noqa: PLR0913 - the options of the command
             unchanged = baseline.unchanged(cluster, environment, record, kept.id if kept else "", progress)
         if unchanged:
             add_to_audit(release=unchanged.release)
-            probes = _prove(cluster, progress)
+            probes = _health_check(cluster, progress)
             return Deployed(0, progress.seconds, unchanged.release, unchanged.nodes, probes, (), ())
         deploy = later.enter_context(playbook.preloaded(cluster, "up", progress))
         ready = prepare.prepare(cluster, environment, progress, kept.id if kept else "")
         if bundle_path:
             ready.variables["cluster_bundle"] = str(bundle_path.resolve())
-        digest = baseline.order(cluster, ready.variables)
+        digest = baseline.input_digest(cluster, ready.variables)
         baseline.forget(cluster)
         ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
         old_tasks = kept.tasks if kept else record.tasks()
@@ -131,9 +131,9 @@ def up(  # noqa: PLR0913 - the options of the command
             else:
                 record.deployed(ready.built.id, "up", cluster.app_source, tasks)
             record.update_tasks(tasks)
-            probes = _prove(cluster, progress)
+            probes = _health_check(cluster, progress)
         nodes = status.nodes(cluster, session.operator_app(cluster))
-        baseline.keep(cluster, digest, ready.hosts, outcome, nodes)
+        baseline.capture(cluster, digest, ready.hosts, outcome, nodes)
         return Deployed(
             progress.changes,
             progress.seconds,
@@ -145,7 +145,7 @@ def up(  # noqa: PLR0913 - the options of the command
         )
 
 
-def _prove(cluster: Cluster, progress: Progress) -> Probes:
+def _health_check(cluster: Cluster, progress: Progress) -> Probes:
     return session.verify(cluster, progress, lambda probes: problems.probe_advice(cluster, probes))
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
-from clusterkit.ops.queues.dead_message import Letter, Selection
+from clusterkit.ops.queues.dead_message import DeadLetter, Selection
 from clusterkit.ops.queues.files import Writer
 from clusterkit.ops.queues.transport import (
     Message,
@@ -58,15 +58,15 @@ class Survey:
     """The counts from one pass through the dead-letter queue."""
 
     total: int
-    meant: int = 0
+    matched: int = 0
     """The number of messages that match the selection."""
     names: frozenset[str] = frozenset()
     """The full names that the selection's prefixes resolve to."""
-    held_back: Counter[str] = field(default_factory=Counter)
+    skipped: Counter[str] = field(default_factory=Counter)
     """Reason -> number of matching messages that a replay would skip."""
 
 
-def letters(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tuple[int, Letter]]:
+def read(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tuple[int, DeadLetter]]:
     """Yield (queue length, dead letter) for each match, oldest first, with the worker's rejection record.
 
     ``warn`` is called if the rejection records are unavailable.
@@ -77,12 +77,12 @@ def letters(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tu
     with connected(cluster) as connection:
         wait_for_others(connection, DEAD_LETTERS)
         with Reader(connection, DEAD_LETTERS) as reader:
-            matching = filter(selection.fits, map(Letter.of, reader.messages(reader.ready)))
+            matching = filter(selection.matches, map(DeadLetter.of, reader.messages(reader.ready)))
             for dead in _with_reasons(cluster, matching, warn):
                 yield reader.ready, dead
 
 
-def _with_reasons(cluster: Cluster, found: Iterator[Letter], warn: Report) -> Iterator[Letter]:
+def _with_reasons(cluster: Cluster, found: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
     available = True
@@ -114,11 +114,11 @@ class Destination:
     to: str = ""
     force: bool = False
 
-    def queue(self, dead: Letter) -> str:
+    def queue(self, dead: DeadLetter) -> str:
         """Return the queue to replay ``dead`` to."""
         return self.to or dead.queue
 
-    def skip_reason(self, dead: Letter) -> str:
+    def skip_reason(self, dead: DeadLetter) -> str:
         """Return the reason to skip ``dead``, or an empty string if it can be replayed."""
         if not self.queue(dead):
             return "the original queue is unknown; pass --to QUEUE"
@@ -148,16 +148,16 @@ def survey(
         with Reader(connection, DEAD_LETTERS) as reader:
             found = Survey(reader.ready)
             names: set[str] = set()
-            for number, dead in enumerate(map(Letter.of, reader.messages(reader.ready)), 1):
+            for number, dead in enumerate(map(DeadLetter.of, reader.messages(reader.ready)), 1):
                 if number % _REPORT_EVERY == 0:
                     report(f"{number} of {reader.ready} checked")
-                if not selection.fits(dead):
+                if not selection.matches(dead):
                     continue
                 if selection.names:
                     names.add(dead.name)
-                found.meant += 1
+                found.matched += 1
                 if destination and (reason := destination.skip_reason(dead)):
-                    found.held_back[reason] += 1
+                    found.skipped[reason] += 1
     selection.check(names)
     found.names = selection.exact(names)
     return found
@@ -194,8 +194,8 @@ def replay(
     tasks = ClusterFile.load(cluster.state_dir / "operator.json").tasks
     destination = Destination(tasks, cluster.queues, to, force)
     found = survey(cluster, selection, report, destination)
-    if found.meant and found.meant == found.held_back.total():
-        raise _all_skipped(found.held_back)
+    if found.matched and found.matched == found.skipped.total():
+        raise _all_skipped(found.skipped)
     replayed = Replayed()
     with (
         _Results(cluster, report) as results,
@@ -207,10 +207,10 @@ def replay(
             check_queue(publishing, to)
         wait_for_others(connection, DEAD_LETTERS)
         with Reader(connection, DEAD_LETTERS) as reader, interruptible() as interrupted:
-            for dead in map(Letter.of, reader.messages(reader.ready)):
+            for dead in map(DeadLetter.of, reader.messages(reader.ready)):
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"replayed {replayed.number} of {found.meant} dead letters; the rest were kept",
+                        f"replayed {replayed.number} of {found.matched} dead letters; the rest were kept",
                         next_step="run the same command to resume",
                     )
                 if not _is_selected(dead, selection, found):
@@ -224,7 +224,7 @@ def replay(
                 reader.remove(dead.message)
                 results.reset(dead, before)
                 replayed.queues[queue] += 1
-                report(f"{replayed.number} of {found.meant} replayed")
+                report(f"{replayed.number} of {found.matched} replayed")
     if replayed.left and not replayed.queues:
         raise _all_skipped(replayed.left)
     return replayed
@@ -248,11 +248,11 @@ class _Results:
     def __exit__(self, *_: object) -> None:
         self._store.close()
 
-    def result(self, dead: Letter) -> bytes | None:
+    def result(self, dead: DeadLetter) -> bytes | None:
         """Return the stored result of the dead-lettered task, if any."""
         return self._call(lambda: settled.result(self._store, dead.id)) if dead.id else None
 
-    def reset(self, dead: Letter, before: bytes | None) -> None:
+    def reset(self, dead: DeadLetter, before: bytes | None) -> None:
         """Clear the stored failure of a replayed task and of the tasks chained after it."""
 
         def forget() -> None:
@@ -286,11 +286,11 @@ def _all_skipped(reasons: Counter[str]) -> UnknownTaskError:
     )
 
 
-def _is_selected(dead: Letter, selection: Selection, found: Survey) -> bool:
-    return selection.fits(dead) and (not selection.names or dead.name in found.names)
+def _is_selected(dead: DeadLetter, selection: Selection, found: Survey) -> bool:
+    return selection.matches(dead) and (not selection.names or dead.name in found.names)
 
 
-def _for_replay(dead: Letter) -> Message:
+def _for_replay(dead: DeadLetter) -> Message:
     message = dead.message.without_deaths()
     headers: dict[str, Any] = {DEATHS: dead.times}
     if dead.has_expired:
@@ -320,7 +320,7 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
                 Reader(connection, DEAD_LETTERS) as reader,
                 interruptible() as interrupted,
             ):
-                for dead in map(Letter.of, reader.messages(reader.ready)):
+                for dead in map(DeadLetter.of, reader.messages(reader.ready)):
                     if interrupted():
                         break
                     if _is_selected(dead, selection, found):
@@ -329,8 +329,8 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
                         dropped += 1
                     if len(written) >= _SYNC_EVERY:
                         _remove(reader, file, written)
-                        report(f"{dropped} of {found.meant} dropped")
-                    if dropped == found.meant:
+                        report(f"{dropped} of {found.matched} dropped")
+                    if dropped == found.matched:
                         break  # the operator did not confirm dropping messages that arrived after the survey
                 _remove(reader, file, written)
     except (BadInputError, ClusterUnreachableError) as error:
@@ -340,9 +340,9 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
             f"{error}; {path} has up to {dropped} messages, and the last ones may also still be in the queue",
             next_step=error.next_step,
         ) from error
-    if interrupted() and dropped < found.meant:
+    if interrupted() and dropped < found.matched:
         raise InterruptedByUserError(
-            f"dropped {dropped} of {found.meant} dead letters (saved in {path}); the rest were kept",
+            f"dropped {dropped} of {found.matched} dead letters (saved in {path}); the rest were kept",
             next_step="run the same command to drop the rest; to undo, run"
             f" {cluster.make('queue-load', FILE=path)}",
         )
@@ -356,14 +356,14 @@ def _remove(reader: Reader, file: Writer, written: list[Message]) -> None:
     written.clear()
 
 
-def show(cluster: Cluster, name: str, warn: Report) -> list[Letter]:
+def show(cluster: Cluster, name: str, warn: Report) -> list[DeadLetter]:
     """Return the dead letters with the name that ``name`` equals or is a unique prefix of.
 
     Raises:
         BadInputError: the name is unknown or ambiguous.
     """
     selection = Selection(names=(name,))
-    found = [dead for _, dead in letters(cluster, selection, warn)]
+    found = [dead for _, dead in read(cluster, selection, warn)]
     selection.check(dead.name for dead in found)
     exact = selection.exact(dead.name for dead in found)
     return [dead for dead in found if dead.name in exact]

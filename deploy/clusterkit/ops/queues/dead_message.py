@@ -35,7 +35,7 @@ class Reason(StrEnum):
     UNKNOWN = "unknown"
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """The reason as shown to the operator."""
         return {
             Reason.REJECTED: "rejected by the worker",
@@ -56,7 +56,7 @@ _X_DEATH_REASONS: Final = {
 
 
 @dataclass(frozen=True)
-class Letter:
+class DeadLetter:
     """A parsed dead-lettered message. Fields that the message lacks are empty."""
 
     message: Message
@@ -127,10 +127,10 @@ class Letter:
     def why(self, *, redact: bool = False) -> str:
         """Describe why the message was dead-lettered. ``redact`` omits the error's details."""
         if self.worker is None:
-            return self.reason.words
+            return self.reason.description
         # Only the error type is guaranteed not to contain message data.
         detail = "" if redact or not self.worker.detail else f": {self.worker.detail}"
-        return f"{self.reason.words} {self.worker.node}: {self.worker.kind}{detail}"
+        return f"{self.reason.description} {self.worker.node}: {self.worker.kind}{detail}"
 
     def to_json(self, *, redact: bool, whole: bool = False) -> dict[str, Any]:
         """Return a JSON-serializable dict. ``whole`` adds the headers, properties and body."""
@@ -247,7 +247,7 @@ class Selection:
     queue: str = ""
     reason: Reason | None = None
 
-    def fits(self, dead: Letter) -> bool:
+    def matches(self, dead: DeadLetter) -> bool:
         """Return whether ``dead`` matches the filter."""
         return (
             (not self.names or dead.name.startswith(self.names))
@@ -260,14 +260,14 @@ class Selection:
         """Raise `BadInputError` unless each of ``names`` identifies exactly one name in ``found``."""
         found = sorted(set(found))
         for name in self.names:
-            matches = [candidate for candidate in found if candidate.startswith(name)]
-            if not matches:
+            hits = [candidate for candidate in found if candidate.startswith(name)]
+            if not hits:
                 raise BadInputError(
                     f"there is no dead letter {name!r}", next_step="run make dlq-list to list them"
                 )
-            if len(matches) > 1 and name not in matches:
+            if len(hits) > 1 and name not in hits:
                 raise BadInputError(
-                    f"the prefix {name!r} matches {len(matches)} dead letters: {', '.join(matches[:5])}",
+                    f"the prefix {name!r} matches {len(hits)} dead letters: {', '.join(hits[:5])}",
                     next_step="use a longer prefix or the full name",
                 )
 

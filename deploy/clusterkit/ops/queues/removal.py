@@ -115,7 +115,7 @@ def _redirect(connection: Connection, name: str, queue: str, to: str) -> None:
 
 def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
     """Wait until ``queue`` is empty, because deleting a quorum queue discards its messages."""
-    deadline = time.monotonic() + shovel.COUNTED_LATE
+    deadline = time.monotonic() + shovel.STATS_TIMEOUT
     time.sleep(queue_problems.STATS_DELAY)
     while (found := broker.queues()[queue]).messages:
         if time.monotonic() > deadline:

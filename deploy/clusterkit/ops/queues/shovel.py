@@ -33,7 +33,7 @@ _PREFETCH: Final = 500
 #: Seconds without a delivery before checking whether the queue is empty.
 _IDLE_TIMEOUT: Final = 1.0
 #: Seconds within which even a busy broker updates its message counts.
-COUNTED_LATE: Final = 60.0
+STATS_TIMEOUT: Final = 60.0
 #: Delay queue -> level, in the order in which a message passes through them.
 _LEVELS: Final = {level_name(level): level for level in reversed(range(DELAY_BITS))}
 
@@ -110,7 +110,7 @@ class Shovel:
                     moved_at = time.monotonic()
                 elif not left:
                     return
-                elif time.monotonic() - moved_at > COUNTED_LATE:
+                elif time.monotonic() - moved_at > STATS_TIMEOUT:
                     raise WaitTimeoutError(f"cannot read the remaining messages in {', '.join(left)}")
 
     def _empty(self, queues: list[str]) -> int:

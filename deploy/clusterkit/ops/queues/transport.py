@@ -44,7 +44,7 @@ _MAX_PREFETCH: Final = 65_535
 #: Seconds to wait for a connection to one broker, and for a publisher confirm.
 _CONNECT_TIMEOUT, _CONFIRM_TIMEOUT = 5.0, 15.0
 #: Seconds to wait for the next delivery from a non-empty queue.
-_SILENCE: Final = 5.0
+_DELIVERY_TIMEOUT: Final = 5.0
 #: Seconds to wait for another reader to finish.
 _OTHER_READER_TIMEOUT: Final = 10.0
 #: Prefixes of the headers that RabbitMQ adds on dead-lettering and on delivery.
@@ -168,11 +168,11 @@ class Reader:
         for count in range(number):
             if len(self._held) >= self._window:
                 return
-            message = self.next(_SILENCE)
+            message = self.next(_DELIVERY_TIMEOUT)
             if message is None:
                 raise ClusterUnreachableError(
                     f"the broker delivered {count} of {number} messages from queue {self._queue}, then none"
-                    f" for {_SILENCE:g} s; changes made so far are kept",
+                    f" for {_DELIVERY_TIMEOUT:g} s; changes made so far are kept",
                     next_step="check make cluster-status, then run the same command to resume",
                 )
             yield message

@@ -18,7 +18,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.operations import backup as backups
 from clusterkit.ops.operations.rollout import RolloutResult
 from clusterkit.ops.queues.dead_letters import Replayed, Survey
-from clusterkit.ops.queues.dead_message import Letter
+from clusterkit.ops.queues.dead_message import DeadLetter
 from clusterkit.ops.queues.transport import Message
 from clusterkit.ops.remote.models import NodeStatus
 from clusterkit.ops.state import lock, secrets
@@ -89,9 +89,9 @@ def test_dlq_commands_require_a_selection(command: str, call: Call) -> None:
 
 def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
     with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as refusal:
-        dlq._confirm_drop(inventory.load(), Survey(9, meant=3), yes=False)
+        dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=False)
     assert "--yes" in refusal.value.next_step
-    dlq._confirm_drop(inventory.load(), Survey(9, meant=3), yes=True)
+    dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=True)
 
 
 def test_drill_requires_drills_enabled(call: Call) -> None:
@@ -104,7 +104,7 @@ def test_tune_rejects_args_without_task(call: Call, inventory: Inventory) -> Non
     assert "ARGS= needs TASK=" in str(error)
 
 
-def dead_letter(**headers: Any) -> Letter:
+def dead_letter(**headers: Any) -> DeadLetter:
     death = {"queue": "cpu", "reason": "delivery_limit", "count": 1}
     headers = {
         "task": "shop.ping",
@@ -112,7 +112,7 @@ def dead_letter(**headers: Any) -> Letter:
         "x-death": [death],
         **headers,
     }
-    return Letter.of(Message(b'[["secret of Ann"], {}, {}]', {}, headers, tag=1))
+    return DeadLetter.of(Message(b'[["secret of Ann"], {}, {}]', {}, headers, tag=1))
 
 
 @pytest.mark.parametrize("number", [0, 1, 3])

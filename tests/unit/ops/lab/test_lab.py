@@ -355,7 +355,7 @@ def test_error_suggests_fix_without_root(
 def test_failed_installation_shows_apt_output(machine: Path) -> None:
     command(machine, "apt-get", "echo 'E: Could not get lock' >&2; exit 100")
     with pytest.raises(PreflightError, match="E: Could not get lock"):
-        images.install("docker.io", tell=quiet)
+        images.install("docker.io", report=quiet)
 
 
 def test_a_base_image_without_a_registry_needs_root(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,7 +83,7 @@ def test_restores_file_permissions_and_defaults_to_private(inventory: Inventory,
     directory, cluster = tmp_path / "elsewhere" / "test", inventory.load()
     directory.mkdir(parents=True)
     (directory / "hosts.yml").write_text("other")
-    aside = backup.put_in_place(BACKUP, cluster, directory, keep_inventory=False)
+    aside = backup.restore_files(BACKUP, cluster, directory, keep_inventory=False)
     assert aside
     assert (aside / "inventory" / "hosts.yml").read_text() == "other"
     modes = {name: (directory / name).stat().st_mode & 0o777 for name in BACKUP.inventory}
@@ -93,14 +93,14 @@ def test_restores_file_permissions_and_defaults_to_private(inventory: Inventory,
 def test_restore_keeps_autoscaled_hosts(inventory: Inventory) -> None:
     cluster = inventory.load()
     inventory.write("added since", "scaled-hosts.yml")
-    backup.put_in_place(BACKUP, cluster, inventory.directory, keep_inventory=False)
+    backup.restore_files(BACKUP, cluster, inventory.directory, keep_inventory=False)
     assert (inventory.directory / "scaled-hosts.yml").read_text() == "added since"
-    assert backup.in_the_way(BACKUP, inventory.directory, cluster.state_dir) == []
+    assert backup.conflicts(BACKUP, inventory.directory, cluster.state_dir) == []
 
 
 def test_validates_the_inventory_in_a_temporary_directory(inventory: Inventory) -> None:
     files = backup._files(inventory.directory)
-    found = backup.loaded(backup.Backup(**{**vars(BACKUP), "inventory": files}), inventory.root)
+    found = backup.load_cluster(backup.Backup(**{**vars(BACKUP), "inventory": files}), inventory.root)
     assert found.directory.is_relative_to(inventory.root / ".cluster")
     assert list((inventory.root / ".cluster").iterdir()) == []
 
@@ -111,7 +111,7 @@ import os, pathlib, signal, sys
 from clusterkit.ops.operations import backup
 backup.loader.load = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 root = pathlib.Path(sys.argv[1])
-backup.loaded(backup.Backup.from_bytes(sys.stdin.buffer.read(), root), root)
+backup.load_cluster(backup.Backup.from_bytes(sys.stdin.buffer.read(), root), root)
 """
 
 
@@ -119,7 +119,7 @@ def test_cleans_up_after_a_killed_restore(inventory: Inventory) -> None:
     content = replace(BACKUP, inventory=backup._files(inventory.directory))
     command = [sys.executable, "-c", KILLED_RESTORE, str(inventory.root)]
     assert subprocess.run(command, input=content.to_bytes(), check=False).returncode == -signal.SIGKILL
-    backup.loaded(content, inventory.root)
+    backup.load_cluster(content, inventory.root)
     assert list((inventory.root / ".cluster").iterdir()) == []
 
 
@@ -136,7 +136,7 @@ def test_new_checkout_takes_over_a_local_cluster_only_with_its_own_backup(
     cookie.write_text(kept.erlang_cookie if own else "another")
     content = replace(BACKUP, state=backup._state_files(cluster.state_dir))
     shutil.rmtree(cluster.state_dir)
-    backup.put_in_place(content, cluster, cluster.directory, keep_inventory=True)
+    backup.restore_files(content, cluster, cluster.directory, keep_inventory=True)
     refused = pytest.raises(PreflightError, match="another checkout")
     with (
         contextlib.nullcontext() if own else refused,
@@ -153,16 +153,16 @@ def test_reads_old_backups_without_permissions() -> None:
 
 def test_reports_existing_files_that_differ_from_the_backup(tmp_path: Path) -> None:
     directory, state = tmp_path / "test", tmp_path / "state"
-    assert backup.in_the_way(BACKUP, directory, state) == []
+    assert backup.conflicts(BACKUP, directory, state) == []
     for base, files in ((directory, BACKUP.inventory), (state, BACKUP.state)):
         for name, content in files.items():
             (base / name).parent.mkdir(parents=True, exist_ok=True)
             (base / name).write_bytes(content)
-    assert backup.in_the_way(BACKUP, directory, state) == []
+    assert backup.conflicts(BACKUP, directory, state) == []
     (state / "pki/pki.yml").write_bytes(b"newer")
-    assert backup.in_the_way(BACKUP, directory, state) == [], "the same cluster's newer certificates stay"
+    assert backup.conflicts(BACKUP, directory, state) == [], "the same cluster's newer certificates stay"
     (state / "secrets.yml").write_bytes(b"other: {}\n")
     (directory / "hosts.yml").write_bytes(b"other: {}\n")
-    assert backup.in_the_way(BACKUP, directory, state) == [directory, state / "secrets.yml", state / "pki"]
-    kept = backup.in_the_way(BACKUP, directory, state, keep_inventory=True)
+    assert backup.conflicts(BACKUP, directory, state) == [directory, state / "secrets.yml", state / "pki"]
+    kept = backup.conflicts(BACKUP, directory, state, keep_inventory=True)
     assert kept == [state / "secrets.yml", state / "pki"]

@@ -18,7 +18,7 @@ from clusterkit.ops.config import footprint
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.operations import baseline, prepare, up
 from clusterkit.ops.operations.baseline import Baseline
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import Prepared
 from clusterkit.ops.remote import playbook, session, status
 from clusterkit.ops.remote.models import Hosts, NodeStatus
@@ -92,7 +92,7 @@ def test_unresponsive_host_counts_as_a_change() -> None:
 
 def test_digest_covers_the_inventory_secrets_and_playbooks(inventory: Inventory, private: Cluster) -> None:
     def order() -> str:
-        return baseline.order(private, for_release(private))
+        return baseline.input_digest(private, for_release(private))
 
     orders = [order()]
     assert order() == orders[0]
@@ -111,11 +111,11 @@ def test_digest_covers_certificates(inventory: Inventory) -> None:
     (inventory.root / "ansible").mkdir()
     cluster = inventory.load()
     variables = for_release(cluster)
-    first = baseline.order(cluster, variables)
-    pki = Keys.load(cluster).pki
+    first = baseline.input_digest(cluster, variables)
+    pki = Credentials.load(cluster).pki
     assert pki
     other = {**variables["cluster_pki"], "ca": f"{pki.ca}\n"}
-    assert baseline.order(cluster, {**variables, "cluster_pki": other}) != first
+    assert baseline.input_digest(cluster, {**variables, "cluster_pki": other}) != first
 
 
 def test_saves_the_baseline_privately_until_forgotten(private: Cluster) -> None:
@@ -136,10 +136,10 @@ def deployed(private: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A cluster with a baseline for release `r1`. No services are running."""
     built = release.Release("r1", {release.Target("3.11", "x86_64"): Path("r1.tar")})
     monkeypatch.setattr(release, "build", lambda *_: built)
-    monkeypatch.setattr(baseline, "as_it_was", lambda *_: ())
+    monkeypatch.setattr(baseline, "verify", lambda *_: ())
     private.state_dir.mkdir(exist_ok=True)
     Record.load(private).deployed("r1", "up", "shop", {})
-    order = baseline.order(private, for_release(private))
+    order = baseline.input_digest(private, for_release(private))
     Baseline(order, {"h1": HostFacts(**FACTS)}, {"h1": ["cores: 2"]}, []).save(private)
     return private
 
@@ -162,26 +162,26 @@ def test_ignores_a_build_error_if_the_hosts_have_changed(
         raise ReleaseError("not for Python 3.11")
 
     monkeypatch.setattr(release, "build", refuse)
-    monkeypatch.setattr(baseline, "_ask_hosts", lambda _: (Hosts(()), {"h1": ["cores: 2"]}))
+    monkeypatch.setattr(baseline, "_query_hosts", lambda _: (Hosts(()), {"h1": ["cores: 2"]}))
     with pytest.raises(ReleaseError):
         check(deployed)
-    monkeypatch.setattr(baseline, "_ask_hosts", lambda _: (Hosts(()), {"h1": ["cores: 4"]}))
+    monkeypatch.setattr(baseline, "_query_hosts", lambda _: (Hosts(()), {"h1": ["cores: 4"]}))
     assert check(deployed) is None
 
 
 def test_unreachable_broker_does_not_fail_a_finished_run(private: Cluster) -> None:
-    baseline.keep(private, "digest", {}, Outcome(), ())
+    baseline.capture(private, "digest", {}, Outcome(), ())
     assert Baseline.load(private) is None
 
 
 def test_saves_no_baseline_while_a_replaced_node_is_running(
     private: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(baseline, "_at_broker", lambda _: [])
+    monkeypatch.setattr(baseline, "_broker_state", lambda _: [])
     node = NodeStatus("cpu@h1", "prefork", 2, ("cpu",), 2, 1, 0, 60, "", retiring=True)
-    baseline.keep(private, "digest", {}, Outcome(), [node])
+    baseline.capture(private, "digest", {}, Outcome(), [node])
     assert Baseline.load(private) is None
-    baseline.keep(private, "digest", {}, Outcome(), [replace(node, retiring=False)])
+    baseline.capture(private, "digest", {}, Outcome(), [replace(node, retiring=False)])
     assert Baseline.load(private)
 
 
@@ -195,7 +195,7 @@ def test_new_broker_version_counts_as_a_change(private: Cluster, monkeypatch: py
             items=lambda *_: (),
         )
         monkeypatch.setattr(session, "administrator", lambda _: contextlib.nullcontext(broker))
-        return baseline._at_broker(private)
+        return baseline._broker_state(private)
 
     assert baseline.difference({"broker": of("4.0.5")}, {"broker": of("4.1.0")}) == "broker: version"
 
@@ -203,7 +203,11 @@ def test_new_broker_version_counts_as_a_change(private: Cluster, monkeypatch: py
 def test_edits_during_a_run_count_as_a_change_for_the_next_run(
     inventory: Inventory, private: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys, environment, variables = Keys.load(private), app_environment.load(private), for_release(private)
+    keys, environment, variables = (
+        Credentials.load(private),
+        app_environment.load(private),
+        for_release(private),
+    )
     ready = Prepared(
         {"h1": HostFacts(**FACTS)},
         keys,
@@ -212,7 +216,7 @@ def test_edits_during_a_run_count_as_a_change_for_the_next_run(
         environment,
         variable_changes.compare(private, environment, keys.secrets),
     )
-    before = baseline.order(private, variables)
+    before = baseline.input_digest(private, variables)
 
     def run(*_: Any) -> Outcome:
         (inventory.root / "ansible" / "up.yml").write_text("--- # of the next version\n")
@@ -222,11 +226,11 @@ def test_edits_during_a_run_count_as_a_change_for_the_next_run(
     monkeypatch.setattr(prepare, "task_names", lambda *_, **__: {})
     monkeypatch.setattr(playbook, "phases", lambda *_: [])
     monkeypatch.setattr(playbook, "preloaded", lambda *_: contextlib.nullcontext(run))
-    monkeypatch.setattr(up, "_prove", lambda *_: None)
+    monkeypatch.setattr(up, "_health_check", lambda *_: None)
     monkeypatch.setattr(session, "operator_app", lambda _: None)
     monkeypatch.setattr(status, "nodes", lambda *_: ())
-    monkeypatch.setattr(baseline, "_at_broker", lambda _: [])
+    monkeypatch.setattr(baseline, "_broker_state", lambda _: [])
     up.up(private, QUIET)
     kept = Baseline.load(private)
     assert kept
-    assert kept.order == before != baseline.order(private, variables)
+    assert kept.order == before != baseline.input_digest(private, variables)

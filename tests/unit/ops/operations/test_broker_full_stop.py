@@ -69,24 +69,24 @@ def test_requires_a_backup_from_the_last_24_hours(
     cluster.state_dir.mkdir(parents=True, exist_ok=True)
     record(command, outcome, hours)
     with pytest.raises(PreflightError, match="needs a backup from the last 24 hours"):
-        broker_full_stop.planned(cluster, offers, "forky")
+        broker_full_stop.plan(cluster, offers, "forky")
     record("cluster backup --cluster lab", "ok", 2)
-    assert broker_full_stop.planned(cluster, offers, "forky") == WANTED
+    assert broker_full_stop.plan(cluster, offers, "forky") == WANTED
 
 
 def test_rejects_a_local_cluster() -> None:
     local = loader.load("local", Path(__file__).resolve().parents[4])
     with pytest.raises(PreflightError, match="uses this machine's packages"):
-        broker_full_stop.planned(local, [offer("4.0.5", "4.3.6-1", "29.1")], "forky")
+        broker_full_stop.plan(local, [offer("4.0.5", "4.3.6-1", "29.1")], "forky")
 
 
 def test_debian_13_to_14_needs_a_full_stop_and_cannot_be_mixed() -> None:
     offers = [offer("4.0.5", "4.3.6-1", "29.1", host=host) for host in ("h1", "h2")]
-    assert broker_versions.refusals(offers) == []
-    assert broker_versions.at_once(offers)
-    assert not broker_versions.at_once([offer("4.0.5", "4.2.1-1", "27.3")])
+    assert broker_versions.problems(offers) == []
+    assert broker_versions.needs_full_stop(offers)
+    assert not broker_versions.needs_full_stop([offer("4.0.5", "4.2.1-1", "27.3")])
     mixed = [offers[0], offer("4.3.6", "4.3.6-1", "29.1", host="h2", order="same")]
-    assert "the cluster mixes RabbitMQ 4.0 and 4.3" in str(broker_versions.refusals(mixed))
+    assert "the cluster mixes RabbitMQ 4.0 and 4.3" in str(broker_versions.problems(mixed))
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def holdings(monkeypatch: pytest.MonkeyPatch) -> list[Holdings]:
 def test_runs_the_stages_in_order_and_clears_its_state(
     cluster: Cluster, handed: Handed, holdings: list[Holdings]
 ) -> None:
-    result = broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
+    result = broker_full_stop.upgrade(cluster, WANTED, QUIET, gate_timeout=9)
     assert handed.names == ["broker_close", "broker_khepri", "broker_exchange", "broker_open"]
     assert handed.runs[2][1]["broker_messages"] == 4
     assert (result.before, result.after, result.messages, result.declared) == ("4.0.5", "4.3.6-1", 4, 2)
@@ -126,7 +126,7 @@ def test_unblocks_clients_after_a_failure_before_any_broker_stopped(
 
     monkeypatch.setattr(playbook, "run", failing)
     with pytest.raises(DeployError):
-        broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
+        broker_full_stop.upgrade(cluster, WANTED, QUIET, gate_timeout=9)
     assert handed.names == ["broker_close", "broker_khepri", "broker_open"]
     assert handed.runs[-1][1]["broker_upgraded"] is False
     assert BrokerUpgrade.load(cluster) is None
@@ -137,7 +137,7 @@ def test_missing_data_keeps_clients_blocked_and_prevents_restarts(
 ) -> None:
     holdings[1] = Holdings(("queue cpu",), HELD.messages)
     with pytest.raises(ClusterUnhealthyError, match=r"(?s)still blocked.*user worker"):
-        broker_full_stop.switch(cluster, WANTED, QUIET, gate_timeout=9)
+        broker_full_stop.upgrade(cluster, WANTED, QUIET, gate_timeout=9)
     assert "broker_open" not in handed.names
     with pytest.raises(PreflightError, match="being upgraded"):
         brokers.restart(cluster, "", QUIET)
@@ -145,16 +145,16 @@ def test_missing_data_keeps_clients_blocked_and_prevents_restarts(
     assert left
     assert (left.stage, left.held) == ("exchange", HELD)
     holdings[:] = [HELD]
-    broker_full_stop.switch(cluster, left, QUIET, gate_timeout=9)
+    broker_full_stop.upgrade(cluster, left, QUIET, gate_timeout=9)
     assert handed.names[-2:] == ["broker_exchange", "broker_open"]
 
 
 def test_force_accepts_only_the_reported_losses(
     cluster: Cluster, handed: Handed, holdings: list[Holdings]
 ) -> None:
-    def forced() -> broker_full_stop.SwitchResult:
+    def forced() -> broker_full_stop.UpgradeResult:
         wanted = BrokerUpgrade.load(cluster) or WANTED
-        return broker_full_stop.switch(cluster, wanted, QUIET, gate_timeout=9, force=True)
+        return broker_full_stop.upgrade(cluster, wanted, QUIET, gate_timeout=9, force=True)
 
     holdings[1:] = [Holdings(HELD.declared, {"cpu": left}) for left in (2, 1, 1)]
     for lost in (HELD.total - 2, HELD.total - 1):

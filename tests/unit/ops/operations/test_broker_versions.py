@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.operations.broker_versions import ERLANG, STEPS, Offer, checked, refusals
+from clusterkit.ops.operations.broker_versions import ERLANG, STEPS, Offer, problems, validate
 
 OFFER = Offer(
     host="h1",
@@ -25,7 +25,7 @@ def offer(running: str, candidate: str, erlang: str = "1:26.2.5-1", **more: obje
 
 
 def test_allows_another_build_of_the_same_version() -> None:
-    assert refusals([OFFER, replace(OFFER, host="h2")]) == []
+    assert problems([OFFER, replace(OFFER, host="h2")]) == []
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_allows_another_build_of_the_same_version() -> None:
     ],
 )
 def test_allows_documented_upgrade_paths(before: str, after: str, erlang: str) -> None:
-    assert refusals([offer(before, after, f"1:{erlang}+dfsg-1")]) == []
+    assert problems([offer(before, after, f"1:{erlang}+dfsg-1")]) == []
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_allows_documented_upgrade_paths(before: str, after: str, erlang: str) -
 def test_rejects_an_undocumented_path_and_names_the_next_version(
     before: str, after: str, expected: str
 ) -> None:
-    (line,) = refusals([offer(before, after)])
+    (line,) = problems([offer(before, after)])
     assert line.startswith("h1: ")
     assert expected in line
 
@@ -79,45 +79,45 @@ def test_node_is_due_if_its_package_was_upgraded_without_a_restart(
 
 
 def test_rejects_a_restart_into_an_unsupported_version() -> None:
-    (line,) = refusals([offer("3.12.1", "4.0.5-6", installed="4.0.5-6", order="same")])
+    (line,) = problems([offer("3.12.1", "4.0.5-6", installed="4.0.5-6", order="same")])
     assert "supported next versions: 3.13" in line
 
 
 def test_rejects_a_downgrade() -> None:
-    (line,) = refusals([replace(OFFER, candidate="3.9.0-1", order="older")])
+    (line,) = problems([replace(OFFER, candidate="3.9.0-1", order="older")])
     assert "3.9.0-1 is older than the installed 4.0.5-6+deb13u2" in line
     assert "does not support downgrades" in line
 
 
 def test_requires_feature_flags_only_for_a_new_series() -> None:
     flags = ("stream_filtering",)
-    (line,) = refusals([offer("3.13.7", "4.0.5-6", flags=flags)])
+    (line,) = problems([offer("3.13.7", "4.0.5-6", flags=flags)])
     assert "these are disabled: stream_filtering" in line
     assert "make broker-restart" in line
-    assert refusals([offer("4.0.5", "4.0.9-1", flags=flags)]) == []
+    assert problems([offer("4.0.5", "4.0.9-1", flags=flags)]) == []
 
 
 def test_rejects_an_incompatible_erlang() -> None:
-    (old,) = refusals([offer("3.13.7", "4.0.5-6", "1:25.3.2+dfsg-1")])
+    (old,) = problems([offer("3.13.7", "4.0.5-6", "1:25.3.2+dfsg-1")])
     assert "needs Erlang 26.2, but would get 1:25.3.2" in old
-    (new,) = refusals([offer("3.12.1", "3.13.7-1", "1:27.0+dfsg-1")])
+    (new,) = problems([offer("3.12.1", "3.13.7-1", "1:27.0+dfsg-1")])
     assert "does not run on Erlang 27" in new
 
 
 def test_rejects_different_candidates_across_hosts() -> None:
-    (line,) = refusals([OFFER, replace(OFFER, host="h2", candidate="4.0.9-1")])
+    (line,) = problems([OFFER, replace(OFFER, host="h2", candidate="4.0.9-1")])
     assert "h1 4.0.5-6+deb13u3, h2 4.0.9-1" in line
 
 
 def test_rejects_incompatible_running_versions() -> None:
     done = offer("3.12.0", "3.12.0", order="same", host="h1")
     left = offer("3.10.8", "3.12.0", order="same", host="h2")
-    assert "the cluster mixes RabbitMQ 3.10 and 3.12, which is not supported" in refusals([done, left])[0]
+    assert "the cluster mixes RabbitMQ 3.10 and 3.12, which is not supported" in problems([done, left])[0]
 
 
 def test_allows_resuming_a_partial_upgrade() -> None:
     done = offer("4.0.5", "4.0.5-6", "27.3", order="same", host="h1")
-    assert refusals([done, offer("3.13.7", "4.0.5-6", "27.3", host="h2")]) == []
+    assert problems([done, offer("3.13.7", "4.0.5-6", "27.3", host="h2")]) == []
 
 
 def test_every_target_series_has_an_erlang_range() -> None:
@@ -128,12 +128,12 @@ def test_every_target_series_has_an_erlang_range() -> None:
 def test_rejects_untested_versions_unless_the_inventory_allows_them() -> None:
     newer = offer("4.3.6", "4.4.1-1", "1:29.1")
     with pytest.raises(PreflightError) as refused:
-        checked([newer], allow_untested=False)
+        validate([newer], allow_untested=False)
     assert "h1: RabbitMQ 4.4.1 is newer than RabbitMQ 4.3" in str(refused.value)
     assert "`allow_untested: true`" in str(refused.value)
-    (warning,) = checked([newer, replace(newer, host="h2")], allow_untested=True)
+    (warning,) = validate([newer, replace(newer, host="h2")], allow_untested=True)
     assert "Run the drills first" in warning
-    assert checked([OFFER], allow_untested=True) == ()
+    assert validate([OFFER], allow_untested=True) == ()
 
 
 PACKAGE = {"version": "", "candidate": "4.3.7-1", "order": "newer", "versions": {}}
@@ -152,6 +152,6 @@ def test_new_broker_must_be_compatible_with_the_others_and_its_erlang(
     others: str, erlang: str, refused: str
 ) -> None:
     package = {**PACKAGE, "changes": {"rabbitmq-server": "4.3.7-1", "erlang-base": erlang}}
-    found = refusals([Offer.of_new("h4", package, others)])
+    found = problems([Offer.of_new("h4", package, others)])
     assert refused in "".join(found)
     assert bool(found) == bool(refused)

@@ -12,7 +12,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseErr
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.operations import brokers, drain, host_upgrade, prepare, up
-from clusterkit.ops.operations.host_upgrade import Plan, Turn
+from clusterkit.ops.operations.host_upgrade import HostPlan, Plan
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.models import ServiceStatus
 from clusterkit.ops.remote.playbook import Outcome, Task
@@ -59,11 +59,11 @@ def five(inventory: Inventory) -> Cluster:
 
 
 def test_hosts_without_data_come_first_and_the_master_last(five: Cluster) -> None:
-    assert host_upgrade.ordered(five, [*five.hosts], "h1", ()) == ["h4", "h5", "h2", "h3", "h1"]
+    assert host_upgrade.upgrade_order(five, [*five.hosts], "h1", ()) == ["h4", "h5", "h2", "h3", "h1"]
 
 
 def test_partly_upgraded_host_comes_first(five: Cluster) -> None:
-    assert host_upgrade.ordered(five, [*five.hosts], "h1", ["h3"])[:2] == ["h3", "h4"]
+    assert host_upgrade.upgrade_order(five, [*five.hosts], "h1", ["h3"])[:2] == ["h3", "h4"]
 
 
 def refused(cluster: Cluster, before: str = "trixie", *, force: bool = False, local: str = "") -> list[str]:
@@ -72,7 +72,7 @@ def refused(cluster: Cluster, before: str = "trixie", *, force: bool = False, lo
         for host in cluster.hosts
     }
     now = dict.fromkeys(cluster.hosts, before)
-    return host_upgrade.refusals(cluster, "forky", now, facts, force=force)
+    return host_upgrade.problems(cluster, "forky", now, facts, force=force)
 
 
 def test_allows_the_upgrade_if_every_host_is_redundant(five: Cluster) -> None:
@@ -88,10 +88,10 @@ def test_rejects_leaving_a_queue_without_a_consumer_unless_forced(inventory: Inv
 
 
 def test_skips_hosts_whose_servers_cannot_be_upgraded_in_place(five: Cluster, inventory: Inventory) -> None:
-    assert host_upgrade.left_out(five, "forky") == []
-    assert host_upgrade.left_out(five, "trixie") == ["h1", "h2", "h3"]
+    assert host_upgrade.skipped_hosts(five, "forky") == []
+    assert host_upgrade.skipped_hosts(five, "trixie") == ["h1", "h2", "h3"]
     inventory.hosts(HOSTS.replace("results: {hosts: {h1: , h2: , h3: }}", "results: {hosts: {h2: }}"))
-    assert host_upgrade.left_out(inventory.load(), "forky") == ["h2"]
+    assert host_upgrade.skipped_hosts(inventory.load(), "forky") == ["h2"]
 
 
 def test_rejects_skipping_a_debian_release(five: Cluster) -> None:
@@ -117,7 +117,7 @@ def found(five: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch) -> dic
     monkeypatch.setattr(playbook, "run", run_with_offers)
     monkeypatch.setattr(host_upgrade, "_check_health", lambda _: None)
     monkeypatch.setattr(prepare, "running_release", lambda *_: None)
-    monkeypatch.setattr(brokers, "at_once", lambda *_: None)
+    monkeypatch.setattr(brokers, "plan_full_stop", lambda *_: None)
     monkeypatch.setattr(session, "store_master", lambda _: "h2")
     five.state_dir.mkdir(parents=True)
     return offers
@@ -181,7 +181,7 @@ def actions(found: dict[str, dict[str, Any]], handed: Handed, monkeypatch: pytes
 
 
 def plan_for(*hosts: str) -> Plan:
-    return Plan("forky", tuple(Turn(host, "trixie", 1, 90, ()) for host in hosts), None)
+    return Plan("forky", tuple(HostPlan(host, "trixie", 1, 90, ()) for host in hosts), None)
 
 
 def test_returns_each_host_to_service_before_the_next(

@@ -23,7 +23,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.config.role_values import _loader
 from clusterkit.ops.operations import down, extra_vars, prepare, restart, rotate
-from clusterkit.ops.operations.credentials import Keys
+from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.models import ServiceStatus
 from clusterkit.ops.remote.playbook import Outcome, Task
@@ -138,7 +138,7 @@ def for_release(cluster: Cluster) -> dict[str, Any]:
     built = Release("r1", {Target("3.11", "x86_64"): Path("r1.tar")})
     environment = app_environment.load(cluster)
     hosts = dict.fromkeys(cluster.hosts, facts)
-    return extra_vars.for_release(cluster, Keys.load(cluster), environment, built, hosts)
+    return extra_vars.for_release(cluster, Credentials.load(cluster), environment, built, hosts)
 
 
 @pytest.fixture
@@ -191,9 +191,9 @@ def handed(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Handed:
 
 
 def test_ca_rotation_trusts_both_cas_while_it_reissues_certificates(cluster: Cluster, handed: Handed) -> None:
-    first = Keys.load(cluster).pki
+    first = Credentials.load(cluster).pki
     assert first
-    rotate.rotate(cluster, QUIET, authority=True)
+    rotate.rotate(cluster, QUIET, ca=True)
     first_run, *steps, last = handed.runs
     trusting, issuing, settled = (variables["cluster_pki"] for _, variables in steps)
     assert [one["ca"].count("BEGIN CERTIFICATE") for one in (trusting, issuing, settled)] == [2, 2, 1]
@@ -213,12 +213,12 @@ def test_ca_rotation_restarts_alertmanager_if_it_is_deployed(
 ) -> None:
     there = [ServiceStatus("h1", "alertmanager", "running", 7, 60)] if runs else []
     monkeypatch.setattr(session, "services", lambda _: there)
-    rotate.rotate(watched, QUIET, authority=True)
+    rotate.rotate(watched, QUIET, ca=True)
     assert ("alertmanager" in handed.runs[-1][1]["cluster_services"]) is runs
 
 
 def test_rotates_only_the_named_hosts(cluster: Cluster, handed: Handed) -> None:
-    first = Keys.load(cluster).pki
+    first = Credentials.load(cluster).pki
     rotate.rotate(cluster, QUIET, only=["h2"])
     assert first
     assert handed.names == ["preflight", "rotate"]
@@ -238,7 +238,7 @@ def test_a_hook_runs_once_on_a_host_that_has_worker_nodes(
 ) -> None:
     inventory.nodes("name: cpu, queues: [default, cpu, io], hosts: [h2]")
     cluster = inventory.load()
-    keys, environment = Keys.load(cluster), app_environment.load(cluster)
+    keys, environment = Credentials.load(cluster), app_environment.load(cluster)
     changes = variable_changes.compare(cluster, environment, keys.secrets)
     ready = prepare.Prepared({}, keys, Release("r1", {}), for_release(cluster), environment, changes)
     hooks = prepare.hooks(cluster, ready, Record.load(cluster), "release", Progress("", [], QUIET))
@@ -248,7 +248,7 @@ def test_a_hook_runs_once_on_a_host_that_has_worker_nodes(
 
 
 def test_destroy_leaves_only_the_audit_log(private: Cluster, handed: Handed) -> None:
-    Keys.load(private)
+    Credentials.load(private)
     down.destroy(private, QUIET)
     assert handed.names == ["destroy"]
     assert not private.state_dir.exists()
@@ -258,7 +258,7 @@ def test_destroy_leaves_only_the_audit_log(private: Cluster, handed: Handed) -> 
 
 def test_rewriting_the_operator_file_keeps_the_task_names(cluster: Cluster) -> None:
     path = cluster.state_dir / "operator.json"
-    keys = Keys.load(cluster)
+    keys = Credentials.load(cluster)
     keys.write_operator_file(cluster)
     assert ClusterFile.load(path).tasks == {}
     keys.write_cluster_files(cluster, {"tasks.a": "cpu"})

@@ -96,7 +96,7 @@ C: Tasks = {"tasks.c": None}
     ids=["the same", "more", "fewer", "others"],
 )
 def test_detects_removed_and_added_tasks(old: Tasks, new: Tasks, first: bool, only: bool) -> None:
-    names = rollout._Names(old, old, new)
+    names = rollout._TaskChanges(old, old, new)
     assert (names.gone, names.only_gone) == (first, only)
     assert names.staying().keys() == old.keys() & new.keys()
 
@@ -125,11 +125,11 @@ def test_withdraws_removed_tasks_first_and_restores_them_if_the_canary_fails(
     recorder: Recorder,
 ) -> None:
     ready: Any = SimpleNamespace(keys=recorder, variables={"cluster_release": {"id": "new"}})
-    names = rollout._Names(A | B, A | B, A)
+    names = rollout._TaskChanges(A | B, A | B, A)
     progress = Progress("", [], Console(quiet=True))
-    rollout._tell_first(CLUSTER, ready, names, progress)
+    rollout._withdraw_tasks(CLUSTER, ready, names, progress)
     assert recorder.calls == ["clients tasks.a", "switch new"]
-    rollout._take_back(CLUSTER, ready, names, entry("old"), progress)
+    rollout._restore_tasks(CLUSTER, ready, names, entry("old"), progress)
     assert recorder.calls[2:] == ["clients tasks.a tasks.b", "switch old"]
 
 
@@ -156,7 +156,7 @@ def test_health_check_skips_busy_queues_and_reports_unresponsive_nodes(
     monkeypatch.setattr(session, "operator_app", lambda _: app)
     monkeypatch.setattr(session, "monitor", lambda _: contextlib.nullcontext(Broker()))
     with pytest.raises(ClusterUnhealthyError, match="cpu@h1 did not answer on queue cpu"):
-        rollout._prove(CLUSTER, Progress("", [], Console(quiet=True)))
+        rollout._health_check(CLUSTER, Progress("", [], Console(quiet=True)))
     assert skipped == {"io"}
     assert json.loads(expected[EXPECTED])["nodes"].keys() == dict(CLUSTER.expected_nodes()).keys()
 

@@ -58,7 +58,7 @@ def test_half_idle_tasks_get_two_processes_per_core() -> None:
 
 def test_io_bound_tasks_get_the_maximum_per_core_and_a_pool_hint() -> None:
     found = proposed(ran(20, 1.0), host(use(cores=0.02)))
-    assert found.better_concurrency == 4 * tune.MOST_PER_CORE
+    assert found.better_concurrency == 4 * tune.MAX_PER_CORE
     assert "gevent or threads" in found.why
 
 
@@ -92,7 +92,7 @@ def test_recommends_prefetch_for_greenlets_but_not_for_prefork() -> None:
     ("seconds", "multiplier"), [(0.0005, 64), (0.002, 50), (0.01, 10), (0.05, 2), (0.1, 1), (60.0, 1)]
 )
 def test_shorter_tasks_get_more_prefetch(seconds: float, multiplier: int) -> None:
-    assert tune.ahead(seconds) == multiplier
+    assert tune.prefetch_for(seconds) == multiplier
 
 
 @pytest.mark.parametrize(("in_use", "cores", "slots"), [(95, 0.3, 200), (95, 0.95, 100), (30, 0.3, 100)])
@@ -126,21 +126,21 @@ def test_keeps_sample_tasks_in_flight_until_stopped() -> None:
 
     def send(*_: Any, task_id: str, **__: Any) -> None:
         sent.append(task_id)
-        assert len(watch.under_way) <= 5
+        assert len(watch.in_flight) <= 5
         if len(sent) % 5 == 0:  # four of every five succeed
             for one in sent[-4:]:
                 watch.succeeded({"hostname": "cpu@h1", "timestamp": 1.0, "runtime": 0.1, "uuid": one})
-        if len(watch.under_way) == 5:
-            watch.over.set()
+        if len(watch.in_flight) == 5:
+            watch.stopped.set()
 
-    watch.begun.set()
+    watch.listening.set()
     app: Any = SimpleNamespace(send_task=send)
-    give_up = threading.Timer(20, watch.over.set)
+    give_up = threading.Timer(20, watch.stopped.set)
     give_up.start()
     tune.feed(app, tune.Sample("work", "cpu", [], {}, 5), watch)
     give_up.cancel()
     assert len(sent) > 5
-    assert len(watch.under_way) == 5
+    assert len(watch.in_flight) == 5
 
 
 def test_sample_needs_a_deployed_task_and_list_or_object_arguments() -> None:

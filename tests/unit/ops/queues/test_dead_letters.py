@@ -89,7 +89,9 @@ def dead(monkeypatch: pytest.MonkeyPatch) -> DeadLetters:
 
 
 def drop(cluster: Cluster, dead: DeadLetters, path: Path) -> int:
-    return dead_letters.drop(cluster, Selection(), Survey(dead.ready, meant=dead.ready), path, lambda _: None)
+    return dead_letters.drop(
+        cluster, Selection(), Survey(dead.ready, matched=dead.ready), path, lambda _: None
+    )
 
 
 def replay(cluster: Cluster, to: str = "", *, force: bool = False) -> Replayed:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from clusterkit.ops.queues.dead_message import Letter, Reason, Selection
+from clusterkit.ops.queues.dead_message import DeadLetter, Reason, Selection
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config.x_death import DEATHS
 from clusterkit.runtime._store.rejections import Rejection
@@ -18,10 +18,10 @@ DEATH = {"queue": "cpu", "reason": "rejected", "count": 2, "time": DIED}
 DELAY = {"queue": "celery_delayed_3", "reason": "expired", "count": 1, "time": DIED}
 
 
-def dead_letter(body: bytes = b"[[1], {}, {}]", deaths: Any = None, **more: Any) -> Letter:
+def dead_letter(body: bytes = b"[[1], {}, {}]", deaths: Any = None, **more: Any) -> DeadLetter:
     headers = {"task": "shop.ping", "id": "1234-5678", "x-death": deaths or [DEATH, DELAY], **more}
     properties = {"content_type": "application/json", "content_encoding": "utf-8"}
-    return Letter.of(Message(body, properties, headers))
+    return DeadLetter.of(Message(body, properties, headers))
 
 
 def test_parses_the_task_queue_and_reason() -> None:
@@ -55,14 +55,16 @@ def test_prefers_the_last_death_header() -> None:
 def test_maps_the_brokers_reasons(reason: str, expected: Reason) -> None:
     found = dead_letter(deaths=[{**DEATH, "reason": reason}])
     assert found.reason is expected
-    assert found.why() == expected.words
+    assert found.why() == expected.description
 
 
 def test_adds_the_workers_reason_and_redacts_message_data() -> None:
-    rejected = Letter(**{**vars(dead_letter()), "worker": Rejection("DecodeError", "near: secret", "cpu@h1")})
+    rejected = DeadLetter(
+        **{**vars(dead_letter()), "worker": Rejection("DecodeError", "near: secret", "cpu@h1")}
+    )
     assert rejected.why() == "rejected by the worker cpu@h1: DecodeError: near: secret"
     assert "secret" not in rejected.why(redact=True)
-    shown = Letter(
+    shown = DeadLetter(
         **{**vars(rejected), "message": Message(b"secret", {}, {"argsrepr": "secret", "task": "t"})}
     )
     assert "secret" not in str(shown.to_json(redact=True, whole=True))
@@ -95,7 +97,7 @@ def test_names_a_message_without_a_valid_id_by_its_content(name: Any) -> None:
 def test_reads_protocol_1_tasks_from_the_body() -> None:
     found = dead_letter(b'{"task": "shop.old", "id": "o1", "args": [1], "kwargs": {}}', task=None, id=None)
     assert (found.task, found.arguments) == ("", "[1]"), "a header that is there counts, even if empty"
-    bare = Letter.of(Message(found.message.body, {"content_type": "application/json"}, {}))
+    bare = DeadLetter.of(Message(found.message.body, {"content_type": "application/json"}, {}))
     assert (bare.task, bare.id, bare.arguments) == ("shop.old", "o1", "[1]")
 
 
@@ -112,10 +114,10 @@ def test_detects_expired_tasks() -> None:
 
 
 def test_selection_requires_all_fields_to_match() -> None:
-    assert Selection().fits(dead_letter())
-    assert Selection(task="shop.ping", queue="cpu", reason=Reason.REJECTED).fits(dead_letter())
-    assert not Selection(task="shop.ping", queue="io").fits(dead_letter())
-    assert Selection(names=("12",)).fits(dead_letter())
+    assert Selection().matches(dead_letter())
+    assert Selection(task="shop.ping", queue="cpu", reason=Reason.REJECTED).matches(dead_letter())
+    assert not Selection(task="shop.ping", queue="io").matches(dead_letter())
+    assert Selection(names=("12",)).matches(dead_letter())
 
 
 def test_prefix_must_be_unique_and_an_exact_name_wins() -> None:
