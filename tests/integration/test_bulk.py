@@ -154,7 +154,7 @@ def test_client_and_broker_have_the_same_limit_for_a_message(
     too_large = "x" * LARGEST_MESSAGE
     for send in (app.send_task, lambda name, args, **more: submit_many(name, args, app=app, **more)):
         with pytest.raises(
-            MessageTooLargeError, match=rf"{ECHO} has 16,777,\d+ bytes; the broker takes 16,777,216"
+            MessageTooLargeError, match=rf"{ECHO} has 16,777,\d+ bytes; the limit is 16,777,216"
         ):
             send(ECHO, [too_large], queue=QUEUE)
     with operator.connection_for_write() as connection:

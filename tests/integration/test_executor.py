@@ -118,7 +118,7 @@ def test_a_call_that_is_too_large_together_with_what_all_have_in_common_fails_al
     large = "x" * (9 * 2**20)
     values = executor.map(functools.partial(probes.echo, large), [large])
     other = executor.submit(probes.echo, 1)
-    with pytest.raises(MessageTooLargeError, match="the broker takes 16,777,216"):
+    with pytest.raises(MessageTooLargeError, match="the limit is 16,777,216"):
         next(values)
     assert other.result(timeout=PATIENCE) == 1
 

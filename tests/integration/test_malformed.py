@@ -188,7 +188,7 @@ def test_a_main_process_that_stands_still_is_replaced_and_loses_nothing(
         assert [result.get(timeout=PATIENCE) for result in sent[name]] == list(range(20))
         assert cluster.pid_of(f"worker-{name}") != pid
         log = cluster.home / "log" / f"{cluster.running_slot(f'worker-{name}')}.log"
-        assert "has stood still for" in log.read_text(errors="replace")
+        assert "has been unresponsive for" in log.read_text(errors="replace")
     FIGURES.append(
         "main process stopped, serves again after: "
         + ", ".join(f"{name} {seconds:.0f} s" for name, seconds in served.items())
@@ -222,4 +222,4 @@ def test_a_stop_waits_for_running_tasks_and_for_no_node_that_stands_still(
     assert [result.get(timeout=PATIENCE) for result in sent.values()] == [LONGER] * len(sent)
     for name, path in logs.items():
         said = path.read_bytes()[ends[name] :].decode(errors="replace")
-        assert ("has stood still" in said) == (name == "default"), name
+        assert ("has been unresponsive for" in said) == (name == "default"), name

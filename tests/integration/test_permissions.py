@@ -477,7 +477,7 @@ def test_a_producer_with_old_passwords_is_told_how_to_get_new_ones(broker: Broke
         broker.cluster_file("producer-web"), broker_url=f"amqp://producer-web:old@127.0.0.1:{broker.port}//"
     )
     app = join(configure(Celery("old", set_as_current=False)), old)
-    with pytest.raises(NotAllowedError, match="refuses the password of producer 'web'") as refused:
+    with pytest.raises(NotAllowedError, match="rejected the password of producer 'web'") as refused:
         app.send_task("app.add", (1, 1), ignore_result=True)
     assert "make producer-export NAME=web" in refused.value.next_step
 

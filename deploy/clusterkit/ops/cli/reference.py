@@ -266,7 +266,7 @@ The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times ar
 
 - `node` is a worker node of the inventory, such as `cpu@h4`. `worker` is its Celery node name. During a
   release a node has two workers, and the new one counts from 0, so sum the results of `rate()`.
-- `task` is the task name. A worker tracks up to {counters.MOST_NAMES} names and counts the rest as
+- `task` is the task name. A worker tracks up to {counters.MAX_NAMES} names and counts the rest as
   `{counters.OTHER}`. If the app's tasks fit within that limit, all their series start at 0.
 - Workers report every {counters.INTERVAL:.0f} s. A report is kept for {counters.KEPT} s, even if the
   worker exits.

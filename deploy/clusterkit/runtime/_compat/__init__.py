@@ -1,1 +1,1 @@
-"""Every patch of, and private access to, Celery and its libraries."""
+"""All patches to Celery and its libraries (see `registry`), and all use of their private names."""

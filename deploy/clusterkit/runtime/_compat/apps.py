@@ -1,4 +1,4 @@
-"""The kit's classes and settings in an app that has its own, and was perhaps used before."""
+"""Installs clusterkit's classes and settings in an app that may have its own, and may already be in use."""
 
 from __future__ import annotations
 
@@ -23,30 +23,27 @@ class _SettingsWithoutEnvironment(Settings):
     result_backend = property(lambda self: self["result_backend"])
 
 
-def with_own(own: str | type, kits: type) -> type:
-    """Return the class ``kits`` in place of Celery's; an app's ``own`` class becomes a subclass of it.
-
-    ``own`` may be a class's name, as Celery takes it: ``module:Class``.
-    """
+def with_own(own: str | type, required: type) -> type:
+    """Combine the app's ``own`` class (or ``module:Class``) with clusterkit's ``required``."""
     own_class: type = symbol_by_name(own)
-    if issubclass(kits, own_class):
-        return kits
-    if issubclass(own_class, kits):
+    if issubclass(required, own_class):
+        return required
+    if issubclass(own_class, required):
         return own_class
-    return type(own_class.__name__, (own_class, kits), {})
+    return type(own_class.__name__, (own_class, required), {})
 
 
-def replace(app: Celery, part: str, kits: type) -> None:
-    """Have a ``part`` of ``app``, such as ``amqp``, be of the class ``kits``, also if it was used before."""
+def replace(app: Celery, part: str, required: type) -> None:
+    """Make ``app.<part>``, such as ``amqp``, an instance of ``required``, even if it was already created."""
     name = f"{part}_cls"
-    setattr(app, name, with_own(getattr(app, name), kits))
+    setattr(app, name, with_own(getattr(app, name), required))
     vars(app).pop(part, None)
 
 
 def hold(app: Celery, **settings: Any) -> None:
-    """Give ``app`` these settings, whatever it says itself until Celery reads its configuration.
+    """Set ``settings`` now, and again after Celery has lazily loaded the app's configuration.
 
-    Celery does so when a setting is first asked for. Nothing may ask here: the app may not be ready.
+    This reads no setting: that would trigger the loading before the app is ready.
     """
 
     def update(**_: Any) -> None:
@@ -67,17 +64,17 @@ def ignore_environment(app: Celery) -> None:
 
 def assigned(app: Celery) -> dict[str, Any]:
     """Return the settings that were assigned to ``app.conf``, without loading the app's configuration."""
-    return dict(app.conf.changes if app.configured else app._preconf)  # no public way is lazy
+    return dict(app.conf.changes if app.configured else app._preconf)
 
 
 def renew_tasks(app: Celery, settings: Container[str]) -> None:
     """Copy the current values of the named ``settings`` into the tasks that ``app`` already has.
 
-    When Celery makes a task, it copies settings into the task's class, where that says nothing itself.
+    Celery copies settings into a task's class when it binds the task, unless the class defines them.
     """
-    for task in app._tasks.values():  # `tasks` would have Celery make all others now
+    for task in app._tasks.values():  # `app.tasks` would finalize the app
         kind = type(task)
-        # What the class said as it was written comes before.
+        # Attributes that the class defined itself come before `__bound__`.
         copied = set(itertools.dropwhile(lambda name: name != "__bound__", vars(kind)))
         for attribute, setting in task.from_config:
             if attribute in copied and setting in settings:

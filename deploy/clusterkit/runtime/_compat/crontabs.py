@@ -1,7 +1,6 @@
-"""Crontabs that keep their times when the clocks change.
+"""Computes crontab run times correctly across daylight saving time changes.
 
-Celery 5.7 looks for the next run on the clock's face. In the hour that an autumn night has twice it takes the
-second for the first: runs are left out (celery #10107).
+Celery 5.7 uses local time, confuses the two occurrences of the repeated hour, and skips runs (celery #10107).
 """
 
 from __future__ import annotations
@@ -18,23 +17,22 @@ from celery.utils.time import timezone
 
 _HOURS_OF_A_DAY: Final = 24
 _DAY: Final = timedelta(days=1)
-#: Redbeat has an entry that never ran begin in the year 1, for which not every time zone has a UTC time.
+#: Lower bound for a last run. RedBeat uses the year 1 for "never", which overflows in some time zones.
 BEGIN: Final = datetime(1970, 1, 2, tzinfo=UTC)
 
 
 def patch_crontab_dst() -> None:
-    """Have Celery's crontabs, and subclasses of them, find their next run by `next_time`, in this process."""
+    """Make Celery's ``crontab`` and its subclasses use `next_time`."""
     crontab.remaining_delta = _remaining_delta
 
 
 def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
-    """Return the first time after ``last`` at which ``pattern`` is due by the clock of ``zone``; both in UTC.
+    """Return the first time after ``last`` at which ``pattern`` is due in ``zone``; both are in UTC.
 
-    A time that the clock shows twice is due once, the first time. But what runs every hour, or several times
-    an hour, runs in both hours. A time that the clock leaves out is due as much later as the clock was put
-    forward.
+    A repeated local time is due only the first time, unless the pattern matches every hour or several
+    minutes. A skipped local time is due later, by as much as the clock moved forward.
     """
-    times = _times if isinstance(zone, Hashable) else _times.__wrapped__  # those of dateutil have no hash
+    times = _times if isinstance(zone, Hashable) else _times.__wrapped__  # dateutil's are unhashable
     hours, minutes = frozenset(pattern.hour), frozenset(pattern.minute)
 
     def of(day: date) -> list[datetime]:
@@ -47,24 +45,24 @@ def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
         found = times(day, hours, minutes, zone)
         return found[(first := bisect(found, last)) : first + 1]
 
-    # A time that was left out before midnight is due after it. So each day is seen with the next.
-    begin = last.astimezone(zone).date() - _DAY
-    pairs = itertools.pairwise(of(begin + days * _DAY) for days in itertools.count())
+    # A time skipped before midnight is due after midnight, so consider each day together with the next.
+    start = last.astimezone(zone).date() - _DAY
+    pairs = itertools.pairwise(of(start + days * _DAY) for days in itertools.count())
     return next(min(pair[0] + pair[1]) for pair in pairs if pair[0] or pair[1])
 
 
 @functools.lru_cache(maxsize=256)
 def _times(day: date, hours: frozenset[int], minutes: frozenset[int], zone: tzinfo) -> list[datetime]:
-    """Return when the clock of ``zone`` shows these times of ``day``, in UTC and in order."""
+    """Return the given local times of ``day`` in UTC, sorted."""
     every_hour = len(hours) == _HOURS_OF_A_DAY
     folds = (0, 1) if every_hour or len(minutes) > 1 else (0,)
     found = set()
     for hour, minute, fold in itertools.product(hours, minutes, folds):
         local = datetime(day.year, day.month, day.day, hour, minute, tzinfo=zone, fold=fold)
         time = local.astimezone(UTC)
-        left_out = time.astimezone(zone).replace(tzinfo=None) != local.replace(tzinfo=None)
-        # What runs every hour misses nothing when the clock leaves an hour out.
-        if not left_out or not (fold or every_hour):
+        skipped = time.astimezone(zone).replace(tzinfo=None) != local.replace(tzinfo=None)
+        # An hourly pattern does not make up for a skipped hour.
+        if not skipped or not (fold or every_hour):
             found.add(time)
     return sorted(found)
 
@@ -72,7 +70,6 @@ def _times(day: date, hours: frozenset[int], minutes: frozenset[int], zone: tzin
 def _remaining_delta(
     self: crontab, last_run_at: datetime, tz: str | tzinfo | None = None, **_: Any
 ) -> tuple[datetime, timedelta, datetime]:
-    """Return the last run, the time from it to the next, and now, as Celery's method of this name does."""
     last = max(self.maybe_make_aware(last_run_at).astimezone(UTC), BEGIN)
     following = next_time(self, last, timezone.get_timezone(tz or self.tz))
     return last, following - last, self.maybe_make_aware(self.now())

@@ -1,9 +1,8 @@
-"""The end of one TLS connection is not the end of the others.
+"""Stops the error of one TLS connection from breaking the thread's other connections.
 
-OpenSSL keeps errors in a queue for each thread. With OpenSSL 3.4 and later, CPython 3.13 and 3.14 leave the
-error of a broken connection in it, and raise it again for every other connection of that thread that has to
-wait (https://github.com/python/cpython/issues/148594). So a worker node that lost a result store left its
-healthy broker, too, and all its tasks ran twice.
+With OpenSSL 3.4 and later, CPython 3.13 and 3.14 leave a broken connection's error in OpenSSL's per-thread
+queue, and raise it for any other connection that blocks (https://github.com/python/cpython/issues/148594).
+A worker that lost the result store then also dropped its broker connection, and its tasks ran twice.
 """
 
 from __future__ import annotations
@@ -16,36 +15,36 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-#: Those that call OpenSSL with the socket; all others call these.
+#: The methods that call OpenSSL directly. All others go through these.
 _METHODS: Final = ("do_handshake", "read", "send", "write", "unwrap")
 
 
 def patch_ssl_error_queue() -> None:
-    """Have a TLS socket's error forgotten once it is raised: of all in this process, the app's own as well.
+    """Clear OpenSSL's error queue after each socket error, on all TLS sockets of the process.
 
-    After gevent or eventlet have put their class in the place of Python's, as they have in a worker.
+    Call this after gevent's or eventlet's monkey patching, which replaces ``ssl.SSLSocket``.
     """
     for name in _METHODS:
         method = getattr(ssl.SSLSocket, name)
-        if not hasattr(method, "forgets"):
-            setattr(ssl.SSLSocket, name, _forgetting(method))
+        if not hasattr(method, "clears_errors"):
+            setattr(ssl.SSLSocket, name, _clearing_errors(method))
 
 
-def _forgetting(method: Callable[..., Any]) -> Callable[..., Any]:
+def _clearing_errors(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def call(*args: Any, **options: Any) -> Any:
         try:
             return method(*args, **options)
         except OSError as error:
-            if error.errno and not isinstance(error, ssl.SSLError):  # a wait that is over has no errno
-                _empty_the_queue()
+            if error.errno and not isinstance(error, ssl.SSLError):  # a timeout has no errno
+                _clear_error_queue()
             raise
 
-    call.forgets = True  # type: ignore[attr-defined]
+    call.clears_errors = True  # type: ignore[attr-defined]
     return call
 
 
-def _empty_the_queue() -> None:
-    # Python has no call for that, but does it whenever it raises an SSLError.
+def _clear_error_queue() -> None:
+    # Python has no API for this, but clears the queue whenever it raises an SSLError.
     with contextlib.suppress(ssl.SSLError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("none")

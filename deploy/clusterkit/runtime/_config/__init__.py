@@ -1,1 +1,1 @@
-"""The cluster file, no-loss settings, queues and broker capabilities."""
+"""The cluster file, Celery settings, queue definitions and broker capabilities."""

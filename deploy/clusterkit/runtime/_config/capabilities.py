@@ -1,8 +1,7 @@
-"""What the broker can do, by its version: the only place that compares versions for that.
+"""The features of each RabbitMQ version. No other module compares versions to find them.
 
-Ask the node for its version, never the inventory: after an upgrade, or in the midst of one, only the node
-knows. Workers and the operator's command import this module; Ansible's modules have it as
-``ansible.module_utils.clusterkit_capabilities``, a link to this file. So it imports nothing of the kit.
+Take the version from the broker node, not from the inventory: they differ during an upgrade. Ansible modules
+import this file through the link ``module_utils/clusterkit_capabilities``, so it must not import clusterkit.
 """
 
 from __future__ import annotations
@@ -11,35 +10,33 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-# The numbers of a version of RabbitMQ, or of its package.
 _VERSION = re.compile(r"(?:\d+:)?(\d+)\.(\d+)(?:\.(\d+))?")
 
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What differs between the versions of RabbitMQ that the kit runs."""
+    """The differences between the supported RabbitMQ versions."""
 
     khepri: bool = False
-    """Whether it always keeps its cluster in Khepri, not in Mnesia.
+    """Whether the metadata store is always Khepri instead of Mnesia.
 
-    With Khepri no partition outlives the network failure, and the API's ``partitions`` is always empty; a
-    node in the minority is not paused; the node's folder has no ``cluster_nodes.config``.
+    With Khepri, partitions heal by themselves and the API's ``partitions`` is always empty. A node in the
+    minority is not paused, and there is no ``cluster_nodes.config``.
     """
     forget_shrinks: bool = False
-    """Whether ``forget_cluster_node`` also takes the node's members off all quorum queues.
+    """Whether ``forget_cluster_node`` also removes the node's quorum queue members.
 
-    ``rabbitmq-queues shrink`` then fails for a node that is stopped (exit code 69).
+    ``rabbitmq-queues shrink`` then fails for a stopped node (exit code 69).
     """
     priorities: int = 0
-    """Priorities that a quorum queue tells apart: 0 is none, 2 are 0 to 4 and above, 32 are strict."""
+    """Priority levels of a quorum queue: 0, 2 (normal up to 4, high above) or 32 (strict)."""
     priorities_with_delays: bool = False
-    """Whether a message that is over its time leaves a queue also behind one of a higher priority.
+    """Whether a message expires on time behind a message of higher priority.
 
-    Before, a queue looks only at the message that is next: a delayed task waits as long as an urgent one that
-    came later, up to twice its time (4.0.5).
+    If not, a delayed task waits for a later urgent one, up to twice its own delay (4.0.5).
     """
     policy_keys: frozenset[str] = frozenset()
-    """Keys of a queue's policy that earlier versions refuse."""
+    """Queue policy keys that earlier versions reject."""
     keeps_deleted_members: bool = False
     """Whether the directory of a deleted queue member that never started stays registered under its name.
 
@@ -47,7 +44,7 @@ class Capabilities:
     """
 
 
-#: From each version on, the newest first. Tried on 3.10.8, 4.0.5 and 4.3.6.
+#: Minimum version and capabilities, newest first. Tested on 3.10.8, 4.0.5 and 4.3.6.
 TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
     (
         (4, 3, 0),
@@ -73,17 +70,13 @@ TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
 
 
 def of(version: str) -> Capabilities:
-    """Return what RabbitMQ of this version can do; ``version`` is as the node says it, or its package.
-
-    Raises:
-        ValueError: it is no version.
-    """
+    """Return the capabilities of a server or package version. Raise ValueError if it is invalid."""
     numbers = parts(version)
     return next(found for since, found in TABLE if numbers >= since)
 
 
 def fitted(definitions: dict[str, Any], version: str) -> dict[str, Any]:
-    """Return a definitions document without the keys of policies that RabbitMQ of this version refuses."""
+    """Return a definitions document without the policy keys that this RabbitMQ version rejects."""
     refused = TABLE[0][1].policy_keys - of(version).policy_keys
     policies = [
         {
@@ -96,13 +89,9 @@ def fitted(definitions: dict[str, Any], version: str) -> dict[str, Any]:
 
 
 def parts(version: str) -> tuple[int, int, int]:
-    """Return the numbers of a version of RabbitMQ, or of its package (``4.0.5-6+deb13u2``).
-
-    Raises:
-        ValueError: it begins with none.
-    """
+    """Parse a server or package version such as ``4.0.5-6+deb13u2``. Raise ValueError if it is invalid."""
     match = _VERSION.match(version)
     if not match:
-        raise ValueError(f"{version!r} is no version")
+        raise ValueError(f"{version!r} is not a RabbitMQ version")
     major, minor, patch = match.groups(default="0")
     return int(major), int(minor), int(patch)

@@ -1,7 +1,7 @@
-"""The file that tells a process which cluster it belongs to and who it is there.
+"""The cluster file: the addresses and credentials with which one role connects to a cluster.
 
-``make cluster-up`` writes one per role (worker, scheduler, flower, producer), mode 0600, each with
-that role's own credentials. Every process of the kit finds its file through ``$CLUSTERKIT_CONFIG``.
+A deployment writes one file per role (worker, scheduler, flower, producer) with mode 0600. A process finds
+its file through ``$CLUSTERKIT_CONFIG``.
 
 Other versions of the kit read the file too: after a rollback, during an upgrade, and in clients. Versions up
 to 0.2.0 reject unknown keys, so the top-level keys are frozen (``_TOP_LEVEL``). Any other field is written to
@@ -18,15 +18,13 @@ from urllib.parse import parse_qsl, urlencode
 
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
-#: Names the cluster file of a process, as an absolute path.
 CONFIG_VARIABLE = "CLUSTERKIT_CONFIG"
-#: The cluster that is meant when none is named.
 DEFAULT_CLUSTER = "local"
-#: Where the clusters' files are on the control machine, below the checkout.
+#: The directory of all cluster state on the control machine, relative to the checkout.
 STATE_DIRECTORY = ".cluster"
-#: The producers that each cluster has, with their users at the broker and the result store.
+#: Built-in producer -> its user name on the broker and the result store.
 OWN_PRODUCERS: Final = {"client": "producer", "revoker": "revoker"}
-#: What the users of all others begin with; the producer's name follows.
+#: The prefix of the user names of all other producers.
 PRODUCER: Final = "producer-"
 #: The keys that versions 0.1.0 and 0.2.0 accept. Never add one: their releases could no longer start.
 _TOP_LEVEL: Final = frozenset(
@@ -36,23 +34,21 @@ _TOP_LEVEL: Final = frozenset(
 
 
 def user_of(producer: str) -> str:
-    """Return as whom a producer comes to the broker and the result store."""
+    """Return a producer's user name on the broker and the result store."""
     return OWN_PRODUCERS.get(producer) or f"{PRODUCER}{producer}"
 
 
 @dataclass(frozen=True)
 class ClusterFile:
-    """One role's view of a cluster.
+    """One role's connection settings for a cluster.
 
-    ``broker_url`` has an URL per broker address, with ``;`` between them; so has ``result_url``, whose
-    scheme is ``sentinel`` where the result store is replicated: then ``result_master`` is what Sentinel
-    calls it. ``ca_file`` is the path of the certificate authority; without one nothing is
-    encrypted. ``broker_name`` is the name in the brokers' certificates; the result store's are checked
-    against its addresses.
-    ``tasks`` maps the task names of the deployed release to their queues (None: the default queue).
-    ``result_expires`` is in seconds. ``log_format`` is ``text`` or ``json``. ``traces`` is the URL of the
-    collector that worker nodes send traces to. ``stock`` is for comparison alone: Celery's own defaults,
-    which lose tasks. ``drills`` registers the drill task.
+    ``broker_url`` and ``result_url`` are lists of URLs separated by ``;``. A replicated result store has the
+    scheme ``sentinel``, and ``result_master`` is its Sentinel master name. ``ca_file`` is the CA certificate;
+    without one, TLS is off. ``broker_name`` is the name in the brokers' certificates; the result store's are
+    checked against its addresses. ``tasks`` maps task names to queues (None: the default queue).
+    ``result_expires`` is in seconds, ``log_format`` is ``text`` or ``json``, and ``traces`` is the URL of the
+    trace collector. ``stock`` selects Celery's defaults, which lose tasks, for comparisons. ``drills``
+    registers the drill task.
     """
 
     cluster: str
@@ -74,11 +70,11 @@ class ClusterFile:
 
     @classmethod
     def load(cls, path: str | Path) -> ClusterFile:
-        """Read the file at ``path``; a relative ``ca_file`` is beside it. Unknown keys are ignored.
+        """Read the file at ``path``, ignoring unknown keys. A relative ``ca_file`` is relative to it.
 
         Raises:
-            NoClusterError: there is no such file.
-            BadInputError: the file is not what ``make cluster-up`` writes.
+            NoClusterError: the file does not exist.
+            BadInputError: the file is not a valid cluster file.
         """
         try:
             content: dict[str, Any] = json.loads(Path(path).read_text(encoding="utf-8"))
@@ -91,12 +87,13 @@ class ClusterFile:
             return cls(**known | tuples)
         except FileNotFoundError as error:
             raise NoClusterError(
-                f"{path}: there is no such cluster file", next_step="make cluster-up writes it"
+                f"cluster file {path} does not exist",
+                next_step="check the path, or run make cluster-up to write it",
             ) from error
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise BadInputError(
-                f"{path}: not a cluster file of this version: {error}",
-                next_step="make cluster-up writes it anew",
+                f"{path} is not a valid cluster file: {type(error).__name__}: {error}",
+                next_step="run make cluster-up to rewrite it",
             ) from error
 
     def to_json(self) -> dict[str, Any]:
@@ -118,28 +115,26 @@ class ClusterFile:
 
     @property
     def producer(self) -> str:
-        """The producer whose file this is, by its name in the inventory; "" for a service or the operator."""
+        """The producer's name in the inventory, or "" if the file is a service's or the operator's."""
         own = {user: name for name, user in OWN_PRODUCERS.items()}
         return own.get(self.role) or self.role.partition(PRODUCER)[2]
 
     @property
     def who(self) -> str:
-        """Whose file this is, for messages."""
+        """The file's user as error messages name it, such as ``producer 'web'``."""
         return f"producer {self.producer!r}" if self.producer else f"user {self.role!r}"
 
     @property
     def renewal(self) -> str:
-        """What has to be done when the passwords of this file are no longer right."""
+        """The advice to give when the passwords in this file are rejected."""
         if self.producer in {"", *OWN_PRODUCERS}:
-            return "make cluster-up writes them anew; a copy of the file is copied again"
-        return f"make producer-export NAME={self.producer}, and copy its files here again"
+            return "run make cluster-up to rewrite the cluster file; if this is a copy, copy it again"
+        return f"run make producer-export NAME={self.producer}, and copy the exported files to this machine"
 
     @property
     def may_wait_for_broker(self) -> bool:
-        """Whether a publish of this role waits as long as it takes.
+        """Whether this role retries forever instead of failing after a deadline.
 
-        What a worker or a scheduler has to say (a chord's callback, a retry, a due task) would be
-        lost if it gave up, so these wait; their own time limits bound them. A person or a web
-        request behind a producer wants an answer instead.
+        A worker or scheduler that gave up would lose a chord's body, a retry or a periodic task.
         """
         return self.role in {"worker", "scheduler"}

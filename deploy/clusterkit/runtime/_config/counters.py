@@ -1,8 +1,7 @@
-"""What a worker node counts of its tasks, and how the result store has it (docs/reference/metrics.md).
+"""Task metrics of a worker node, and their format in the result store (docs/reference/metrics.md).
 
-Counting is done in the main process where a task begins and ends: a few additions. Every ten seconds the node
-writes all of it, so that nobody has to ask the node, no host listens for that, and it works while the broker
-holds publishers back. What a node wrote is forgotten a minute later.
+The main process counts tasks and writes a report every 10 s, which expires after a minute. So workers need
+no listening port, and metrics keep working while a broker alarm blocks publishers.
 """
 
 from __future__ import annotations
@@ -20,101 +19,98 @@ if TYPE_CHECKING:
 
     import redis
 
-#: Seconds between two writes, and for which the result store keeps one.
+#: Seconds between reports, and until a report expires.
 INTERVAL: Final = 10.0
 KEPT: Final = 60
-#: Seconds within which each that runs has written one, also when its clock is a little behind.
-_LATELY: Final = 3 * INTERVAL
-#: Where the store has them: the names of the nodes by when they last wrote, and, with a name, what it wrote.
+#: A running node has reported within this many seconds, even if its clock is a little slow.
+_RECENT: Final = 3 * INTERVAL
+#: A sorted set of node names by report time, and the key prefix of each node's report.
 INDEX: Final = "clusterkit:executions:counts"
 PREFIX: Final = f"{INDEX}:"
-#: Where it has what the host of a node has left; the node's name follows. Not in its report: an older
-#: exporter reads none that has a field which it does not know.
+#: Key prefix of a node's host metrics. They are separate because older exporters reject unknown fields.
 HOST: Final = f"{INDEX}:host:"
-#: Where it has how many messages became dead letters; the queue and the broker's reason follow.
+#: Key prefix of the dead-letter counters, followed by `queue:reason`.
 DIED: Final = f"{INDEX}:died:"
-#: Where it has what there should be, as each deployment writes it: the nodes of the inventory with their
-#: queues, and the servers that have certificates.
+#: Written by each deployment: the inventory's nodes with their queues, and the servers with certificates.
 EXPECTED: Final = "clusterkit:expected"
-#: Header: when a task was submitted, in seconds since 1970.
+#: Message header: the publish time in seconds since the epoch.
 SENT: Final = "clusterkit-sent"
 
-#: Upper ends of a histogram's buckets, in seconds; above the last there is another one.
+#: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
 BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
-#: Tasks that are counted by name; all others of a node are counted together.
-MOST_NAMES: Final = 100
+#: Task names per node that get their own counters. Further names are counted as `OTHER`.
+MAX_NAMES: Final = 100
 OTHER: Final = "other"
 
 
-def _known(kind: type[Any], said: dict[str, Any]) -> dict[str, Any]:
-    """Return what ``kind`` has a field for: a newer worker node may say more."""
-    return {one.name: said[one.name] for one in fields(kind) if one.name in said}
+def _known(kind: type[Any], data: dict[str, Any]) -> dict[str, Any]:
+    """Drop the keys that the dataclass ``kind`` lacks: a newer worker may write more."""
+    return {one.name: data[one.name] for one in fields(kind) if one.name in data}
 
 
 @dataclass
 class Histogram:
-    """How often something took how long."""
+    """A histogram of durations in seconds, with the buckets of `BOUNDS`."""
 
     sum: float = 0.0
-    """Seconds, all together."""
     buckets: list[int] = field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
 
     def add(self, seconds: float) -> None:
-        """Count one that took ``seconds``."""
+        """Record one duration."""
         self.sum += seconds
         self.buckets[bisect_left(BOUNDS, seconds)] += 1
 
 
 @dataclass
 class Counts:
-    """What became of the tasks of one name."""
+    """The counters of one task name."""
 
     started: int = 0
     redelivered: int = 0
-    """Of those started, how many the broker had delivered before."""
+    """Started tasks whose message was redelivered."""
     succeeded: int = 0
     failed: int = 0
     retried: int = 0
     waited: Histogram = field(default_factory=Histogram)
-    """From when it was submitted, or was due, until it began."""
+    """The time from the publish or the ETA to the start."""
     ran: Histogram = field(default_factory=Histogram)
-    """Those that succeeded."""
+    """The run time of successful tasks."""
 
     @classmethod
-    def from_json(cls, said: dict[str, Any]) -> Counts:
-        """Return what a worker node wrote."""
-        histograms = {name: Histogram(**_known(Histogram, said[name])) for name in ("waited", "ran")}
-        return cls(**{**_known(cls, said), **histograms})
+    def from_json(cls, data: dict[str, Any]) -> Counts:
+        """Parse the stored form."""
+        histograms = {name: Histogram(**_known(Histogram, data[name])) for name in ("waited", "ran")}
+        return cls(**{**_known(cls, data), **histograms})
 
 
 class Counters:
-    """The counts of a worker node, by task. The pool's threads may use it, too."""
+    """A worker node's counters by task name. Thread-safe."""
 
     def __init__(self) -> None:
         self._tasks: dict[str, Counts] = {}
         self._lock = threading.Lock()
 
     def expect(self, tasks: Iterable[str]) -> None:
-        """Count ``tasks`` from 0, unless there are too many: they would take the names of those that run.
+        """Create zero counters for ``tasks``, unless they would exceed `MAX_NAMES`.
 
-        Prometheus does not know of a counter that it first sees at 30 that it grew by as much.
+        Prometheus misses the first increase of a counter that it has not seen at 0.
         """
         own = [task for task in tasks if not task.startswith("celery.")]
         with self._lock:
-            if len(own) <= MOST_NAMES:
+            if len(own) <= MAX_NAMES:
                 self._tasks = {**{task: Counts() for task in own}, **self._tasks}
 
     def _of(self, task: str) -> Counts:
         counts = self._tasks.get(task)
         if counts is None:
-            name = task if len(self._tasks) < MOST_NAMES else OTHER
+            name = task if len(self._tasks) < MAX_NAMES else OTHER
             if name not in self._tasks:
                 self._tasks[name] = Counts()
             counts = self._tasks[name]
         return counts
 
     def started(self, task: str, waited: float | None, *, redelivered: bool) -> None:
-        """Count a task that begins, ``waited`` seconds after it was submitted if that is known."""
+        """Count a task that starts ``waited`` seconds (None: unknown) after it was sent."""
         with self._lock:
             counts = self._of(task)
             counts.started += 1
@@ -123,7 +119,7 @@ class Counters:
                 counts.waited.add(waited)
 
     def succeeded(self, task: str, seconds: float) -> None:
-        """Count a task that took ``seconds``."""
+        """Count a task that succeeded after ``seconds``."""
         with self._lock:
             counts = self._of(task)
             counts.succeeded += 1
@@ -135,82 +131,70 @@ class Counters:
             self._of(task).failed += 1
 
     def retried(self, task: str) -> None:
-        """Count a task that asked to be run again."""
+        """Count a retry."""
         with self._lock:
             self._of(task).retried += 1
 
     def ran(self) -> tuple[int, float]:
-        """Return how many tasks succeeded, and how many seconds these took, all together."""
+        """Return the number of successful tasks and their total run time in seconds."""
         with self._lock:
             counted = self._tasks.values()
             return sum(one.succeeded for one in counted), sum(one.ran.sum for one in counted)
 
     def tasks(self) -> dict[str, Counts]:
-        """Return the counts by task, as they are now."""
+        """Return a copy of the counters."""
         with self._lock:
             return deepcopy(self._tasks)
 
 
-#: This process's.
 counters = Counters()
 
 
 @dataclass(frozen=True)
 class Report:
-    """What a worker node says of itself."""
+    """A worker node's periodic report. The field names are stored, so do not rename them."""
 
     pool: str
     release: str
     slots: int
-    """Tasks that it can run at once."""
+    """The node's concurrency."""
     busy: int
-    """Tasks that it runs."""
+    """The number of running tasks."""
     queues: tuple[str, ...]
-    """Those that it takes tasks from at the moment."""
+    """The queues that the node consumes from now."""
     ended: bool
-    """Whether it has stopped, and this is its last word."""
+    """Whether this is the final report of a node that has stopped."""
     tasks: dict[str, Counts]
     sizing: dict[str, float] | None = None
-    """Of one that sizes itself: `need`, the slots that its work would take; `room`, those that it can get;
-    and `since`, when it got those that it has, in seconds since 1970."""
+    """With autosizing: `need` (slots wanted), `room` (slots possible), `since` (time of the last resize)."""
     host: dict[str, float] | None = None
-    """What its host has left (`base.hostroom`)."""
+    """The host's free capacity (`_util.host_capacity`)."""
 
     @classmethod
-    def from_json(cls, said: dict[str, Any]) -> Report:
-        """Return what a node wrote."""
-        tasks = {task: Counts.from_json(counts) for task, counts in said["tasks"].items()}
-        return cls(**{**_known(cls, said), "queues": tuple(said["queues"]), "tasks": tasks})
+    def from_json(cls, data: dict[str, Any]) -> Report:
+        """Parse the stored form."""
+        tasks = {task: Counts.from_json(counts) for task, counts in data["tasks"].items()}
+        return cls(**{**_known(cls, data), "queues": tuple(data["queues"]), "tasks": tasks})
 
 
 def write(store: redis.Redis, node: str, report: Report) -> list[str]:
-    """Have ``store`` keep the ``report`` of the worker node that Celery knows as ``node``, for a while.
-
-    Returns the names of all that wrote one lately.
-
-    Raises:
-        redis.exceptions.RedisError: the store does not answer.
-    """
+    """Store the ``report`` of the Celery node ``node``. Return the nodes that reported in the last 30 s."""
     now = time.time()
-    # Without what only some have: an exporter of an older release knows nothing of it.
-    said = {name: value for name, value in asdict(report).items() if value is not None}
-    host = said.pop("host", None)
+    # Omit unset fields: older exporters reject fields that they do not know.
+    data = {name: value for name, value in asdict(report).items() if value is not None}
+    host = data.pop("host", None)
     with store.pipeline(transaction=False) as commands:
-        commands.set(PREFIX + node, json.dumps(said), ex=KEPT)
+        commands.set(PREFIX + node, json.dumps(data), ex=KEPT)
         commands.set(HOST + node, json.dumps(host), ex=KEPT)
         commands.zadd(INDEX, {node: now})
-        # Later than its report: clocks differ.
+        # Kept longer than the report, because clocks differ.
         commands.zremrangebyscore(INDEX, 0, now - 10 * KEPT)
-        commands.zrange(INDEX, now - _LATELY, "+inf", byscore=True)
+        commands.zrange(INDEX, now - _RECENT, "+inf", byscore=True)
         return [node.decode() for node in commands.execute()[-1]]
 
 
 def read(store: redis.Redis) -> dict[str, Report]:
-    """Return the last report of each worker node that wrote one in the last minute, by Celery's name.
-
-    Raises:
-        redis.exceptions.RedisError: the store does not answer.
-    """
+    """Return the latest report of each node that reported in the last minute, by Celery node name."""
     index: Any = store.zrange(INDEX, 0, -1)
     nodes = [node.decode() for node in index]
     keys = [prefix + node for prefix in (PREFIX, HOST) for node in nodes]

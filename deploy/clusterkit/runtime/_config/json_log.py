@@ -1,4 +1,4 @@
-"""A log of JSON lines, for those who collect logs: each line knows its task."""
+"""Formats logs as JSON lines that include the task name and id."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def attach(app: Celery) -> None:
-    """Have the processes of ``app`` log JSON lines, where Celery sets up their log."""
+    """Use `JsonLines` for the log handlers that Celery sets up for ``app``."""
 
     def use(logger: logging.Logger, **_: Any) -> None:
         for handler in logger.handlers:
@@ -29,10 +29,10 @@ def attach(app: Celery) -> None:
 
 
 class JsonLines(logging.Formatter):
-    """Makes one JSON object of each entry; keys without a value are left out.
+    """Formats each record as one JSON object, omitting empty values.
 
-    ``time`` is in UTC. ``task``, ``task_id`` and ``root_id`` (the first task of a workflow) are there when a
-    task logs, and the first two also when the worker logs about one.
+    ``time`` is in UTC. A record from a task has ``task``, ``task_id`` and ``root_id``. A record from the
+    worker about a task has the first two.
     """
 
     def __init__(self, app: str | None) -> None:
@@ -45,7 +45,7 @@ class JsonLines(logging.Formatter):
         }
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return ``record`` as a line."""
+        """Return ``record`` as one line of JSON."""
         time = datetime.fromtimestamp(record.created, UTC)
         fields = {
             "time": time.isoformat(timespec="milliseconds"),
@@ -64,9 +64,9 @@ class JsonLines(logging.Formatter):
 
 
 def _task(record: logging.LogRecord) -> dict[str, str | None]:
-    """Return which task an entry is about: the one that runs here, or the one that Celery tells of."""
+    """Return the fields of the running task, or else of the task that Celery's message is about."""
     task = current_task
     if task and task.request.id:
         return {"task": task.name, "task_id": task.request.id, "root_id": task.request.root_id}
-    told = record.args if isinstance(record.args, dict) and record.name.startswith("celery") else {}
-    return {"task": told.get("name"), "task_id": told.get("id")}
+    arguments = record.args if isinstance(record.args, dict) and record.name.startswith("celery") else {}
+    return {"task": arguments.get("name"), "task_id": arguments.get("id")}

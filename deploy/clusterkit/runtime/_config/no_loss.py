@@ -1,7 +1,4 @@
-"""The settings that keep tasks from being lost, and whether an app still has them.
-
-Sources: Celery's configuration reference and the defects of 5.7 named beside the work-arounds.
-"""
+"""The Celery settings that prevent task loss. Sources: Celery's documentation and the issues cited."""
 
 from __future__ import annotations
 
@@ -13,66 +10,60 @@ from clusterkit.runtime._config.queues import EXCHANGE
 if TYPE_CHECKING:
     from celery import Celery
 
-#: What protects tasks, whatever the cluster. Each line says from what.
 NO_LOSS: Final[dict[str, Any]] = {
-    # A task's message stays with the broker until the task has ended: a killed process loses nothing.
+    # Acknowledge after the task has run, so that a killed process loses nothing.
     "task_acks_late": True,
-    # A task whose pool process died runs again (at most `delivery_limit` times, then dead letters).
+    # Requeue a task whose process died or hit the hard time limit, up to `delivery_limit` times.
     "task_reject_on_worker_lost": True,
-    # A task over its hard time limit is delivered again, not forgotten; again up to the limit.
     "task_acks_on_timeout": False,
-    # A task that raised has run: its error is in the result store. Tasks that want the dead-letter
-    # queue for their failures set acks_on_failure=False themselves.
+    # A failed task has its error in the result store. To dead-letter it, set acks_on_failure=False on it.
     "task_acks_on_failure": True,
-    # After a lost connection the broker delivers running tasks again: end the first run, so that
-    # the same task does not run twice at once.
+    # The broker redelivers running tasks after a lost connection; cancel them so they do not overlap.
     "worker_cancel_long_running_tasks_on_connection_loss": True,
     # Celery deduplicates by task id, and so skips a redelivered message whose id an earlier task used.
     # clusterkit.runtime._worker.duplicates skips a message only after a success of the same publish.
     "worker_deduplicate_successful_tasks": False,
-    # A misspelt queue is an error, not a new queue that nobody reads.
+    # A misspelled queue name is an error, not a new queue without consumers.
     "task_create_missing_queues": False,
     "task_default_exchange": EXCHANGE,
     "task_default_exchange_type": "topic",
     # Delayed tasks (ETA, countdown, retry) wait in replicated queues too.
     "broker_native_delayed_delivery_queue_type": "quorum",
-    # A worker tries for ever to come back; the default gives up after 100 tries and exits.
+    # Reconnect forever; by default a worker exits after 100 attempts.
     "broker_connection_max_retries": None,
     "broker_connection_retry_on_startup": True,
-    # celery #10290, #6760: a channel closed by the broker (consumer timeout, locked control queue)
-    # would end the worker; with this it reconnects.
+    # Reconnect instead of exiting when the broker closes a channel, as after a consumer timeout or for a
+    # locked control queue (celery #10290, #6760).
     "broker_channel_error_retry": True,
-    # The same defect at its root (kombu #2237): after a half-open drop the worker meets its own
-    # stale exclusive control queue. Durable as well, for a quorum queue (clusterkit.runtime._publish.control)
-    # is nothing else. Node names must be unique: the inventory sees to that.
+    # After a half-open connection a worker is locked out of its own exclusive control queue (kombu #2237).
+    # Quorum queues must be durable (`_publish.control`). The inventory keeps node names unique.
     "control_queue_exclusive": False,
     "control_queue_durable": True,
-    # Seconds until either side notices a dead consumer connection; the default is 120.
+    # In seconds; the default is 120.
     "broker_heartbeat": 30,
     "broker_transport_options": {
-        # A publish returns when the broker has the message on disk, not when the socket took it.
+        # A publish returns once the broker has the message on disk.
         "confirm_publish": True,
-        # Milliseconds unacknowledged data may wait for a peer; py-amqp's 1000 is harsh between hosts.
+        # In ms. py-amqp's default of 1000 is too short between hosts.
         "socket_settings": {socket.TCP_USER_TIMEOUT: 15_000} if hasattr(socket, "TCP_USER_TIMEOUT") else {},
     },
-    # One message ahead per pool process; raised per worker node for short tasks.
     "worker_prefetch_multiplier": 1,
-    # Seconds a new pool process may take to come up on a busy host; the default of 4 kills it.
+    # Seconds for a pool process to start. The default of 4 is too short on a busy host.
     "worker_proc_alive_timeout": 30.0,
-    # A result that cannot be stored now is stored later; the message is not acknowledged before.
+    # Retry storing a result; the message stays unacknowledged until then.
     "result_backend_always_retry": True,
-    # Nothing but JSON is read or written: no message can carry code.
+    # JSON only, so that no message can carry code.
     "accept_content": ["json"],
     "task_serializer": "json",
     "result_serializer": "json",
     "result_accept_content": ["json"],
-    # A message nobody can read goes to the dead letters: see clusterkit.runtime._worker.consumer.
+    # Among other things, this consumer dead-letters malformed messages.
     "worker_consumer": "clusterkit.runtime._worker.consumer:Consumer",
 }
 
 
 def weakened(app: Celery) -> dict[str, tuple[Any, Any]]:
-    """Return the settings of ``NO_LOSS`` that ``app`` no longer has: name -> (has, should have)."""
+    """Return the `NO_LOSS` settings that ``app`` has overridden, as name -> (actual, expected)."""
     transport_options = "broker_transport_options"
     changed = {
         name: (app.conf.get(name), value)

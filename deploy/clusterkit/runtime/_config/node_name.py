@@ -1,19 +1,19 @@
-"""Names of worker nodes and their pools: what the inventory calls them, and as what Celery knows them.
+"""Converts Celery's node and pool names to the inventory's.
 
-A node is replaced by handing over: the new one runs as `cpu.b@h4` beside `cpu@h4`, the next one as `cpu@h4`
-or `cpu.c@h4`. All of them are the inventory's `cpu@h4`, whose own name holds no dot.
+During a release the new node runs as `cpu.b@h4` next to `cpu@h4`, and the one after as `cpu@h4` or
+`cpu.c@h4`. All are the inventory's `cpu@h4`; an inventory node name has no dot.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-#: What follows a node's own name in that of its slot, as a regular expression.
+#: Matches the optional slot suffix of a node name, such as `.b`.
 SLOT_PATTERN: Final = r"(\.[b-z])?"
 
 
 def logical(name: str) -> str:
-    """Return the inventory's name of the node that Celery knows as ``name``: cpu@h4 for cpu.b@h4."""
+    """Return the inventory's name for a Celery node name: cpu@h4 for cpu.b@h4."""
     node, at, host = name.partition("@")
     return f"{node.partition('.')[0]}{at}{host}"
 

@@ -1,7 +1,4 @@
-"""What an app's settings say and a cluster does otherwise.
-
-Whoever deploys an app is told once, for neither Celery nor the app says a word about it.
-"""
+"""Finds the app's own settings that a cluster overrides, so that a deployment can warn about them."""
 
 from __future__ import annotations
 
@@ -12,46 +9,46 @@ from celery.app.defaults import DEFAULTS
 if TYPE_CHECKING:
     from celery import Celery
 
-#: What counts in place of a setting; of others it is the value that the kit gives them.
+#: Describes what replaces a setting. For other settings the effective value is shown.
 _INSTEAD: Final = {
-    "beat_scheduler": "its own, which runs beat_schedule, and what django-celery-beat has in its database",
+    "beat_scheduler": "clusterkit's scheduler, which runs beat_schedule and django-celery-beat's schedule",
     "result_backend": "the cluster's result store",
     "task_default_queue": "default_queue of the inventory",
-    "task_queue_max_priority": "those that the broker has, none with RabbitMQ 3 (docs/howto/scale.md)",
+    "task_queue_max_priority": "the broker's priorities; RabbitMQ 3 has none (docs/howto/scale.md)",
     "task_queues": "queues of the inventory",
     "task_time_limit": "time_limit of the worker node",
     "worker_concurrency": "concurrency of the worker node",
     "worker_pool": "pool of the worker node",
     "worker_prefetch_multiplier": "prefetch_multiplier of the worker node",
 }
-#: The kit's own scheduler reads the same database.
-_DONE: Final = ("beat_scheduler", "django_celery_beat.schedulers:DatabaseScheduler")
-#: How the broker is reached is the cluster's to say, and routes of the app count as they are.
-_EXPECTED: Final = ("broker_", "task_routes")
+#: Not an override: clusterkit's scheduler reads the same database.
+_EQUIVALENT: Final = ("beat_scheduler", "django_celery_beat.schedulers:DatabaseScheduler")
+#: Not reported: broker settings always come from the cluster, and the app's routes are kept.
+_IGNORED: Final = ("broker_", "task_routes")
 
 
 def said(app: Celery) -> dict[str, str]:
-    """Return the settings that are not Celery's defaults, name -> value as a text without passwords."""
+    """Return the settings that differ from Celery's defaults, as text without passwords."""
     return {
         name: _text(app.conf.get(name))
         for name, default in DEFAULTS.items()
-        if not name.startswith(_EXPECTED) and app.conf.get(name) != default
+        if not name.startswith(_IGNORED) and app.conf.get(name) != default
     }
 
 
 def replaced(own: dict[str, str], app: Celery) -> dict[str, tuple[str, str]]:
-    """Return what of ``own``, said without the kit, ``app`` has otherwise: name -> (said, what counts)."""
+    """Return name -> (own value, effective value) for each of the ``own`` settings that ``app`` overrides."""
     now = {name: _text(app.conf.get(name)) for name in own}
     return {
         name: (value, _INSTEAD.get(name, now[name]))
         for name, value in own.items()
-        if (name in _INSTEAD or now[name] != value) and (name, value) != _DONE
+        if (name in _INSTEAD or now[name] != value) and (name, value) != _EQUIVALENT
     }
 
 
 def _text(value: Any) -> str:
     if isinstance(value, dict):
-        return "{...}"  # it may hold passwords, as an URL does
+        return "{...}"  # may contain passwords
     if isinstance(value, (list, tuple, set, frozenset)):
         return ", ".join(sorted(str(getattr(one, "name", one)) for one in value))
     scheme, separator, _ = str(value).partition("://")

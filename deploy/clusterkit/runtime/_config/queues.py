@@ -1,4 +1,4 @@
-"""The queues and exchanges as Celery sees them; ``clusterkit.ops.config.topology`` declares the same."""
+"""Celery's view of the queues and the exchange, which ``clusterkit.ops.config.topology`` declares."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ from kombu.transport.native_delayed_delivery import MAX_NUMBER_OF_BITS_TO_USE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-#: Topic, because native delayed delivery (ETA, countdown, retry on quorum queues) passes direct
-#: exchanges by: there an ETA task blocks a worker's slot until it is due.
+#: A topic exchange, because native delayed delivery does not support direct exchanges.
 EXCHANGE = "celery"
-#: Under this routing key worker nodes hear there of revoked tasks, from those who may give no other command.
+#: The routing key for revokes from producers that may not send other control commands.
 REVOKES = "clusterkit.revokes"
-#: What stands before the queue's name in the routing key of a task that was delayed: the seconds, as bits.
+#: Matches the prefix of a delayed task's routing key: the delay in seconds, in binary.
 DELAY: Final = re.compile(rf"(?:[01]\.){{{MAX_NUMBER_OF_BITS_TO_USE}}}")
 
 
 def queues(names: Iterable[str], *, declare: bool, kind: str = "quorum") -> list[Queue]:
-    """Return a queue per name, bound to the topic exchange under its own name.
+    """Return one queue per name, bound to the topic exchange with the name as routing key.
 
-    With ``declare`` False, a process never tries to create them: it needs no right to.
+    With ``declare=False`` the process never declares them, and needs no configure permission.
     """
     exchange = Exchange(EXCHANGE, type="topic", durable=True, no_declare=not declare)
     return [
@@ -40,9 +39,9 @@ def queues(names: Iterable[str], *, declare: bool, kind: str = "quorum") -> list
 
 
 def named(options: Mapping[str, Any] | str) -> str | None:
-    """Return the queue that a route names, or the options of a call or a delivery; None when they name none.
+    """Return the queue name in a route, call options or delivery info, or None.
 
-    In place of ``queue`` it may be a ``routing_key`` or an ``exchange``, as in Celery's guide to routing.
+    As in Celery's routing guide, a ``routing_key`` or an ``exchange`` can stand in for ``queue``.
     """
     if isinstance(options, str):
         return options

@@ -1,4 +1,4 @@
-"""How large a message and a result may be, and how much is kept of a failure."""
+"""Size limits for messages, results and stored exceptions."""
 
 from __future__ import annotations
 
@@ -11,46 +11,36 @@ from clusterkit.runtime.errors import MessageTooLargeError, ResultTooLargeError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-#: Bytes that the body of a message may have: `max_message_size` of the broker (role `rabbitmq`).
-#: And those of a result, which may be the next task's argument.
+#: In bytes: the broker's `max_message_size`. Also limits a result, which may be the next task's argument.
 LARGEST_MESSAGE: Final = 16 * 2**20
-#: Characters that are kept of each text of a failure. Flower has those of 10,000 tasks in its memory.
+#: Characters kept of a traceback or an exception's argument. Flower holds 10,000 tasks in memory.
 LONGEST_TEXT: Final = 16_384
-#: Characters of JSON up to which other data of a failure, such as a list of mistakes, stay as they are.
-_MOST_DATA: Final = 2**20
+_MAX_ARGUMENTS_JSON: Final = 2**20
 
 
 def check(body: str | bytes, task: Any) -> None:
-    """Raise unless the broker takes a message of ``task`` with this body.
-
-    Raises:
-        MessageTooLargeError: it does not.
-    """
+    """Raise `MessageTooLargeError` if the message ``body`` of ``task`` exceeds `LARGEST_MESSAGE`."""
     if len(body) * 4 <= LARGEST_MESSAGE:  # a character has four bytes at most
         return
     size = len(body.encode()) if isinstance(body, str) else len(body)
     if size > LARGEST_MESSAGE:
         raise MessageTooLargeError(
-            f"the message for {task or 'workers'} has {size:,} bytes; the broker takes {LARGEST_MESSAGE:,}",
-            next_step="store the data where workers can read them, and pass the place",
+            f"the message for {task or 'workers'} has {size:,} bytes; the limit is {LARGEST_MESSAGE:,}",
+            next_step="put the data in shared storage, and pass its location to the task",
         )
 
 
 def check_result(stored: str | bytes) -> None:
-    """Raise unless what a task returned, as it would be stored, is small enough.
-
-    Raises:
-        ResultTooLargeError: it is not.
-    """
+    """Raise `ResultTooLargeError` if a serialized result exceeds `LARGEST_MESSAGE`."""
     if len(stored) > LARGEST_MESSAGE:
         raise ResultTooLargeError(
-            f"the result has {len(stored):,} bytes, and may have {LARGEST_MESSAGE:,}",
-            next_step="store the data where callers can read them, and return the place",
+            f"the result has {len(stored):,} bytes; the limit is {LARGEST_MESSAGE:,}",
+            next_step="put the data in shared storage, and return its location",
         )
 
 
 def shortened(text: str) -> str:
-    """Return ``text``; of one that is too long begin and end, and how much is left out between them."""
+    """Return ``text``, with the middle cut out if it exceeds `LONGEST_TEXT`."""
     if len(text) <= LONGEST_TEXT:
         return text
     half = LONGEST_TEXT // 2
@@ -58,8 +48,8 @@ def shortened(text: str) -> str:
 
 
 def short_arguments(arguments: Iterable[Any]) -> list[Any]:
-    """Return the ``arguments`` of an exception, no text too long; as texts, if they are too many data."""
+    """Return an exception's ``arguments`` with long strings cut; all become strings above 1 MiB of JSON."""
     short = [shortened(one) if isinstance(one, str) else one for one in arguments]
-    if len(json.dumps(short)) <= _MOST_DATA:
+    if len(json.dumps(short)) <= _MAX_ARGUMENTS_JSON:
         return short
     return [shortened(str(one)) for one in short]

@@ -1,4 +1,4 @@
-"""What RabbitMQ writes into a message that it moves to the dead letters."""
+"""Reads the `x-death` header that RabbitMQ adds to a dead-lettered message."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from typing import Any, Final
 
 from clusterkit.runtime._config.counters import SENT
 
-#: Exchange and queue of dead letters.
+#: The name of the dead-letter exchange and queue.
 DEAD_LETTERS: Final = "celery.dead"
-#: The queue that gets each dead letter as well, until its caller has been told (`runtime.services.deadletter_notifier`).
+#: Gets a copy of each dead-lettered message, for `services.deadletter_notifier`.
 NOTICES: Final = "celery.dead.notices"
-#: The broker's words for why a message dies.
+#: RabbitMQ's dead-letter reasons.
 REASONS: Final = ("rejected", "delivery_limit", "expired", "maxlen")
-#: How often a message had died before it was replayed: a replay leaves out what RabbitMQ says of that. As any
-#: header that is not Celery's, a worker shows it in `request.headers` and keeps it in a retry.
+#: Header with the number of dead-letterings before a replay, which removes `x-death`. Like any custom header,
+#: it appears in `request.headers` and survives a retry.
 DEATHS: Final = "clusterkit-deaths"
 
 
 def last_death(headers: dict[str, Any]) -> dict[str, Any]:
-    """Return RabbitMQ's note of the last time the message died. Passing a delay counts as dying to it.
+    """Return the `x-death` entry of the most recent dead-lettering, or {} if there is none.
 
-    The newest comes first; the queues of delays come after what died since.
+    Passing through a delay queue also adds an entry. RabbitMQ lists the newest entry first.
     """
     deaths = headers.get("x-death")
     found = [death for death in deaths if isinstance(death, dict)] if isinstance(deaths, list) else []
@@ -29,14 +29,14 @@ def last_death(headers: dict[str, Any]) -> dict[str, Any]:
 
 
 def times(headers: dict[str, Any]) -> int:
-    """Return how often the message has died: this time, and before each replay."""
+    """Return how often the message was dead-lettered, including before replays."""
     return _number(last_death(headers).get("count"), 1) + _number(headers.get(DEATHS), 0)
 
 
 def identity(task_id: str, headers: dict[str, Any]) -> str:
-    """Return a key for this death: the same in the dead letter and in its notice, but not for a reused id.
+    """Return a key for this dead-lettering that both copies of the message share, but not a reused id.
 
-    The broker's time of death has a resolution of 1 s. It is all that a stock producer's message offers.
+    A message from a stock producer has only the broker's timestamp, with a resolution of 1 s.
     """
     sent = headers.get(SENT)
     return f"{task_id}:{sent if isinstance(sent, float) else ''}:{last_death(headers).get('time')}"

@@ -1,1 +1,1 @@
-"""How messages are made, sent and confirmed."""
+"""Building, routing and publishing task messages and control commands."""

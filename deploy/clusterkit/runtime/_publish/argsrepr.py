@@ -1,17 +1,17 @@
-"""The text of a task's arguments, as Celery puts it into each message for Flower and the log."""
+"""A fast path for the `argsrepr` and `kwargsrepr` headers, which Flower and the logs show."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-#: Values whose text `repr` gives just as Celery's `saferepr` does.
+#: Types for which `repr` and `saferepr` agree.
 _PLAIN: Final = frozenset({int, float, bool, str, type(None)})
 
 
 def plain(arguments: Any, longest: int) -> str | None:
-    """Return the text that `saferepr` would, at a tenth of the cost; None where it may be another.
+    """Return the same text as Celery's `saferepr` at a tenth of the cost, or None if it might differ.
 
-    That is where something is nested, or too long, or has to be quoted. ``longest`` is in characters.
+    It might differ for nested values, for escaped characters, and from ``longest`` characters on.
     """
     kind = type(arguments)
     values = (*arguments, *arguments.values()) if kind is dict else arguments

@@ -1,7 +1,7 @@
-"""The thread of a ``ClusterExecutor``: sends chunks of calls, and hears what became of them.
+"""The background thread of a ``ClusterExecutor``: sends chunks of calls and collects their results.
 
-Workers tell the outcomes of all chunks on one channel of the result store, so a chunk costs no subscription.
-Should the channel be lost for a while, every result that is waited for is looked up.
+Workers publish the results of all chunks on one pub/sub channel, so a chunk needs no subscription of its own.
+The thread also polls for results, in case it missed a message.
 """
 
 from __future__ import annotations
@@ -39,24 +39,24 @@ if TYPE_CHECKING:
 
 logger: logging.Logger = get_logger(__name__)
 
-#: Seconds between two looks at all results, in case that one was told and not heard.
-_LOOK_INTERVAL: Final = 5.0
-#: Seconds after which a process that was not heard from counts no more: another has its place.
-_SILENCE: Final = 60.0
-#: Seconds between two tries to reach the result store.
+#: Seconds between polls for all outstanding results.
+_POLL_INTERVAL: Final = 5.0
+#: Seconds without a result after which a worker process is assumed to have been replaced.
+_PROCESS_EXPIRY: Final = 60.0
+#: Seconds between attempts to reach the result store.
 _RETRY_INTERVAL: Final = 0.5
-#: Seconds without anything to do after which it looks whether the program has ended.
+#: Seconds between checks whether the main thread has exited.
 _TICK: Final = 0.5
-#: Results that are deleted at a time, when they were received.
-_DELETE_AT_ONCE: Final = 100
+#: Results fetched or deleted per command.
+_BATCH: Final = 100
 _STORE_ERRORS: Final = (redis.exceptions.RedisError, OSError)
 
-#: What calls returned, and what those raised that failed, by number.
+#: The calls' return values, and their exceptions by call index.
 Outcomes = tuple[list[Any], dict[int, BaseException]]
 
 
 class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
-    """The cause of an exception from a worker: where it was raised there."""
+    """The worker's traceback, attached as ``__cause__`` to an exception that a call raised."""
 
     def __init__(self, tb: str) -> None:
         super().__init__(tb)
@@ -68,10 +68,10 @@ class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
 
 @dataclass(eq=False)
 class Chunk:
-    """``count`` calls that travel in one message; their arguments are JSON, as the task describes it.
+    """``count`` calls that are sent in one message, with their arguments as JSON in ``calls``.
 
-    ``settle(values, errors)`` is called with their outcomes, the errors by the call's number. ``future`` is
-    that of a chunk of one call, which can be cancelled until a worker has begun it (``claim``).
+    ``settle(values, errors)`` receives the outcomes, with errors keyed by call index. A chunk of one call has
+    a ``future``, which with ``claim`` can be cancelled until a worker starts it.
     """
 
     function: str
@@ -86,38 +86,38 @@ class Chunk:
     sent_at: float = 0.0
 
     def fail(self, error: BaseException) -> None:
-        """Let all its calls fail."""
+        """Fail every call with ``error``."""
         self.settle(*self.failed(error))
 
     def failed(self, error: BaseException) -> Outcomes:
-        """Return the outcomes of its calls when all have failed."""
+        """Return outcomes in which every call has failed with ``error``."""
         return [None] * self.count, dict.fromkeys(range(self.count), error)
 
 
 class Work(Protocol):
-    """Where chunks come from."""
+    """The source of the chunks that a `Dispatcher` sends."""
 
     closed: bool
 
     @property
     def idle(self) -> bool:
-        """Whether nothing waits to be sent."""
+        """Whether no call is waiting to be sent."""
 
     def close_if_idle(self) -> bool:
-        """Take no more calls if nothing waits to be sent; tell whether that is so."""
+        """Stop accepting calls if none is waiting. Return whether none was."""
 
     def take_all(self) -> list[Any]:
-        """Return all that waits: each can ``fail``."""
+        """Remove and return all waiting batches, each of which has a ``fail`` method."""
 
-    def next_chunk(self, in_flight: int, processes: int, patience: float) -> Chunk | None:
-        """Return what to send next."""
+    def next_chunk(self, in_flight: int, processes: int, waited: float, /) -> Chunk | None:
+        """Return the next chunk to send, or None. ``waited`` is the age of the oldest chunk in flight."""
 
     def measured(self, function: str, count: int, seconds: float) -> None:
-        """Take note of how long calls took."""
+        """Record that ``count`` calls of ``function`` took ``seconds``."""
 
 
 class Dispatcher:
-    """Sends what a ``Work`` has, from a thread that begins with the first call."""
+    """Sends the chunks of a `Work` from a thread that starts with the first call."""
 
     def __init__(self, app: Celery, work: Work, *, queue: str | None) -> None:
         self._app, self._work = app, work
@@ -129,31 +129,30 @@ class Dispatcher:
         self._numbers = itertools.count()
         #: Task id -> chunk without a result; only the thread changes it.
         self._sent: dict[str, Chunk] = {}
-        #: Ids of chunks that were cancelled.
         self._revoked: deque[str] = deque()
-        #: Whether the store did not answer the newest cancellation.
-        self._unanswered = False
+        #: Whether the last cancellation failed to reach the store.
+        self._store_failed = False
         self._lock = threading.Lock()
         #: Keys of results that were received, and of the claims of their chunks.
         self._received: list[Any] = []
         self._claims: list[str] = []
-        #: Process of a worker node -> when it was heard from, by the monotonic clock.
+        #: Worker process -> monotonic time of its last result.
         self._processes: dict[str, float] = {}
         self._listener: Any = None
-        self._looked_at = self._listen_at = 0.0
+        self._polled_at = self._listen_at = 0.0
         self._thread: threading.Thread | None = None
         self._waker, self._wakened = socket.socketpair()
         self._waker.setblocking(False)  # noqa: FBT003 - the standard library's signature
         self._wakened.setblocking(False)  # noqa: FBT003
         self._awake = False
 
-    # -- for other threads
+    # -- called from other threads
 
     def wake(self) -> None:
-        """Have the thread look for work; begin it."""
+        """Start the thread, or wake it to check for work."""
         with self._lock:
             if self._thread is None:
-                # No daemon: a program that ends waits for its calls, as the standard library's executors do.
+                # Not a daemon: as with the standard library's executors, exit waits for the calls.
                 self._thread = threading.Thread(target=self._run, name="ClusterExecutor", daemon=False)
                 self._thread.start()
             if self._awake:
@@ -163,32 +162,32 @@ class Dispatcher:
             self._waker.send(b".")
 
     def close(self) -> None:
-        """Have the thread end when all calls have."""
+        """Let the thread exit once all calls have finished."""
         self._work.closed = True
         if self._thread is not None:
             self.wake()
 
     def join(self) -> None:
-        """Wait for the thread's end."""
+        """Wait for the thread to exit."""
         if self._thread is not None:
             self._thread.join()
 
     def cancel_sent(self) -> None:
-        """Cancel the calls that are sent, and that no worker has begun; without the store, none."""
+        """Cancel the sent calls that no worker has started. Stop if the result store is unreachable."""
         for chunk in list(self._sent.values()):
-            if chunk.future is not None and not chunk.future.cancel() and self._unanswered:
-                break  # each of the others would wait as long for it
+            if chunk.future is not None and not chunk.future.cancel() and self._store_failed:
+                break  # each further call would wait for the same timeout
         if self._thread is not None:
             self.wake()
 
     def _revoke(self, task_id: str) -> bool:
-        """Cancel a chunk at the cluster; tell whether no worker will begin it."""
+        """Claim a chunk as cancelled. Return False if a worker may run it anyway."""
         try:
             revoked = self._backend.claim(calls.CLAIM + task_id, calls.CANCELLED, task_id, "")
         except _STORE_ERRORS:
-            self._unanswered = True
+            self._store_failed = True
             return False
-        self._unanswered = False
+        self._store_failed = False
         if revoked:
             self._revoked.append(task_id)
             self.wake()
@@ -204,7 +203,7 @@ class Dispatcher:
             self._fail_all(error)
             raise
         finally:
-            self._forget_received()
+            self._delete_received()
             if self._pipeline is not None:
                 self._pipeline.close()
             self._stop_listening()
@@ -218,18 +217,17 @@ class Dispatcher:
         self._send()
         try:
             self._wait(_TICK)
-            self._hear()
+            self._receive()
         except _STORE_ERRORS as error:
             self._lose(error)
         while self._revoked:
             self._sent.pop(self._revoked.popleft(), None)
         if self._pipeline is not None:
             self._publish(self._pipeline.poll)
-        if time.monotonic() - self._looked_at > _LOOK_INTERVAL:
-            self._look()
+        if time.monotonic() - self._polled_at > _POLL_INTERVAL:
+            self._poll()
 
     def _wait(self, seconds: float) -> None:
-        """Wait for something to do."""
         sockets: list[Any] = [self._wakened]
         if self._listener is not None:
             if self._listener.connection.can_read(timeout=0):
@@ -237,13 +235,13 @@ class Dispatcher:
             sockets.append(internals.redis_socket(self._listener.connection))
         if self._pipeline is not None and self._pipeline.socket is not None:
             sockets.append(self._pipeline.socket)
-        # Not select(), which takes no descriptor above 1023.
+        # select() cannot handle descriptors above 1023.
         with selectors.DefaultSelector() as selector:
             for one in sockets:
                 selector.register(one, selectors.EVENT_READ)
             selector.select(seconds)
         with self._lock:
-            # In this order: who wakes it in between sends nothing, and the flag would stay.
+            # Drain first, then clear the flag: the other order could lose a wake-up.
             with contextlib.suppress(BlockingIOError):
                 self._wakened.recv(1024)
             self._awake = False
@@ -253,8 +251,8 @@ class Dispatcher:
     def _send(self) -> None:
         while True:
             oldest = next(iter(self._sent.values()), None)
-            patience = time.monotonic() - oldest.sent_at if oldest else 0.0
-            chunk = self._work.next_chunk(len(self._sent), max(len(self._processes), 1), patience)
+            waited = time.monotonic() - oldest.sent_at if oldest else 0.0
+            chunk = self._work.next_chunk(len(self._sent), max(len(self._processes), 1), waited)
             if chunk is None:
                 return
             self._publish(self._dispatch, chunk)
@@ -262,7 +260,7 @@ class Dispatcher:
     def _dispatch(self, chunk: Chunk) -> None:
         task_id, function = uuid(), chunk.function
         chunk.sent_at = time.monotonic()
-        self._sent[task_id] = chunk  # first: whatever goes wrong, it is found there
+        self._sent[task_id] = chunk  # first, so that any error below can fail the chunk
         maker = self._makers.get(function)
         if maker is None:
             options = {**self._options, "argsrepr": f"({function}, ...)"}
@@ -281,12 +279,12 @@ class Dispatcher:
         )
         try:
             message = maker.message(next(self._numbers), task_id, args, {})
-        except MessageTooLargeError as error:  # what all calls have in common, and one that is large
+        except MessageTooLargeError as error:  # the shared arguments plus one large call
             self._sent.pop(task_id).fail(error)
             return
         if chunk.claim:
             chunk.future.revoke = lambda: self._revoke(task_id)
-            if chunk.future.cancelled():  # just before
+            if chunk.future.cancelled():  # before `revoke` was set
                 chunk.future.set_running_or_notify_cancel()
                 del self._sent[task_id]
                 return
@@ -296,10 +294,10 @@ class Dispatcher:
             self._pipeline.poll()
 
     def _publish(self, act: Callable[..., Any], *args: Any) -> None:
-        """Publish; what cannot be published fails, and the executor goes on."""
+        """Call ``act``. On an error, fail the affected chunks and keep the executor running."""
         try:
             act(*args)
-        except Exception as error:  # noqa: BLE001 - whatever it is, those who wait are told
+        except Exception as error:  # noqa: BLE001 - passed to the futures
             unconfirmed = [message.id for message in self._pipeline.unconfirmed] if self._pipeline else []
             unsent = [] if isinstance(error, PublishTimeoutError) else list(args)
             if self._pipeline is not None:
@@ -315,10 +313,10 @@ class Dispatcher:
                 self._fail_waiting(error)
 
     def confirmed(self, message: Message) -> None:
-        """Nothing to do: the result tells more."""
+        """Ignore a confirm; only the result matters."""
 
     def refused(self, message: Message, reason: str) -> None:
-        """Let the calls fail."""
+        """Fail the calls of a message that the broker refused."""
         chunk = self._sent.pop(message.id, None)
         if chunk is not None:
             chunk.fail(RefusedError(f"the broker refused {chunk.function}: {reason}"))
@@ -333,7 +331,7 @@ class Dispatcher:
         while self._sent:
             self._sent.popitem()[1].fail(error)
 
-    # -- hearing
+    # -- receiving results
 
     def _listen(self) -> None:
         if self._listener is not None or time.monotonic() < self._listen_at:
@@ -347,31 +345,31 @@ class Dispatcher:
             self._lose(error)
         else:
             self._listener = listener
-            self._look()  # what was told before is found
+            self._poll()  # results published before the subscription
 
-    def _hear(self) -> None:
+    def _receive(self) -> None:
         while self._listener is not None and self._listener.connection.can_read(timeout=0):
             message = self._listener.get_message(timeout=0)
             if message is not None:
                 self._take(message["data"])
 
-    def _look(self) -> None:
-        """Look up all results that are waited for, and delete those that were received."""
-        self._looked_at = now = time.monotonic()
-        self._processes = {name: at for name, at in self._processes.items() if now - at < _SILENCE}
-        waited_for = list(self._sent)
+    def _poll(self) -> None:
+        """Fetch all outstanding results, and delete the received ones from the store."""
+        self._polled_at = now = time.monotonic()
+        self._processes = {name: at for name, at in self._processes.items() if now - at < _PROCESS_EXPIRY}
+        outstanding = list(self._sent)
         try:
-            for begin in range(0, len(waited_for), _DELETE_AT_ONCE):
-                keys = [self._backend.get_key_for_task(one) for one in waited_for[begin:][:_DELETE_AT_ONCE]]
+            for start in range(0, len(outstanding), _BATCH):
+                keys = [self._backend.get_key_for_task(one) for one in outstanding[start:][:_BATCH]]
                 for meta in self._backend.mget(keys):
                     if meta:
                         self._take(meta)
-            self._forget_received()
+            self._delete_received()
         except _STORE_ERRORS as error:
             self._lose(error)
 
     def _lose(self, error: Exception) -> None:
-        logger.info("the executor's connection to the result store is lost: %s", error)
+        logger.info("The executor lost its connection to the result store: %s", error)
         self._stop_listening()
         self._listen_at = time.monotonic() + _RETRY_INTERVAL
 
@@ -382,12 +380,12 @@ class Dispatcher:
                 listener.close()
 
     def _take(self, data: bytes) -> None:
-        """Take note of what a worker says of a chunk."""
+        """Handle a state or result that a worker stored for a chunk."""
         try:
-            meta = _understood(data)
+            meta = _decode(data)
             task_id, status = meta["task_id"], meta["status"]
         except (ValueError, TypeError, KeyError) as error:
-            logger.warning("what a worker said cannot be understood: %s", error)
+            logger.warning("Cannot decode a worker's result: %s", error)
             return
         chunk = self._sent.get(task_id)
         if status == "STARTED":
@@ -396,18 +394,18 @@ class Dispatcher:
                     chunk.future.set_running_or_notify_cancel()
             return
         if status not in READY_STATES:
-            return  # a worker that lost its connection ended the run: the message comes again
+            return  # the worker lost its connection, and the message will be redelivered
         self._received.append(self._backend.get_key_for_task(task_id))
-        if len(self._received) >= _DELETE_AT_ONCE:
-            self._forget_received()
+        if len(self._received) >= _BATCH:
+            self._delete_received()
         if chunk is None:
-            return  # cancelled, or said twice
+            return  # cancelled, or a duplicate
         del self._sent[task_id]
         if chunk.claim and not _cancelled(meta["result"]):
             self._claims.append(calls.CLAIM + task_id)
         try:
             values, errors = self._outcomes(chunk, meta)
-        except Exception as error:  # noqa: BLE001 - whatever is wrong with it, those who wait are told
+        except Exception as error:  # noqa: BLE001 - passed to the futures
             values, errors = chunk.failed(error)
         chunk.settle(values, errors)
 
@@ -434,21 +432,17 @@ class Dispatcher:
             error.__cause__ = RemoteTraceback(text)
         return error
 
-    def _forget_received(self) -> None:
+    def _delete_received(self) -> None:
         received, self._received = self._received, []
         claims, self._claims = self._claims, []
-        # Producers have rights to each kind of key, and to no command with both.
+        # Separate commands: a producer's ACL allows each kind of key, but not both in one command.
         for keys in filter(None, (received, claims)):
             with contextlib.suppress(*_STORE_ERRORS):
                 self._backend.fail_fast_client.delete(*keys)
 
 
-def _understood(data: bytes) -> dict[str, Any]:
-    """Return what a worker said; an error as its result when that has a type this process does not know.
-
-    Raises:
-        ValueError: it is no JSON.
-    """
+def _decode(data: bytes) -> dict[str, Any]:
+    """Decode a worker's message. If the result has an unknown type, the error becomes the result."""
     try:
         meta: dict[str, Any] = kombu_json.loads(data)
     except Exception as error:  # noqa: BLE001 - decoders of an app's own types may raise anything
@@ -457,5 +451,5 @@ def _understood(data: bytes) -> dict[str, Any]:
 
 
 def _cancelled(result: Any) -> bool:
-    """Whether the claim has to stay: should the message come again, it says that nobody wants it run."""
+    """Return whether the chunk was cancelled. Its claim must then stay, in case of a redelivery."""
     return isinstance(result, dict) and "cancelled" in result

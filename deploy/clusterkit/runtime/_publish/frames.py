@@ -1,8 +1,7 @@
-"""What `apply_async` would send, without sending it; and many like it, at a fraction of the cost.
+"""Captures the message that `apply_async` would send, and builds similar messages from it cheaply.
 
-Celery makes each message anew: routes, options, headers, 200 microseconds. Of a thousand calls of one task
-with the same options, only the ids and what stands for the arguments differ. So Celery makes one message,
-with a producer that keeps it instead of sending it, and the others are made of that one.
+Celery takes 200 microseconds to route and build a message. Calls of one task with the same options differ
+only in their ids and arguments, so one captured message serves as the template for the others.
 """
 
 from __future__ import annotations
@@ -37,16 +36,16 @@ if TYPE_CHECKING:
     import kombu
     from celery import Celery
 
-#: Seconds a message serves as pattern, so much may its copies be off: one with a time in it (ETA, expiry),
-#: and any other, which says only when it was submitted.
-_FRESH, _FRESH_ENOUGH = 0.05, 1.0
-#: Characters of Celery's ids, for which those of a pattern's copies have room.
+#: Seconds for which a template is reused, which bounds the error of its timestamps: with an ETA or an
+#: expiry, and with only the publish time.
+_TIMED_MAX_AGE, _MAX_AGE = 0.05, 1.0
+#: A template fits only ids that are as long as a UUID.
 _ID_LENGTH: Final = 36
 
 
 @dataclass(frozen=True)
 class Captured:
-    """A message that was about to be sent."""
+    """A message that was captured instead of published."""
 
     content: Any
     exchange: str
@@ -58,7 +57,7 @@ class Captured:
     args_body: Any
 
     def to_message(self, number: int) -> Message:
-        """Return it as it is."""
+        """Return the message in the form that a `Pipeline` sends."""
         return Message(
             number,
             self.content.properties["correlation_id"],
@@ -70,26 +69,26 @@ class Captured:
 
     @property
     def priority(self) -> int:
-        """The priority that was asked for; 0: none."""
+        """The requested priority, or 0."""
         return self.content.properties.get("priority") or 0
 
 
 class CapturingProducer(BaseProducer):
-    """A producer that keeps messages instead of sending them."""
+    """A producer that collects messages in ``captured`` instead of publishing them."""
 
-    #: Has the kit's result backend not subscribe to a result before somebody waits for it.
+    #: Stops the result backend from subscribing to the result when the task is sent.
     subscribes = False
 
     def __init__(self, connection: kombu.Connection) -> None:
         super().__init__(None)
         self.__connection__ = connection
         self.captured: list[Captured] = []
-        self._what: tuple[Any, str, str | None] = (None, "", None)
+        self._unserialized: tuple[Any, str, str | None] = (None, "", None)
 
     def publish(self, body: Any, *args: Any, **options: Any) -> None:
-        """Keep a message."""
+        """Serialize and capture a message."""
         options |= {"retry": False}
-        self._what = (body, options.get("serializer") or "json", options.get("compression"))
+        self._unserialized = (body, options.get("serializer") or "json", options.get("compression"))
         super().publish(body, *args, **options)
 
     def send(  # noqa: PLR0913, PLR0917 - kombu's signature
@@ -112,14 +111,14 @@ class CapturingProducer(BaseProducer):
             None, body, priority, content_type, content_encoding, headers, properties
         )
         where = target(exchange, routing_key, mandatory=mandatory, immediate=immediate)
-        original, serializer, compression = self._what
+        original, serializer, compression = self._unserialized
         self.captured.append(
             Captured(content, exchange, routing_key, where, declare, serializer, compression, original)
         )
 
 
 class _OneProducer:
-    """A pool that has nothing but a producer which keeps messages."""
+    """A producer pool that always returns the same `CapturingProducer`."""
 
     def __init__(self, app: Celery) -> None:
         self.connections = app.pool
@@ -131,17 +130,17 @@ class _OneProducer:
 
 @contextlib.contextmanager
 def captured(app: Celery) -> Iterator[list[Captured]]:
-    """Keep the messages that are sent meanwhile, by this thread or greenlet alone, instead of sending them.
+    """Capture the messages that this thread or greenlet sends inside the block, instead of publishing.
 
-    Whatever sends them: the first task of a chain takes no producer from its caller.
+    This replaces the producer pool, because the first task of a chain ignores the ``producer`` option.
 
     Raises:
-        BadInputError: ``app`` would send them all the same.
+        BadInputError: ``app`` has not been passed to `configure`.
     """
     if not isinstance(app.amqp, CapturableAMQP):
         raise BadInputError(
-            f"the Celery app {app.main!r} does not have the kit's settings",
-            next_step="give it to clusterkit.runtime.configure",
+            f"the Celery app {app.main!r} is not configured for clusterkit",
+            next_step="pass the app to clusterkit.runtime.configure()",
         )
     pool = _OneProducer(app)
     token = other_pool.set(pool)
@@ -152,29 +151,26 @@ def captured(app: Celery) -> Iterator[list[Captured]]:
 
 
 class Maker:
-    """Makes the messages of one task with one set of ``apply_async``'s options.
-
-    ``task`` is a task, or the name of one that this process does not have.
-    """
+    """Builds messages for one task (or task name) and one set of ``apply_async`` options."""
 
     def __init__(self, app: Celery, task: celery.Task | str, options: Mapping[str, Any]) -> None:
         if app.conf.task_always_eager:
             raise BadInputError(
-                "task_always_eager is on: tasks run here, and there is nothing to send",
-                next_step="call the task, or turn it off",
+                "cannot send messages while task_always_eager is on",
+                next_step="call the task directly, or turn task_always_eager off",
             )
-        if isinstance(task, celery.local.Proxy):  # of @app.task or @shared_task; the latter is in every app
+        if isinstance(task, celery.local.Proxy):  # from @app.task or @shared_task
             task = app.tasks.get(task.name) or internals.unwrap_proxy(task)
         self._app = app
         self._task = task
         self._options = dict(options)
         self._connection = app.connection_for_write()
         self._check = getattr(task, "__header__", None) if getattr(task, "typing", False) else None
-        self._alike = _alike(app, task)
+        self._can_use_template = _can_use_template(app, task)
         self._timed = any(options.get(name) is not None for name in ("countdown", "eta", "expires")) or (
             getattr(task, "expires", None) is not None
         )
-        self._pattern: _Pattern | None = None
+        self._template: _Template | None = None
         self._made_at = 0.0
         self.declare: list[Any] = []
 
@@ -182,25 +178,27 @@ class Maker:
         """Return the message that ``apply_async(args, kwargs, task_id=task_id, ...)`` would send.
 
         Raises:
-            TypeError: the task does not take these arguments.
-            kombu.exceptions.EncodeError: they cannot be written in the task's serializer.
-            MessageTooLargeError: they are more than the broker takes.
+            TypeError: the arguments do not match the task's signature.
+            kombu.exceptions.EncodeError: the arguments cannot be serialized.
+            MessageTooLargeError: the message exceeds the broker's limit.
         """
         message = self._message(number, task_id, args, kwargs)
         size_limits.check(message.body, getattr(self._task, "name", self._task))
         return message
 
     def _message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:
-        if not self._alike or len(task_id) != _ID_LENGTH:
+        if not self._can_use_template or len(task_id) != _ID_LENGTH:
             return self._capture(task_id, args, kwargs).to_message(number)
         if self._check is not None:
             self._check(*args, **kwargs)
-        pattern = self._pattern
+        template = self._template
         now = time.monotonic()
-        if pattern is None or now - self._made_at > (_FRESH if self._timed else _FRESH_ENOUGH):
+        if template is None or now - self._made_at > (_TIMED_MAX_AGE if self._timed else _MAX_AGE):
             self._made_at = now
-            self._pattern = pattern = _Pattern(self._app, self._capture(uuid(), args, kwargs), self._options)
-        return pattern.message(number, task_id, args, kwargs)
+            self._template = template = _Template(
+                self._app, self._capture(uuid(), args, kwargs), self._options
+            )
+        return template.message(number, task_id, args, kwargs)
 
     def _capture(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Captured:
         producer = CapturingProducer(self._connection)
@@ -209,22 +207,19 @@ class Maker:
             self._app.send_task(self._task, args, dict(kwargs), **options)
         else:
             self._task.apply_async(args, dict(kwargs), **options)
-        # A task-sent event, where they are on, comes after.
+        # A task-sent event, if enabled, is the second message.
         captured = producer.captured[0]
         self.declare = captured.declare
         return captured
 
 
-def _alike(app: Celery, task: celery.Task | str) -> bool:
-    """Tell whether messages of ``task`` differ in ids and arguments only.
-
-    Not where somebody wants to see each of them (signals, events) or decides by arguments (routes).
-    """
+def _can_use_template(app: Celery, task: celery.Task | str) -> bool:
+    """Return whether a template works: no signal, event, router or override needs to see each call."""
     watched = any(
         signal.receivers
         for signal in (signals.before_task_publish, signals.after_task_publish, signals.task_sent)
     )
-    if watched or app.conf.task_send_sent_event or app.conf.task_protocol != 2:  # noqa: PLR2004 - its name
+    if watched or app.conf.task_send_sent_event or app.conf.task_protocol != 2:  # noqa: PLR2004 - protocol version
         return False
     if not all(isinstance(maybe_evaluate(route), MapRoute) for route in app.amqp.routes):
         return False
@@ -238,8 +233,8 @@ def _alike(app: Celery, task: celery.Task | str) -> bool:
     )
 
 
-class _Pattern:
-    """A message, cut where the id and the text of the arguments are."""
+class _Template:
+    """An encoded message, split at the places where the id and the argument texts go."""
 
     def __init__(self, app: Celery, captured: Captured, options: Mapping[str, Any]) -> None:
         content = captured.content

@@ -1,9 +1,8 @@
-"""Confirmed publishing without a wait for each message: many are on their way to the broker at once.
+"""Publishes with confirms, without waiting for each confirm before sending the next message.
 
-py-amqp waits for the confirm of every message before it sends the next (1,500 messages/s, where the broker
-takes 23,000). A pipeline has a window of messages that the broker has not confirmed yet. What it has not
-confirmed when a connection is lost is sent again on the next one, with the same ids: tasks may then run
-twice, and none is lost.
+py-amqp waits for each one, and reaches 1,500 messages/s where the broker can take 23,000. A pipeline keeps a
+window of unconfirmed messages. After a lost connection it resends them with the same ids, so a task may run
+twice but is never lost.
 """
 
 from __future__ import annotations
@@ -22,7 +21,12 @@ from amqp.serialization import dumps
 from kombu.common import maybe_declare
 
 from clusterkit.runtime._publish import connecting, priorities, refusals
-from clusterkit.runtime._publish.producer import MORE_PATIENCE, MOST_PATIENCE, PATIENCE, RETRY_INTERVAL
+from clusterkit.runtime._publish.producer import (
+    MAX_NODE_TIMEOUT,
+    NODE_TIMEOUT,
+    NODE_TIMEOUT_FACTOR,
+    RETRY_INTERVAL,
+)
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -31,30 +35,29 @@ if TYPE_CHECKING:
     import amqp
     from celery import Celery
 
-#: Messages that may be unconfirmed at once. Measured with one publisher: 100 reach two thirds of the rate.
+#: The max_count unconfirmed messages. With one publisher, a window of 100 reaches two thirds of the rate.
 WINDOW: Final = 1_000
-#: Bytes that may be unconfirmed at once, for large messages: they are kept until they are confirmed.
+#: The max_count unconfirmed bytes, which are held in memory.
 WINDOW_BYTES: Final = 16 * 2**20
-#: Seconds that a look at what the broker said may take when nothing is awaited.
-_GLANCE = 0.000_1
-#: Bytes of a message that are written at a time: each may take as long as the node has to answer.
-_WRITE_AT_ONCE: Final = 2**20
-#: A method frame, a header frame and a body frame of AMQP 0-9-1 (its specification, 4.2.3), on a channel.
+#: The timeout, in seconds, of a read that should not block.
+_POLL_TIMEOUT = 0.000_1
+#: Bytes per socket write. The timeout applies to each write.
+_WRITE_SIZE: Final = 2**20
+#: Frame types (AMQP 0-9-1, section 4.2.3).
 _METHOD, _HEADER, _BODY = 1, 2, 3
 _FRAME_START: Final = struct.Struct(">BHI")
 _METHOD_START: Final = struct.pack(">HH", *spec.Basic.Publish)
 _HEADER_START: Final = struct.Struct(">HHQ")
 _FRAME_END: Final = b"\xce"
-#: Bytes of a frame around what it carries.
-_FRAME_EXTRA: Final = 8
+_FRAME_OVERHEAD: Final = 8
 
 
 @dataclass(slots=True)
 class Message:
-    """A message as the broker gets it, and whose it is.
+    """An encoded message.
 
-    ``target`` is the content of the frame that says where to (``target``), ``head`` the properties and
-    headers, ``number`` the publisher's own count.
+    ``number`` is the caller's sequence number, ``target`` the basic.publish payload, and ``head`` the encoded
+    properties and headers.
     """
 
     number: int
@@ -63,28 +66,28 @@ class Message:
     head: bytes
     body: bytes
     priority: int = 0
-    #: When the broker's refusals (of a full queue, say) count, by the monotonic clock; 0 before the first.
+    #: The monotonic time from which a nack is final; 0 until the first nack.
     give_up_at: float = 0.0
 
 
 class Outcomes(Protocol):
-    """Who is told what became of messages, of each once; what it raises, the pipeline's caller gets."""
+    """Callbacks, one of which is called once per message. Their exceptions reach the pipeline's caller."""
 
     def confirmed(self, message: Message) -> None:
-        """The broker has it, on disk and on a majority of the queue's members."""
+        """Handle a message that is on disk on a majority of the queue's members."""
 
     def refused(self, message: Message, reason: str) -> None:
-        """The broker does not have it, and will not take it."""
+        """Handle a message that the broker has rejected for good."""
 
 
 def target(exchange: str, routing_key: str, *, mandatory: bool, immediate: bool = False) -> bytes:
-    """Return the content of the frame that says where a message goes."""
+    """Return the payload of a basic.publish method frame."""
     arguments: bytes = dumps("Bssbb", (0, exchange, routing_key, mandatory, immediate))
     return _METHOD_START + arguments
 
 
 def frames(message: Message, channel: int, frame_max: int) -> bytes:
-    """Return the frames of a message, one after the other: AMQP lets nothing else come between."""
+    """Return a message's method, header and body frames, which AMQP requires to be contiguous."""
     start, size = _FRAME_START.pack, len(message.body)
     header = _HEADER_START.pack(spec.Basic.CLASS_ID, 0, size) + message.head
     parts = [
@@ -95,18 +98,18 @@ def frames(message: Message, channel: int, frame_max: int) -> bytes:
         header,
         _FRAME_END,
     ]
-    room = frame_max - _FRAME_EXTRA
-    for begin in range(0, size, room):
-        piece = message.body if size <= room else message.body[begin : begin + room]
+    capacity = frame_max - _FRAME_OVERHEAD
+    for offset in range(0, size, capacity):
+        piece = message.body if size <= capacity else message.body[offset : offset + capacity]
         parts += (start(_BODY, channel, len(piece)), piece, _FRAME_END)
     return b"".join(parts)
 
 
 class Pipeline:
-    """A connection of its own with a window of messages that are not confirmed yet; for one thread.
+    """A dedicated connection with a window of unconfirmed messages. Not thread-safe.
 
-    ``timeout`` is how many seconds may pass without any confirm while one is awaited; None: as many as it
-    takes. It ends waits for a broker in an alarm, for one that is away, and for a full queue.
+    ``timeout`` is the longest wait for any confirm, in seconds (None: unlimited). It bounds the wait during
+    an alarm or an outage, and for a full queue.
     """
 
     def __init__(self, app: Celery, outcomes: Outcomes, *, window: int, timeout: float | None) -> None:
@@ -121,32 +124,32 @@ class Pipeline:
         #: Delivery tag -> message, as sent on this connection.
         self._pending: OrderedDict[int, Message] = OrderedDict()
         self._pending_bytes = 0
-        #: To be sent again: those of a lost connection, and those that a full queue refused.
-        self._again: deque[Message] = deque()
-        self._again_at = 0.0
-        #: Ids that came back, and why: their confirms follow, and mean nothing.
+        #: Messages to resend after a lost connection or a nack.
+        self._resend: deque[Message] = deque()
+        self._resend_at = 0.0
+        #: Task id -> reason, for returned messages. The broker still confirms them.
         self._returned: dict[str, str] = {}
-        #: What became of messages, and was not told yet: message, reason of a refusal.
-        self._untold: deque[tuple[Message, str | None]] = deque()
+        #: Outcomes that await their callback: the message, and the reason if it was refused.
+        self._unreported: deque[tuple[Message, str | None]] = deque()
         self._declared: list[Any] = []
         self._problem: Exception | None = None
         self._progress_at = self._left_at = self._connected_at = time.monotonic()
-        self._patience = PATIENCE
-        #: The broker said that it holds publishers back (an alarm), which all its nodes do then.
+        self._node_timeout = NODE_TIMEOUT
+        #: Whether an alarm blocks publishers, which it does on all nodes.
         self._blocked = False
 
     @property
     def unconfirmed(self) -> list[Message]:
-        """Messages of which it is unknown whether the broker has them."""
-        return [*self._pending.values(), *self._again]
+        """The messages that the broker may or may not have."""
+        return [*self._pending.values(), *self._resend]
 
     @property
     def socket(self) -> Any:
-        """What to watch for the broker's answers; None: there is no connection, or nothing is awaited."""
+        """The socket to poll for confirms, or None if none is expected."""
         return self._amqp.transport.sock if self._channel is not None and self._pending else None
 
     def declare(self, entities: Iterable[Any]) -> None:
-        """See to it that queues and exchanges exist, on this connection and any later one."""
+        """Declare queues and exchanges, on this connection and on every later one."""
         for entity in entities:
             if entity not in self._declared:
                 self._declared.append(entity)
@@ -154,107 +157,102 @@ class Pipeline:
                     self._guarded(maybe_declare, entity, self._channel)
 
     def send(self, message: Message) -> None:
-        """Send a message; waits while the window is full, or a queue is.
+        """Send a message. Block while the window or the queue is full.
 
         Raises:
             PublishTimeoutError: nothing was confirmed for ``timeout`` seconds.
-            NotAllowedError: this process's user may not send there.
-            amqp.exceptions.ChannelError: the broker closed the channel (no such exchange).
+            NotAllowedError: this process's user may not publish to the queue.
+            amqp.exceptions.ChannelError: the exchange does not exist.
         """
-        self._begin()
-        if self._channel is None or self._again:
-            self._again.append(message)
+        self._resume_clock()
+        if self._channel is None or self._resend:
+            self._resend.append(message)
         else:
             self._guarded(self._write, message)
-        if self._again or len(self._pending) >= self._window or self._pending_bytes >= WINDOW_BYTES:
-            # Down to the half: the broker has work meanwhile, and its answers come in few, large pieces.
+        if self._resend or len(self._pending) >= self._window or self._pending_bytes >= WINDOW_BYTES:
+            # Wait for only half of the window, so that the broker stays busy and confirms in batches.
             self._settle(self._window // 2, WINDOW_BYTES // 2)
         self._left_at = time.monotonic()
 
-    def poll(self, seconds: float = _GLANCE) -> None:
-        """Take note of what the broker has said by now, or says within ``seconds``; raises as ``send``.
+    def poll(self, seconds: float = _POLL_TIMEOUT) -> None:
+        """Process the confirms that arrive within ``seconds``. Raises the same errors as `send`.
 
-        The time since the last call counts against the broker: who polls has nothing better to do.
+        Unlike with `send`, the time since the previous call counts towards the timeout.
         """
-        if self._pending or self._again:
-            self._turn(seconds)
+        if self._pending or self._resend:
+            self._step(seconds)
         self._left_at = time.monotonic()
 
     def finish(self) -> None:
-        """Wait until the broker has said of every message what became of it; raises as ``send``."""
-        self._begin()
+        """Block until every message is confirmed or refused. Raises the same errors as `send`."""
+        self._resume_clock()
         self._settle(0, 0)
 
     def close(self) -> None:
-        """Drop the connection; politely closing one waits for a broker that may be in an alarm."""
+        """Drop the connection. A clean close would block during an alarm."""
         self._connection.collect()
         self._channel = None
 
-    # -- waiting
-
-    def _begin(self) -> None:
-        """Have the time in which the caller did something else not count against the broker."""
+    def _resume_clock(self) -> None:
+        """Exclude the time spent in the caller's code from the timeout."""
         now = time.monotonic()
-        awaited = self._pending or self._again
+        awaited = self._pending or self._resend
         self._progress_at = self._progress_at + now - self._left_at if awaited else now
 
-    def _settle(self, most: int, most_bytes: int) -> None:
-        while self._again or len(self._pending) > most or self._pending_bytes > most_bytes:
-            self._turn(RETRY_INTERVAL)
+    def _settle(self, max_count: int, max_bytes: int) -> None:
+        while self._resend or len(self._pending) > max_count or self._pending_bytes > max_bytes:
+            self._step(RETRY_INTERVAL)
 
-    def _turn(self, seconds: float) -> None:
-        """Connect if need be, send what is to be sent again, and read for up to ``seconds``."""
-        if self._again:
-            seconds = min(seconds, max(self._again_at - time.monotonic(), _GLANCE))
-        self._guarded(self._go_on, seconds)
+    def _step(self, seconds: float) -> None:
+        """Connect if necessary, resend what is due, and read for up to ``seconds``."""
+        if self._resend:
+            seconds = min(seconds, max(self._resend_at - time.monotonic(), _POLL_TIMEOUT))
+        self._guarded(self._exchange, seconds)
         if self._overdue():
             self._give_up()
 
-    def _go_on(self, seconds: float) -> None:
-        due = time.monotonic() >= self._again_at
+    def _exchange(self, seconds: float) -> None:
+        due = time.monotonic() >= self._resend_at
         if not due and not self._pending:
             time.sleep(seconds)
             return
         if self._channel is None:
             self._connect()
-        while due and self._again and len(self._pending) < self._window:
-            self._write(self._again.popleft())
+        while due and self._resend and len(self._pending) < self._window:
+            self._write(self._resend.popleft())
         with contextlib.suppress(TimeoutError):
             while self._pending:
                 self._amqp.drain_events(timeout=seconds)
-                seconds = _GLANCE
-        if self._pending and self._is_silent():
-            raise TimeoutError("the node confirms nothing, and says nothing of an alarm")
+                seconds = _POLL_TIMEOUT
+        if self._pending and self._is_unresponsive():
+            raise TimeoutError("the broker node has stopped confirming messages")
 
-    def _is_silent(self) -> bool:
-        """Whether this node has confirmed nothing for long, gives no reason for it, and there are others."""
+    def _is_unresponsive(self) -> bool:
+        """Return whether to try another node, because this one confirms nothing and has no alarm."""
         since = max(self._progress_at, self._connected_at)
-        return self._has_others() and not self._blocked and time.monotonic() - since > self._patience
+        return self._has_other_nodes() and not self._blocked and time.monotonic() - since > self._node_timeout
 
-    def _has_others(self) -> bool:
-        """Whether there are other nodes of the broker."""
+    def _has_other_nodes(self) -> bool:
         return len(self._connection.alt) > 1
 
     def _overdue(self) -> bool:
-        waiting = bool(self._pending or self._again)
+        waiting = bool(self._pending or self._resend)
         return waiting and self._timeout is not None and time.monotonic() - self._progress_at > self._timeout
 
     def _give_up(self) -> NoReturn:
-        held_back = "it holds publishers back (an alarm), or cannot be reached"
+        blocked = "an alarm is blocking publishers, or the broker cannot be reached"
         unreachable = self._problem and not self._blocked
-        why = f"it cannot be reached: {self._problem}" if unreachable else held_back
+        why = f"it cannot be reached: {self._problem}" if unreachable else blocked
         raise PublishTimeoutError(
-            f"the broker confirmed nothing for {self._timeout:g} s: {why}; whether it has the"
-            f" {len(self.unconfirmed)} messages that were on their way is unknown, and they may still run",
-            next_step="make cluster-status shows alarms and full queues",
+            f"the broker confirmed nothing for {self._timeout:g} s: {why};"
+            f" the {len(self.unconfirmed)} unconfirmed messages may still run",
+            next_step="run make cluster-status to check for alarms and full queues",
         ) from self._problem
 
-    # -- the connection
-
     def _guarded(self, act: Callable[..., Any], *args: Any) -> None:
-        """Do something on the connection; when that is lost, all that is unconfirmed is to be sent again.
+        """Call ``act``. If the connection is lost, queue all unconfirmed messages for resending.
 
-        What became of messages is told afterwards: trouble of who is told is none of the connection.
+        Callbacks run afterwards, so that their errors are not mistaken for connection errors.
         """
         try:
             act(*args)
@@ -262,11 +260,11 @@ class Pipeline:
             self.close()
             if isinstance(error, TimeoutError):  # the node is stuck, or cut off from the others
                 self._connection.maybe_switch_next()
-                self._patience = min(self._patience * MORE_PATIENCE, MOST_PATIENCE)
-            # Connecting can fail at once; and what was sent again is lost once more.
-            self._again_at = time.monotonic() + (RETRY_INTERVAL if self._problem else 0)
+                self._node_timeout = min(self._node_timeout * NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT)
+            # Pause after repeated failures, to avoid a busy loop.
+            self._resend_at = time.monotonic() + (RETRY_INTERVAL if self._problem else 0)
             self._problem = error
-            self._again.extendleft(reversed(self._pending.values()))
+            self._resend.extendleft(reversed(self._pending.values()))
             self._pending.clear()
             self._pending_bytes = 0
             self._returned.clear()
@@ -277,31 +275,33 @@ class Pipeline:
             self.close()
             raise
         finally:
-            if self._untold:
-                self._tell()
+            if self._unreported:
+                self._report()
 
-    def _tell(self) -> None:
-        """Tell of all messages what became of them; what a callback raises comes after that."""
+    def _report(self) -> None:
+        """Run all pending callbacks, then raise the first error that one of them raised."""
         problem: BaseException | None = None
-        while self._untold:
-            message, reason = self._untold.popleft()
+        while self._unreported:
+            message, reason = self._unreported.popleft()
             try:
                 if reason is None:
                     self._outcomes.confirmed(message)
                 else:
                     self._outcomes.refused(message, reason)
-            except BaseException as error:  # noqa: BLE001 - is raised below
+            except BaseException as error:  # noqa: BLE001 - raised below
                 problem = problem or error
         if problem is not None:
             raise problem
 
     def _connect(self) -> None:
         give_up_at = None if self._timeout is None else self._progress_at + self._timeout
-        # One round of all brokers; the loop around it is that of `_settle`.
+        # Tries each broker node once; `_settle` retries.
         connecting.connect(self._connection, give_up_at and give_up_at - time.monotonic())
         self._amqp = self._connection.connection
-        # A write, or an answer to what follows, that takes longer is that of a broker which is stuck.
-        waits = [each for each in (self._timeout, self._patience if self._has_others() else None) if each]
+        # A write or a reply that takes longer means that the broker node hangs.
+        waits = [
+            each for each in (self._timeout, self._node_timeout if self._has_other_nodes() else None) if each
+        ]
         self._amqp.transport.sock.settimeout(min(waits, default=None))
         self._blocked = False
         self._amqp.on_blocked, self._amqp.on_unblocked = self._on_blocked, self._on_unblocked
@@ -316,52 +316,50 @@ class Pipeline:
         self._tag, self._channel = 0, channel
         self._connected_at = time.monotonic()
 
-    # -- what goes out, what comes in
-
     def _write(self, message: Message) -> None:
         self._tag += 1
-        # First: a write that fails half-way has to be done again.
+        # Recorded before the write, so that a partial write is resent.
         self._pending[self._tag] = message
         self._pending_bytes += len(message.body)
         if message.priority:
-            where = message.target.decode("latin-1")  # with the routing key in it
+            where = message.target.decode("latin-1")  # contains the routing key
             if not priorities.fitted(message.priority, self._amqp, where):
                 message = replace(message, head=priorities.without(message.head))
         data = frames(message, self._channel.channel_id, self._amqp.frame_max)
-        for begin in range(0, len(data), _WRITE_AT_ONCE):
-            self._amqp.transport.write(data[begin : begin + _WRITE_AT_ONCE])
+        for offset in range(0, len(data), _WRITE_SIZE):
+            self._amqp.transport.write(data[offset : offset + _WRITE_SIZE])
 
     def _on_ack(self, tag: int, multiple: bool) -> None:  # noqa: FBT001 - py-amqp's signature
         for message in self._take(tag, multiple=multiple):
-            self._untold.append((message, self._returned.pop(message.id, None) if self._returned else None))
+            self._unreported.append(
+                (message, self._returned.pop(message.id, None) if self._returned else None)
+            )
 
     def _on_nack(self, tag: int, multiple: bool) -> None:  # noqa: FBT001 - py-amqp's signature
         now = time.monotonic()
         for message in self._take(tag, multiple=multiple):
             message.give_up_at = message.give_up_at or now + (self._timeout or math.inf)
             if now >= message.give_up_at:
-                self._untold.append((message, "the broker refused it (queue full, or not available)"))
+                self._unreported.append((message, "the broker refused it (queue full, or not available)"))
             else:
-                self._again.append(message)
-                self._again_at = now + RETRY_INTERVAL
+                self._resend.append(message)
+                self._resend_at = now + RETRY_INTERVAL
 
-    def _on_blocked(self, reason: str) -> None:
-        del reason
+    def _on_blocked(self, _reason: str) -> None:
         self._blocked = True
 
     def _on_unblocked(self) -> None:
         self._blocked = False
 
-    def _on_return(self, error: Exception, exchange: str, routing_key: str, message: amqp.Message) -> None:
-        del error
+    def _on_return(self, _error: Exception, exchange: str, routing_key: str, message: amqp.Message) -> None:
         self._returned[message.properties["correlation_id"]] = (
             f"no queue takes the routing key {routing_key!r} of exchange {exchange!r}"
         )
 
     def _take(self, tag: int, *, multiple: bool) -> list[Message]:
-        """Return the messages that an answer is about, which are pending no more."""
+        """Remove and return the pending messages that an ack or nack covers."""
         self._progress_at = time.monotonic()
-        self._patience = PATIENCE
+        self._node_timeout = NODE_TIMEOUT
         self._problem = None
         pending = self._pending
         taken = []

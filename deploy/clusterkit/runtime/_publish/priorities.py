@@ -1,4 +1,4 @@
-"""What a task's priority becomes at the broker, by the broker's version."""
+"""Adapts task priorities to the broker's version."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from clusterkit.runtime._config.queues import DELAY
 
 
 def fitted(priority: int | None, connection: Any, routing_key: str) -> int | None:
-    """Return the priority to send a message with; ``connection`` is py-amqp's.
+    """Return the priority to publish with on the py-amqp ``connection``.
 
-    None for a delayed one, where it would hold up others until it is due itself. Warns, once in a process, if
-    the broker ignores priorities.
+    Return None for a delayed message if its priority would block other delayed messages. Warn once per
+    process if the broker ignores priorities.
     """
     version = getattr(connection, "server_properties", {}).get("version", "")
     if not priority or not version:
@@ -23,12 +23,12 @@ def fitted(priority: int | None, connection: Any, routing_key: str) -> int | Non
     broker = capabilities.of(version)
     if not broker.priorities:
         _warn(version)
-        return priority  # it holds up nothing there, and the task sees it in its request
+        return priority  # harmless, and the task can read it from its request
     return None if DELAY.search(routing_key) and not broker.priorities_with_delays else priority
 
 
 def without(head: bytes) -> bytes:
-    """Return a message's properties and headers, as they are sent, without its priority."""
+    """Return encoded message properties with the priority removed."""
     message = internals.decode_properties(head)
     del message.properties["priority"]
     return internals.encode_properties(message)
@@ -37,7 +37,7 @@ def without(head: bytes) -> bytes:
 @functools.cache
 def _warn(version: str) -> None:
     warnings.warn(
-        f"the priority of a task is ignored: RabbitMQ {version} has none for quorum queues, 4.0 has two, and"
-        " 4.3 has 32. Give urgent tasks a queue and a worker node of their own (docs/howto/scale.md)",
+        f"the priority of a task is ignored: quorum queues have no priorities in RabbitMQ {version} (4.0 has"
+        " two, 4.3 has 32). Give urgent tasks their own queue and worker node (docs/howto/scale.md)",
         stacklevel=2,
     )

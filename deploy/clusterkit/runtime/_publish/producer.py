@@ -1,11 +1,9 @@
-"""Publishing that ends: with the broker's confirm, or with an error within a deadline.
+"""A producer whose publish is either confirmed or fails within a deadline.
 
-py-amqp waits for a confirm without limit. While the broker holds publishers back in a memory or disk
-alarm there is none, and closing such a connection politely waits as well (celery #5410; neither
-``confirm_timeout`` nor ``read_timeout`` helps, because kombu then retries). So the kit's producer does
-its own retrying within one deadline and drops a doubtful connection instead of closing it. Dropping
-also keeps confirms and messages together: py-amqp takes the next confirm for the message at hand, so
-one left over from a failed publish would vouch for a message the broker never got.
+py-amqp waits forever for a confirm, and so does a clean close, while a memory or disk alarm blocks publishers
+(celery #5410). ``confirm_timeout`` and ``read_timeout`` do not help, because kombu then retries. This
+producer does its own retries, and drops the connection after an error. Otherwise py-amqp would take a late
+confirm as that of the next message, which the broker may never have received.
 """
 
 from __future__ import annotations
@@ -35,35 +33,34 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
-#: Seconds between two tries.
+#: In seconds.
 RETRY_INTERVAL = 0.5
-#: Seconds without a confirm after which another node of the broker is tried by who has lost one, how many
-#: times as long the next one gets, and the most. The queues that the lost node led have another leader after
-#: 7 to 9 s (RabbitMQ 4.0 to 4.3), of which those who connected before may not hear; what cannot be confirmed
-#: is refused after 37 s at most. Who has lost none gives a node the most: it may just be busy.
-PATIENCE, MORE_PATIENCE, MOST_PATIENCE = 4.0, 1.5, 60.0
-#: Seconds that a single wait lasts at most. One without a time-out has that of connecting, with TLS (py-amqp
-#: #474): who has no deadline would send a message again every 4 s for as long as the broker is silent.
+#: Seconds without a confirm before another broker node is tried. The limit is MAX_NODE_TIMEOUT until a
+#: connection is lost, because the node may just be busy. Then it starts at NODE_TIMEOUT and grows:
+#: queues elect a new leader within 7 to 9 s (RabbitMQ 4.0 to 4.3), which a connection made before may miss.
+#: The broker nacks what it cannot confirm within 37 s.
+NODE_TIMEOUT, NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT = 4.0, 1.5, 60.0
+#: Stands in for "no timeout". With TLS, py-amqp would use the 4 s connect timeout instead (py-amqp #474),
+#: and the message would be resent every 4 s while the broker is unresponsive.
 _LONGEST_WAIT: Final = 86_400.0
-#: Of whom a part of the program gets its producers, in place of the process's pool (`frames.captured`).
+#: Overrides the producer pool in the current context (`frames.captured`).
 other_pool: Final[ContextVar[Any]] = ContextVar("other_pool", default=None)
 
 
 class Producer(BaseProducer):
-    """A kombu producer with a deadline in seconds for each publish; None waits for ever."""
+    """A kombu producer with a ``deadline`` in seconds for each publish; None waits forever."""
 
     def __init__(self, *args: Any, deadline: float | None = None, **kwargs: Any) -> None:
         self.deadline = deadline
         super().__init__(*args, **kwargs)
 
     def publish(self, body: Any, *args: Any, **options: Any) -> Any:
-        """Publish ``body``; ``timeout`` (seconds) replaces the producer's deadline for this call.
+        """Publish ``body``. The option ``timeout`` (seconds) overrides the deadline for this call.
 
         Raises:
-            PublishTimeoutError: no confirm in time. Whether the broker has the message is then
-                unknown, so it may run: tasks should be idempotent.
-            MessageTooLargeError: the broker would not take it; nothing was sent.
-            amqp.exceptions.ChannelError: the broker refused the message (no such queue or exchange).
+            PublishTimeoutError: no confirm arrived in time. The broker may still have the message.
+            MessageTooLargeError: the message exceeds the broker's limit. Nothing was sent.
+            amqp.exceptions.ChannelError: the queue or exchange does not exist.
         """
         retry = options.pop("retry", False)
         options.pop("retry_policy", None)
@@ -71,13 +68,13 @@ class Producer(BaseProducer):
         seconds = options.pop("timeout", None) or self.deadline
         give_up_at = math.inf if seconds is None else time.monotonic() + seconds
         others = len(self.connection.alt) > 1
-        patience, next_patience = MOST_PATIENCE if others else math.inf, PATIENCE
+        node_timeout, next_timeout = MAX_NODE_TIMEOUT if others else math.inf, NODE_TIMEOUT
         while True:
             now = time.monotonic()
             left = max(min(give_up_at - now, _LONGEST_WAIT), 0.01)
             try:
                 self._connect(left)
-                with connecting.until(self.connection, now + left, patience):
+                with connecting.until(self.connection, now + left, node_timeout):
                     return super().publish(body, *args, timeout=left, confirm_timeout=left, **options)
             except EncodeError:  # nothing was sent
                 raise
@@ -88,16 +85,16 @@ class Producer(BaseProducer):
                 self._drop_connection()
                 if isinstance(error, TimeoutError):  # this node may be cut off from the others
                     self.connection.maybe_switch_next()
-                if others and seconds is not None:  # without a deadline there is time for what a node says
-                    patience = next_patience
-                    next_patience = min(next_patience * MORE_PATIENCE, MOST_PATIENCE)
+                if others and seconds is not None:  # without a deadline, keep the long timeout
+                    node_timeout = next_timeout
+                    next_timeout = min(next_timeout * NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT)
             except BaseException:
                 self._drop_connection()
                 raise
             if not retry or time.monotonic() + RETRY_INTERVAL >= give_up_at:
-                why = _why(problem, seconds, of_task="task" in (options.get("headers") or ()))
+                reason = _describe(problem, seconds, of_task="task" in (options.get("headers") or ()))
                 raise PublishTimeoutError(
-                    why, next_step="make cluster-status shows alarms and full queues"
+                    reason, next_step="run make cluster-status to check for alarms and full queues"
                 ) from problem
             time.sleep(RETRY_INTERVAL)
 
@@ -121,7 +118,7 @@ class Producer(BaseProducer):
 
     def _connect(self, seconds: float) -> None:
         if not self.connection.connected:
-            # One round of all brokers; the loop around it is `publish`.
+            # Tries each broker node once; `publish` retries.
             connecting.connect(self.connection, seconds)
             self.revive(self.connection)
 
@@ -130,19 +127,19 @@ class Producer(BaseProducer):
         self.revive(self.connection)
 
 
-def _why(problem: Exception, seconds: float | None, *, of_task: bool) -> str:
+def _describe(problem: Exception, seconds: float | None, *, of_task: bool) -> str:
     if isinstance(problem, MessageNacked):
         return "the broker refused the message: the queue is full"
     if isinstance(problem, TimeoutError) and seconds is not None:
         return (
-            f"the broker did not confirm the message within {seconds:g} s: it holds publishers back"
-            f" (an alarm), or cannot be reached{'; the task may still run' if of_task else ''}"
+            f"the broker did not confirm the message within {seconds:g} s: an alarm is blocking publishers,"
+            f" or the broker cannot be reached{'; the task may still run' if of_task else ''}"
         )
     return f"the broker cannot be reached: {problem}"
 
 
 class CapturableAMQP(celery.app.amqp.AMQP):
-    """Celery's own message sender, for an app without a cluster; the outbox can capture its messages."""
+    """``app.amqp`` without a cluster: Celery's own, except that the outbox can capture its messages."""
 
     @property
     def producer_pool(self) -> Any:
@@ -151,31 +148,31 @@ class CapturableAMQP(celery.app.amqp.AMQP):
 
 
 class AMQP(CapturableAMQP, BaseAMQP):
-    """Celery's message sender with the kit's producer, and its consumer with the kit's."""
+    """``app.amqp`` on a cluster, with clusterkit's producer, consumer and router."""
 
     Consumer = TaskConsumer
 
     @property
-    def Producer(self) -> Callable[..., Producer]:  # noqa: N802 - Celery's name; beat makes its own with it
-        """Makes a producer with the deadline of this process's role."""
+    def Producer(self) -> Callable[..., Producer]:  # noqa: N802 - Celery's name; beat calls it
+        """A factory for producers with the deadline of this process's role."""
         return functools.partial(Producer, deadline=self.app.conf.get("clusterkit_publish_deadline"))
 
     @property
     def producer_pool(self) -> Any:
-        """The app's own pool of producers: with kombu's, all apps of a broker had the first's deadline."""
+        """The pool in `other_pool` if there is one, otherwise the app's own."""
         return other_pool.get() or self.own_producer_pool()
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
-        """Return what finds a task's queue."""
+        """Return clusterkit's router."""
         missing = self.app.either("task_create_missing_queues", create_missing)
         return Router(self.routes, queues or self.queues, missing, app=self.app)
 
     def as_task_v2(
         self, task_id: str, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any
     ) -> Any:
-        """Make the message of a task; Celery makes the texts of its arguments only where that is not easy."""
+        """Build a task message, with a fast path for ``argsrepr`` and ``kwargsrepr``."""
         running = self.app.current_task
-        if running is not None and running.request.id == task_id:  # a retry: Celery would drop the texts
+        if running is not None and running.request.id == task_id:  # a retry: keep hiding the arguments
             for field in ("args", "kwargs"):
                 if options.get(f"{field}repr") is None:
                     options[f"{field}repr"] = hidden_arguments.text(self.app, running.request, field)
@@ -186,7 +183,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         return super().as_task_v2(task_id, name, args, kwargs, *more, **options)
 
     def flush_routes(self) -> None:
-        """Take the app's routes; what they do not name goes where the deployed release has it."""
+        """Load the app's routes, and fall back to those of the deployed release."""
         super().flush_routes()
         cluster: ClusterFile | None = self.app.conf.get("clusterkit_cluster_file")
         if cluster:
@@ -198,12 +195,12 @@ class AMQP(CapturableAMQP, BaseAMQP):
         priority = self.app.conf.task_default_priority
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
-            # Without this a confirm also comes for a message that no queue took (NO_ROUTE otherwise).
-            if options.get("mandatory") is None:  # as a task has it, when the call names a queue
+            # Without `mandatory`, the broker also confirms a message that no queue receives.
+            if options.get("mandatory") is None:  # Celery passes None if the call names a queue
                 options["mandatory"] = True
-            # What is sent by its name has 0 otherwise, and waits for all others from RabbitMQ 4.3 on.
+            # `send_task` would use priority 0, which waits behind all other tasks from RabbitMQ 4.3 on.
             options.setdefault("priority", priority)
-            # Over what a retry takes along of the message before it.
+            # A retry carries the headers of the previous message; replace its publish time.
             carried = options.get("headers") or {}
             headers = options["headers"] = {**carried, SENT: time.time()}
             if SENT in carried:

@@ -1,7 +1,4 @@
-"""Says what the broker refuses a producer in the words of the inventory, where its rights are.
-
-Which queues there are, and who may send to them, the broker knows best: a producer's file may be older.
-"""
+"""Translates the broker's ACCESS_REFUSED errors into advice about the inventory."""
 
 from __future__ import annotations
 
@@ -19,27 +16,31 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
-#: What RabbitMQ (3.10 to 4.x) says of a routing key that a user may not use, and of a wrong password.
+#: RabbitMQ's (3.10 to 4.x) messages for a denied routing key and for a wrong password.
 _TOPIC: Final = re.compile(r"access to topic '([^']*)'")
 _LOGIN: Final = "Login was refused"
 
 
 def explained(error: AccessRefused, app: Celery) -> NotAllowedError:
-    """Return the error to raise in place of the broker's: who may not do what, and what would allow it."""
+    """Return an error that names the user, the denied action and the fix."""
     cluster: ClusterFile | None = app.conf.get("clusterkit_cluster_file")
     if cluster is None:
-        return NotAllowedError(f"the broker refused it: {error}")
+        return NotAllowedError(f"the broker denied access: {error}")
     if _LOGIN in str(error):
-        return NotAllowedError(f"the broker refuses the password of {cluster.who}", next_step=cluster.renewal)
+        return NotAllowedError(
+            f"the broker rejected the password of {cluster.who}", next_step=cluster.renewal
+        )
     topic = _TOPIC.search(str(error))
     if topic is None:
-        return NotAllowedError(f"the broker refuses that to {cluster.who}: {error}")
+        return NotAllowedError(f"the broker denied access to {cluster.who}: {error}")
     queue = named({"routing_key": topic[1]}) or topic[1]
     refused = f"{cluster.who} may not send to queue {queue!r}"
     if queue in cluster.queues:
         missing = f"add {queue!r} to `queues` of {cluster.who} in the inventory"
     else:
         refused += f". {did_you_mean(queue, cluster.queues, otherwise='Queues')}"
-        own = "" if cluster.producer in OWN_PRODUCERS else f" (and of {cluster.who}, if it has some)"
-        missing = f"a new queue is added to `queues`{own} in the inventory"
-    return NotAllowedError(refused, next_step=f"{missing}, and make cluster-up")
+        own = (
+            "" if cluster.producer in OWN_PRODUCERS else f" (and to those of {cluster.who}, if it lists any)"
+        )
+        missing = f"to create the queue, add it to `queues`{own} in the inventory"
+    return NotAllowedError(refused, next_step=f"{missing}, then run make cluster-up")

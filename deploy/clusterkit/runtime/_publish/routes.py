@@ -1,9 +1,8 @@
-"""Sends a task to the queue that is named, however that is done.
+"""Routes tasks by queue name, whether a route gives a queue, a routing key or an exchange.
 
-Celery's guide to routing gives queues exchanges and routing keys of their own. A cluster has one exchange, in
-which a queue's routing key is its name: with another key no queue would take the task, and the broker refuses
-another exchange. And when a task is retried with a delay, Celery 5.7 forgets the queue it came from.
-A producer's file may be older than a queue, so what it does not know is for the broker to refuse.
+Celery's routing guide gives each queue its own exchange and routing key, but a cluster has one exchange, and
+each queue's routing key is its name. Celery 5.7 also forgets the queue of a task that retries with a delay.
+A producer's cluster file may be older than a queue, so a producer lets the broker reject unknown queues.
 """
 
 from __future__ import annotations
@@ -19,17 +18,17 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
-_WHERE: Final = {"queue", "exchange", "exchange_type", "routing_key"}
+_DESTINATION_KEYS: Final = {"queue", "exchange", "exchange_type", "routing_key"}
 
 
 class UnknownQueueError(BadInputError, QueueNotFound):
-    """A task is for a queue that this process does not know; nothing was sent. Also Celery's own error."""
+    """The task's queue is not in this process's cluster file. Nothing was sent."""
 
-    __str__ = Exception.__str__  # that of a KeyError puts quotes around
+    __str__ = Exception.__str__  # KeyError's would add quotes
 
 
 class Router(celery.app.routes.Router):
-    """Celery's router, for queues that are known by their names."""
+    """A Celery router that resolves every route to a queue name."""
 
     @property
     def _cluster(self) -> ClusterFile | None:
@@ -37,19 +36,19 @@ class Router(celery.app.routes.Router):
         return file
 
     def expand_destination(self, route: Any) -> Any:
-        """Return the options of ``route``, which is a queue's name or options, with the queue.
+        """Return the publish options for ``route``, which is a queue name or a dict of options.
 
         Raises:
-            UnknownQueueError: the cluster file of this service does not have the queue.
+            UnknownQueueError: this process is not a producer, and its cluster file lacks the queue.
         """
         queue = named(route)
         if queue and queue not in self.queues and self._cluster and self._cluster.producer:
             self.queues.add(*queues([queue], declare=False))
         if not isinstance(route, str):
             exchange = str(getattr(route.get("exchange"), "name", route.get("exchange")) or EXCHANGE)
-            # A retry from a queue that left the inventory stays as it is: the broker knows where it goes.
+            # Leave a retry from a queue that is no longer in the inventory for the broker to route.
             if queue in self.queues or not exchange.startswith(EXCHANGE):
-                route = {"queue": queue, **{name: route[name] for name in route.keys() - _WHERE}}
+                route = {"queue": queue, **{name: route[name] for name in route.keys() - _DESTINATION_KEYS}}
         try:
             return super().expand_destination(route)
         except QueueNotFound as error:
@@ -58,5 +57,5 @@ class Router(celery.app.routes.Router):
             raise UnknownQueueError(
                 f"queue {queue!r} is not in the cluster file of this process, which has "
                 + ", ".join(self._cluster.queues),
-                next_step="add it to `queues` in the inventory, and make cluster-up",
+                next_step="add it to `queues` in the inventory, then run make cluster-up",
             ) from error

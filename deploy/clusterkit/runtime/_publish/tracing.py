@@ -1,7 +1,4 @@
-"""Takes the trace that a task is sent in along with its message, in OpenTelemetry's header `traceparent`.
-
-For each program that sends tasks and has set up OpenTelemetry. `worker.tracing` goes on with it.
-"""
+"""Propagates the sender's OpenTelemetry trace in the `traceparent` header, for `_worker.tracing`."""
 
 from __future__ import annotations
 
@@ -15,10 +12,10 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def sending(task: str, task_id: str, headers: dict[str, Any]) -> Iterator[None]:
-    """Have the message with these ``headers`` be sent as a part of its sender's trace.
+    """Open a producer span and inject its context into ``headers``, if the app has set up OpenTelemetry.
 
-    Nothing happens in a program that has not set up OpenTelemetry, which need not be installed. Where it is,
-    redis-py 8.1 imports it, and a span that nobody gets costs a sixth of what the message does.
+    A mere import does not count: redis-py 8.1 imports OpenTelemetry if it is installed, and an unused span
+    adds a sixth to the cost of a message.
     """
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):

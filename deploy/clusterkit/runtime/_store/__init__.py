@@ -1,1 +1,1 @@
-"""The result store: backend, chords, revokes and counters."""
+"""The result store: connections, the Celery backend, chords, revokes and dead-letter records."""

@@ -1,7 +1,7 @@
-"""Which deaths of a task's message are settled: told to its callers, or taken back by a replay.
+"""Tracks which dead-letterings are settled, meaning reported to the caller or undone by a replay.
 
-A message may die, be replayed and die again, and the notice of a death may come late or twice. So the result
-store keeps a record of each death, and each change of a result goes by it in one step (docs/decisions/0024).
+A message can be dead-lettered again after a replay, and a notification can arrive late or twice. So each
+dead-lettering has a record, checked atomically with each change of the result (docs/decisions/0024).
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from clusterkit.runtime._config import publish_ids
 if TYPE_CHECKING:
     import redis
 
-#: Followed by `deaths.identity`; the worker's rights at the store allow it.
+#: Followed by `x_death.identity`. The worker's ACL allows this prefix.
 PREFIX: Final = "clusterkit:executions:deaths:"
-#: Seconds it is kept: no notice comes later, as long as a worker host is up now and then.
+#: Seconds until a record expires. No notification is later, if any worker host runs in that time.
 KEEP: Final = 7 * 86_400
-#: In a result that comes of a death: which one it was.
+#: The result field that holds `Death.number`.
 MARK: Final = "clusterkit-deaths"
 
 #: Store the value ARGV[2] if the result is still ARGV[1] and the death ARGV[3] is not settled.
-_END: Final = """
+_STORE_OUTCOME: Final = """
 if tonumber(redis.call('GET', KEYS[2]) or '0') >= tonumber(ARGV[3]) then return 1 end
 if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
 redis.call('SET', KEYS[1], ARGV[2])
@@ -34,7 +34,7 @@ if tonumber(ARGV[4]) > 0 then redis.call('EXPIRE', KEYS[1], ARGV[4]) end
 return 2
 """
 _CHANGED, _STORED = 0, 2
-#: Settle the death ARGV[1], and forget the result if it is ARGV[3].
+#: Settle the death ARGV[1], and delete the result if it is ARGV[3].
 _REPLAYED: Final = """
 redis.call('SET', KEYS[2], ARGV[1], 'EX', ARGV[2])
 if ARGV[3] ~= '' and redis.call('GET', KEYS[1]) == ARGV[3] then return redis.call('DEL', KEYS[1]) end
@@ -43,13 +43,13 @@ return 0
 
 
 class Death(NamedTuple):
-    """One death of a task's message."""
+    """One dead-lettering of a task's message, named after RabbitMQ's `x-death` header."""
 
     task_id: str
     identity: str
-    """From `deaths.identity`: the task id alone may have been used, and have died, before."""
+    """From `x_death.identity`. The task id is not enough, because callers may reuse it."""
     number: int
-    """How often the message has died, replays included."""
+    """How often the message has been dead-lettered, including before replays."""
 
 
 def is_settled(store: redis.Redis, death: Death) -> bool:
@@ -63,31 +63,35 @@ def settle(store: redis.Redis, death: Death) -> None:
 
 
 def end(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
-    """Store the result ``value`` for ``death``; return False if the same call had ended otherwise."""
+    """Store ``value`` as the result of ``death``. Return False if the call already has another outcome."""
     key, number = _key(death.task_id), death.number
     while True:
         found: Any = store.get(key) or b""
-        if found and _has_ended(found, number) and not publish_ids.supersedes(_meta(value), _meta(found)):
-            return _died(found) == number
-        answer = store.eval(_END, 2, key, PREFIX + death.identity, found, value, number, expires or 0)
-        if answer != _CHANGED:
-            return bool(answer == _STORED)
+        if found and _is_final(found, number) and not publish_ids.supersedes(_meta(value), _meta(found)):
+            return _death_number(found) == number
+        reply = store.eval(
+            _STORE_OUTCOME, 2, key, PREFIX + death.identity, found, value, number, expires or 0
+        )
+        if reply != _CHANGED:
+            return bool(reply == _STORED)
 
 
 def result(store: redis.Redis, task_id: str) -> bytes | None:
-    """Return the result of a task as it is stored."""
+    """Return a task's stored result as raw bytes, or None."""
     found: Any = store.get(_key(task_id))
     return found  # type: ignore[no-any-return]
 
 
 def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
-    """Settle a death that a replay took back, after it; the task has no result until it ends again.
+    """Settle ``death`` after a replay, and delete the failure so that the task is PENDING again.
 
-    ``before`` is the result that it had before, should that be none of a death: it may have raised.
+    ``before`` is the stored result from before the replay. It is deleted too if the task itself had raised.
     """
     found = result(store, death.task_id) or b""
-    of_old = _died(found) or (found == before and _meta(found).get("status") in states.EXCEPTION_STATES)
-    old = found if found and of_old else b""
+    is_stale = _death_number(found) or (
+        found == before and _meta(found).get("status") in states.EXCEPTION_STATES
+    )
+    old = found if found and is_stale else b""
     store.eval(_REPLAYED, 2, _key(death.task_id), PREFIX + death.identity, death.number, KEEP, old)
 
 
@@ -97,7 +101,7 @@ def _key(task_id: str) -> str:
 
 
 def _meta(value: bytes) -> dict[str, Any]:
-    """Return a stored result; one that an app's own settings wrote in another way counts as a success."""
+    """Decode a stored result. A result that is not JSON counts as a success."""
     try:
         found: dict[str, Any] = json.loads(decompress_payload(value))
     except ValueError:
@@ -105,12 +109,12 @@ def _meta(value: bytes) -> dict[str, Any]:
     return found
 
 
-def _has_ended(value: bytes, number: int) -> bool:
-    """Whether the result says that the task has ended, and not by an earlier death than ``number``."""
-    return _meta(value).get("status") in states.READY_STATES and not 0 < _died(value) < number
+def _is_final(value: bytes, number: int) -> bool:
+    """Return whether the result is final, and not from a dead-lettering earlier than ``number``."""
+    return _meta(value).get("status") in states.READY_STATES and not 0 < _death_number(value) < number
 
 
-def _died(value: bytes) -> int:
-    """Return by which of its deaths the task has ended; 0 if by none."""
+def _death_number(value: bytes) -> int:
+    """Return the number of the dead-lettering that produced this result, or 0."""
     number = _meta(value).get(MARK) if value else 0
     return number if isinstance(number, int) else 0

@@ -1,4 +1,4 @@
-"""What a host has left of what all its processes share."""
+"""Measures a host's free disk space, free memory and load."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ def is_full(free: int, size: int) -> bool:
 
 
 def room() -> dict[str, float]:
-    """Return what is left of disk and memory, and how much there is, in bytes; and the load of a core.
+    """Return free and total disk space and memory in bytes, and the 1-minute load average per core.
 
-    The disk is the fuller one of those with the cluster's home and with logs. The load is how many processes
-    run or wait for a core, over the last minute.
+    The disk is the fuller of the filesystems of ``$CLUSTERKIT_HOME`` and /var/log.
     """
     disks = [os.statvfs(place) for place in (os.environ.get("CLUSTERKIT_HOME", "/"), "/var/log")]
     disk = min(disks, key=lambda one: one.f_bavail / max(one.f_blocks, 1))

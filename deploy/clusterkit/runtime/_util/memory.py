@@ -1,4 +1,4 @@
-"""How much memory a process has, and how much there is and is left."""
+"""Reads the memory use of a process, its cgroup and the host."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _KIB = 1024
 
 
 def resident(pid: int) -> int:
-    """Return the KiB of memory that a process has now (`RSS`), with what it shares; 0 when it is gone."""
+    """Return a process's RSS in KiB, including shared pages, or 0 if the process has exited."""
     try:
         pages = int(Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1])
     except OSError:
@@ -19,19 +19,19 @@ def resident(pid: int) -> int:
 
 
 def of_host() -> dict[str, int]:
-    """Return the host's memory in KiB, by the kernel's names: `MemTotal`, `MemAvailable` and others."""
-    said = re.findall(r"(\w+): +(\d+)", Path("/proc/meminfo").read_text(encoding="ascii"))
-    return {name: int(kib) for name, kib in said}
+    """Return the fields of /proc/meminfo, such as `MemTotal` and `MemAvailable`, in KiB."""
+    entries = re.findall(r"(\w+): +(\d+)", Path("/proc/meminfo").read_text(encoding="ascii"))
+    return {name: int(kib) for name, kib in entries}
 
 
 def available() -> int:
-    """Return the KiB of memory that is left: of the host, or of this service if that is less."""
+    """Return the available memory in KiB: the host's, or that of this cgroup if it is less."""
     free = of_host()["MemAvailable"]
     try:
         group = Path("/proc/self/cgroup").read_text(encoding="utf-8").partition("0::/")[2].strip()
         folder = Path("/sys/fs/cgroup") / group
         limit = (folder / "memory.max").read_text(encoding="ascii").strip()
-        # Without the files that it has read, which make room.
+        # Anonymous memory only: the page cache can be reclaimed.
         used = re.search(r"^anon (\d+)", (folder / "memory.stat").read_text(encoding="ascii"), re.MULTILINE)
     except OSError:  # an older kernel, or a container that hides it
         return free

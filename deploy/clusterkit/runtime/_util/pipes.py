@@ -1,4 +1,4 @@
-"""What a command prints may be read in part: `make cluster-status | head`."""
+"""Detects a closed pipe, as in `make cluster-status | head`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import select
 
 
 def is_read(descriptor: int) -> bool:
-    """Return whether somebody reads what is written there; False for a pipe whose reader has ended."""
+    """Return False if ``descriptor`` is a pipe whose reader has exited."""
     poll = select.poll()
-    poll.register(descriptor, 0)  # errors are told all the same
+    poll.register(descriptor, 0)  # POLLERR is always reported
     return not poll.poll(0)

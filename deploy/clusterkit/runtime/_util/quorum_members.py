@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     #: Returns the JSON body of a path of the HTTP API, whatever its status; None if there is none.
     Query = Callable[[str], Any]
 
-#: Stands for the node of a member that is down if RabbitMQ does not say which member it is.
+#: The node name used when RabbitMQ does not report which member is down.
 UNKNOWN: Final = "unknown"
 #: Raft states of a member that stores nothing. Others, such as `pre_vote`, may be another node's fault.
 BROKEN: Final = ("noproc", "await_condition")
@@ -27,8 +27,8 @@ _REDUNDANT: Final = 3
 
 def critical_queues(query: Query) -> list[str]:
     """Return the queues that would lose their quorum if one more member stopped."""
-    answer = query("health/checks/node-is-quorum-critical") or {}
-    return [queue["name"] for queue in answer.get("queues", ())]
+    response = query("health/checks/node-is-quorum-critical") or {}
+    return [queue["name"] for queue in response.get("queues", ())]
 
 
 def members_down(
@@ -37,7 +37,7 @@ def members_down(
     """Return node -> names of the queues whose member on that node is down, for the ``running`` nodes.
 
     ``queues`` are items of ``/api/queues``. A member that is starting or catching up is also down for some
-    seconds, so callers look twice.
+    seconds, so callers check twice.
 
     `online` lists a member that is stuck, and is not updated without a leader. So the Raft state is also
     queried (RabbitMQ 4.0 and later). That takes a request per queue, so it is limited to the queues that

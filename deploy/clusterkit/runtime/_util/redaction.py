@@ -1,4 +1,4 @@
-"""Takes secrets out of what programs print."""
+"""Removes secrets from program output."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from urllib.parse import unquote
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-#: Characters from which on a single line of a secret is one, too; shorter ones are brackets and the like.
-_TELLING: Final = 8
+#: Shorter lines of a multi-line secret, such as brackets, are not redacted on their own.
+_MIN_LINE_LENGTH: Final = 8
 _PASSWORD_IN_URL: Final = re.compile(r"://[^/@\s:]*:([^/@\s]+)@")
 
 
@@ -21,14 +21,13 @@ def passwords_in(text: str) -> list[str]:
 
 
 def redacted(text: str, secrets: Iterable[str]) -> str:
-    """Return ``text`` with stars in place of all that gives one of ``secrets`` away.
+    """Return ``text`` with each of ``secrets`` replaced by ``***``.
 
-    Besides the secret itself these are its long lines and the password of a URL, each also as Python and JSON
-    quote it.
+    Also replaces a secret's long lines and URL passwords, and their Python- and JSON-escaped forms.
     """
     parts = {part for secret in secrets for part in (secret, *passwords_in(secret))}
     parts |= {unquote(part) for part in parts}
-    parts |= {line for part in parts for line in part.splitlines() if len(line) >= _TELLING}
+    parts |= {line for part in parts for line in part.splitlines() if len(line) >= _MIN_LINE_LENGTH}
     quoted = {form[1:-1] for part in parts for form in (repr(part), json.dumps(part))}
     for part in sorted((parts | quoted) - {""}, key=len, reverse=True):
         text = text.replace(part, "***")

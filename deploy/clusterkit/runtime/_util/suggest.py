@@ -1,4 +1,4 @@
-"""What somebody wrote, and what they probably meant."""
+"""Suggests corrections for misspelled names."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def did_you_mean(word: str, valid: Iterable[str], *, otherwise: str = "Valid") -> str:
-    """Return ``Did you mean 'x'?`` for the nearest of ``valid``, or all of them after ``otherwise``."""
+    """Return ``Did you mean 'x'?`` for a close match in ``valid``, else ``<otherwise>: a, b, c``."""
     choices = {choice.lower(): choice for choice in valid}
     near = difflib.get_close_matches(word.lower(), choices, n=1)
     return f"Did you mean {choices[near[0]]!r}?" if near else f"{otherwise}: {', '.join(choices.values())}"

@@ -1,12 +1,9 @@
-"""A worker node whose main process stands still is ended, so that its service manager starts it anew.
+"""Kills a worker's main process if it hangs, so that the service manager restarts it.
 
-The loop of the main process says every few seconds that it turns. It says so in systemd's words
-(sd_notify(3)) to whoever runs it: to systemd, whose watchdog it is then; elsewhere (supervisor, Compose),
-where nobody listens, to a small process of its own, which this file is when it is run. Nothing is watched
-before the first tasks can arrive: an app may take its time to start.
-
-Waits that may last (for a broker or a result store that is away, for running tasks of
-a worker that stops) go on saying so. Only standard modules: the watching process shall be small.
+The main loop sends sd_notify(3) keep-alives every few seconds. Under systemd they go to systemd's watchdog.
+Under supervisor or Compose they go to a small monitor process, which runs this file and so may import only
+the standard library. Monitoring starts once tasks can arrive, so a slow start-up is safe. Legitimate long
+waits (for the broker, the result store, or running tasks at shutdown) keep sending keep-alives.
 """
 
 from __future__ import annotations
@@ -22,61 +19,59 @@ import sys
 import time
 from typing import Final
 
-#: Names the seconds after which a main process that stands still is ended; without it nothing watches.
+#: The watchdog timeout in seconds. If it is unset, the watchdog is off.
 VARIABLE: Final = "CLUSTERKIT_WATCHDOG"
-#: Names the seconds that a worker which was asked to stop may take at most.
+#: The longest time that a worker's shutdown may take, in seconds.
 STOP_VARIABLE: Final = "CLUSTERKIT_STOP_TIMEOUT"
-#: Where systemd listens, if it does.
 _SYSTEMD: Final = "NOTIFY_SOCKET"
-#: Seconds between two signs of life.
+#: Seconds between keep-alives.
 INTERVAL: Final = 5.0
-#: Seconds between two looks whether it is there.
-_LOOK: Final = 1.0
-#: Seconds that a process has for writing down where it stands, on a busy machine, before it is killed.
-_LAST_WORDS: Final = 10.0
+_POLL_INTERVAL: Final = 1.0
+#: Seconds between SIGABRT and SIGKILL: enough to dump the stacks on a busy machine.
+_DUMP_TIME: Final = 10.0
 _MICROSECONDS: Final = 1_000_000
 
 
 class Watchdog:
-    """What a main process tells that it is alive."""
+    """The main process's side of the watchdog: sends the keep-alives."""
 
     def __init__(self) -> None:
         self.seconds = float(os.environ.get(VARIABLE) or 0)
         self._process = 0
         self._socket: socket.socket | None = None
         self._stop_by: float | None = None
-        self._told = 0.0
+        self._sent_at = 0.0
 
     def arm(self) -> None:
-        """Have this process watched from now on; a second time changes nothing."""
+        """Start monitoring this process. Idempotent."""
         if not self.seconds or self._process == os.getpid():
             return
         self._process = os.getpid()
-        # A pool's process must not hold the socket open: its end tells the watching process that of this one.
+        # Pool processes must not hold the socket open: the monitor exits when it closes.
         os.register_at_fork(after_in_child=self._close)
-        # Whoever ends it sends SIGABRT first: the log then says where it stood.
+        # Both watchdogs send SIGABRT first; log the stacks then.
         if sys.__stderr__:
             faulthandler.enable(file=sys.__stderr__, all_threads=True)
         self._open()
         if self.seconds:
-            self._tell(f"WATCHDOG_USEC={self.seconds * _MICROSECONDS:.0f}")
+            self._notify(f"WATCHDOG_USEC={self.seconds * _MICROSECONDS:.0f}")
 
     def beat(self) -> None:
-        """Say that the main process is alive, unless it has just said so."""
+        """Send a keep-alive, at most once per half `INTERVAL`."""
         now = time.monotonic()
-        if self._process != os.getpid() or now - self._told < INTERVAL / 2:
+        if self._process != os.getpid() or now - self._sent_at < INTERVAL / 2:
             return
-        words = ["WATCHDOG=1"]
+        state = ["WATCHDOG=1"]
         if self._stop_by is not None and now < self._stop_by:
-            # systemd gives a stopping service little time of its own; each sign of life gives it more.
-            words.append(f"EXTEND_TIMEOUT_USEC={self.seconds * _MICROSECONDS:.0f}")
-        self._tell("\n".join(words))
+            # The stop timeout of the unit is short; each keep-alive extends it.
+            state.append(f"EXTEND_TIMEOUT_USEC={self.seconds * _MICROSECONDS:.0f}")
+        self._notify("\n".join(state))
 
     def stopping(self) -> None:
-        """Say that the process was asked to stop, and that tasks may still run for long."""
+        """Start extending systemd's stop timeout, so that running tasks can finish."""
         if self._stop_by is None:
             self._stop_by = time.monotonic() + float(os.environ.get(STOP_VARIABLE) or 0)
-            self._told = 0.0
+            self._sent_at = 0.0
             self.beat()
 
     def _open(self) -> None:
@@ -85,23 +80,25 @@ class Watchdog:
             self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
             self._socket.connect(address.replace("@", "\0", 1) if address.startswith("@") else address)
         else:
-            self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with theirs:
+            self._socket, monitor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with monitor_end:
                 command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(self.seconds)]
-                done = subprocess.run(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, check=False)
-            if done.returncode:  # it has said why; a kernel before 5.3 has no pidfd_open(2)
+                done = subprocess.run(
+                    command, stdin=monitor_end.fileno(), stdout=subprocess.DEVNULL, check=False
+                )
+            if done.returncode:  # it has logged the error; pidfd_open(2) needs Linux 5.3
                 self.seconds = self._process = 0
-                sys.stderr.write("watchdog: nobody would notice if this worker node stood still\n")
+                sys.stderr.write("watchdog: cannot start the monitor; a hang would go undetected\n")
         self._socket.settimeout(0)
 
-    def _tell(self, words: str) -> None:
-        self._told = time.monotonic()
+    def _notify(self, state: str) -> None:
+        self._sent_at = time.monotonic()
         assert self._socket  # noqa: S101 - set together with the process
         try:
-            self._socket.send(words.encode())
+            self._socket.send(state.encode())
         except BlockingIOError:
-            pass  # it has enough unread signs of life
-        except OSError:  # the watching process was ended, by mistake or for want of memory
+            pass  # the buffer is full of unread keep-alives
+        except OSError:  # the monitor was killed; start another
             with contextlib.suppress(OSError):
                 self._close()
                 self._open()
@@ -111,61 +108,58 @@ class Watchdog:
             self._socket.close()
 
 
-#: This process's.
 watchdog = Watchdog()
 
 
-def watch(process: int, seconds: float, signs: socket.socket) -> str:
-    """Return when a process has ended, or has given no sign for so many seconds: then why.
+def watch(process: int, seconds: float, keepalives: socket.socket) -> str:
+    """Block until a process exits (return "") or sends nothing for ``seconds`` (return the reason).
 
-    ``process`` is a file descriptor of it (pidfd_open(2)), which cannot come to mean another one. A pause of
-    this very process (a suspended laptop, a frozen container) is no silence of the other's.
+    ``process`` is a pidfd, which unlike a pid cannot be reused. Time in which the monitor itself is suspended
+    (a sleeping laptop, a frozen container) does not count.
     """
-    silent = 0.0
+    idle = 0.0
     while True:
-        ready, _, _ = select.select([process, signs.fileno()], [], [], _LOOK)
-        if process in ready or (ready and not _heard(signs)):
+        ready, _, _ = select.select([process, keepalives.fileno()], [], [], _POLL_INTERVAL)
+        if process in ready or (ready and not _receive(keepalives)):
             return ""
-        silent = 0.0 if ready else silent + _LOOK
-        if silent >= seconds:
-            return f"has stood still for {silent:.0f} s"
+        idle = 0.0 if ready else idle + _POLL_INTERVAL
+        if idle >= seconds:
+            return f"has been unresponsive for {idle:.0f} s"
 
 
-def _heard(signs: socket.socket) -> bool:
-    """Take a sign of life; False when there will be none any more."""
+def _receive(keepalives: socket.socket) -> bool:
+    """Read one keep-alive. Return False if the socket is closed."""
     try:
-        return bool(signs.recv(4096))
+        return bool(keepalives.recv(4096))
     except OSError:
         return False
 
 
-def end(process: int) -> None:
-    """End a process, of which ``process`` is a file descriptor: first so that it says where it stands."""
+def kill(process: int) -> None:
+    """Kill the process with the pidfd ``process``: SIGABRT for a stack dump, then SIGKILL."""
     with contextlib.suppress(ProcessLookupError):
         signal.pidfd_send_signal(process, signal.SIGABRT)
-        if not select.select([process], [], [], _LAST_WORDS)[0]:
+        if not select.select([process], [], [], _DUMP_TIME)[0]:
             signal.pidfd_send_signal(process, signal.SIGKILL)
 
 
 def main(arguments: list[str]) -> None:
-    """Watch the parent, whose process id and seconds are given; its signs of life come in on stdin."""
-    number, seconds = int(arguments[0]), float(arguments[1])
-    process = os.pidfd_open(number)
-    in_its_group = os.getpgid(number) == number == os.getpgrp()
+    """Monitor the parent. ``arguments`` are its pid and the timeout; keep-alives arrive on stdin."""
+    pid, seconds = int(arguments[0]), float(arguments[1])
+    process = os.pidfd_open(pid)
+    leads_group = os.getpgid(pid) == pid == os.getpgrp()
     if os.fork():
-        return  # no child of the one it watches, whose children are its pool
-    # Who stops the service stops the process that is watched, and this ends with it.
+        return  # detach: the worker's children are its pool
+    # Stop signals are meant for the worker; the monitor exits after it.
     for caught in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         signal.signal(caught, signal.SIG_IGN)
-    why = watch(process, seconds, socket.socket(fileno=os.dup(0)))
-    if why:
-        sys.stderr.write(
-            f"watchdog: the main process {number} {why}: ending it; its service manager starts it anew\n"
-        )
+    reason = watch(process, seconds, socket.socket(fileno=os.dup(0)))
+    if reason:
+        sys.stderr.write(f"watchdog: the main process {pid} {reason}; killing it so that it is restarted\n")
         sys.stderr.flush()
-        end(process)
-        if in_its_group:  # its pool's processes: what they run comes again, at once, elsewhere
-            os.killpg(number, signal.SIGKILL)
+        kill(process)
+        if leads_group:  # kill the pool too: the broker is already redelivering its tasks
+            os.killpg(pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ def failing(error: OSError) -> Any:
 def test_what_the_kernel_gave_up_is_lost(transport: Any) -> None:
     gone = failing(TimeoutError(errno.ETIMEDOUT, "Connection timed out"))
     transport._quick_recv = transport._write = gone
-    with pytest.raises(ConnectionResetError, match="does not answer any more"):
+    with pytest.raises(ConnectionResetError, match="is unresponsive"):
         transport.read_frame()
     assert not transport.connected
     with pytest.raises(ConnectionResetError):
@@ -53,7 +53,7 @@ def test_a_broker_that_accepts_and_says_nothing_comes_last_at_the_next_try(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     dead_peers.patch_dead_connections()
-    monkeypatch.setattr(dead_peers, "_lost", {})
+    monkeypatch.setattr(dead_peers, "_failed_at", {})
     with ExitStack() as stack:
         first = stack.enter_context(socket.create_server(("127.0.0.2", 0)))
         port = first.getsockname()[1]

@@ -42,7 +42,7 @@ class Tasks(TaskConsumer):
         self._active_queue_no_ack: dict[str, bool] = {}
         self.channel = broker
         self.no_ack = False
-        self._live, self._gone, self.fits, self.first_prefetch = {}, {}, True, prefetch
+        self._live, self._cancelled, self.fits, self.first_prefetch = {}, {}, True, prefetch
         self._fitted, self.paused, self._drained = False, set(), {}
         self.tag_prefix, self._tags = "", iter("abcdefgh")
         broker.consumers["first"] = prefetch

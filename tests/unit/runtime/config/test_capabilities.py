@@ -28,7 +28,7 @@ def test_a_version_can_what_the_newest_row_not_above_it_says(
 
 
 def test_what_is_no_version_is_refused() -> None:
-    with pytest.raises(ValueError, match="'newest' is no version"):
+    with pytest.raises(ValueError, match="'newest' is not a RabbitMQ version"):
         capabilities.of("newest")
 
 

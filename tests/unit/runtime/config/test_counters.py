@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterkit.runtime._config.counters import BOUNDS, MOST_NAMES, OTHER, Counters, Counts, Histogram
+from clusterkit.runtime._config.counters import BOUNDS, MAX_NAMES, OTHER, Counters, Counts, Histogram
 
 
 def test_a_time_is_in_the_first_bucket_that_ends_at_it_or_above() -> None:
@@ -14,11 +14,11 @@ def test_a_time_is_in_the_first_bucket_that_ends_at_it_or_above() -> None:
 
 def test_tasks_beyond_the_most_names_are_counted_together() -> None:
     counters = Counters()
-    for number in range(MOST_NAMES + 5):
+    for number in range(MAX_NAMES + 5):
         counters.started(f"shop.{number}", None, redelivered=False)
     counters.started("shop.0", None, redelivered=False)
     tasks = counters.tasks()
-    assert len(tasks) == MOST_NAMES + 1
+    assert len(tasks) == MAX_NAMES + 1
     assert tasks[OTHER].started == 5
     assert tasks["shop.0"].started == 2
 
@@ -35,7 +35,7 @@ def test_tasks_that_may_run_are_counted_from_0() -> None:
 
 def test_many_tasks_that_may_run_leave_the_names_to_those_that_do() -> None:
     counters = Counters()
-    counters.expect(f"shop.{number}" for number in range(MOST_NAMES + 1))
+    counters.expect(f"shop.{number}" for number in range(MAX_NAMES + 1))
     assert counters.tasks() == {}
 
 

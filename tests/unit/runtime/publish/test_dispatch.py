@@ -71,7 +71,7 @@ def test_calls_wait_while_the_store_is_away(dispatcher: Dispatcher) -> None:
     dispatcher._listener = SimpleNamespace(
         connection=SimpleNamespace(can_read=dispatcher._app.backend.away), close=lambda: None
     )
-    dispatcher._looked_at = time.monotonic()
+    dispatcher._polled_at = time.monotonic()
     dispatcher._round()
     assert dispatcher._listener is None
     assert not told
@@ -142,7 +142,7 @@ def test_a_cancelled_chunk_is_forgotten_by_the_thread(dispatcher: Dispatcher) ->
     dispatcher._thread = threading.current_thread()
     assert future.cancel()
     assert list(dispatcher._sent) == ["a"]
-    dispatcher._looked_at = time.monotonic()
+    dispatcher._polled_at = time.monotonic()
     dispatcher._round()
     assert not dispatcher._sent
 
@@ -156,7 +156,7 @@ def test_results_and_claims_are_deleted_when_they_were_heard(dispatcher: Dispatc
     for name in ("b", "cancelled and forgotten"):
         said = {"status": "SUCCESS", "task_id": name, "result": cancelled}
         dispatcher._take(json.dumps(said).encode())
-    dispatcher._forget_received()
+    dispatcher._delete_received()
     results = {f"celery-task-meta-{name}".encode() for name in ("a", "b", "cancelled and forgotten")}
     assert dispatcher._app.backend.deleted == [results, {"celery-taskset-meta-claim-a"}]
 
@@ -179,5 +179,5 @@ def test_cancelling_stops_at_the_first_error_of_the_store(dispatcher: Dispatcher
 
 def test_a_process_that_is_not_heard_from_for_a_minute_counts_no_more(dispatcher: Dispatcher) -> None:
     dispatcher._processes = {"old/1": time.monotonic() - 61, "new/2": time.monotonic()}
-    dispatcher._look()
+    dispatcher._poll()
     assert list(dispatcher._processes) == ["new/2"]

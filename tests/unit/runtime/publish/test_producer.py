@@ -34,8 +34,8 @@ class Publishes:
         self.now += seconds
 
     @contextlib.contextmanager
-    def _until(self, _: Any, give_up_at: float, patience: float) -> Iterator[None]:
-        self.given.append(round(min(give_up_at - self.now, patience), 1))
+    def _until(self, _: Any, give_up_at: float, node_timeout: float) -> Iterator[None]:
+        self.given.append(round(min(give_up_at - self.now, node_timeout), 1))
         yield
 
     def _try(self, *_: Any, timeout: float, confirm_timeout: float, **__: Any) -> str:
@@ -95,7 +95,7 @@ def test_a_node_that_holds_publishers_back_is_not_left_for_another(monkeypatch: 
     now, waits = 0.0, list[float | None]()
     monkeypatch.setattr(connecting, "time", SimpleNamespace(monotonic=lambda: now))
     amqp = SimpleNamespace(transport=SimpleNamespace(sock=object(), having_timeout=waits.append))
-    with connecting.until(SimpleNamespace(connection=amqp), give_up_at=15, patience=4):
+    with connecting.until(SimpleNamespace(connection=amqp), give_up_at=15, node_timeout=4):
         amqp.transport.having_timeout(15)
         now = 1.0
         amqp.on_blocked("low on memory")

@@ -35,13 +35,13 @@ LOGIN = "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN
             "producer",
             TOPIC.format("cpuu"),
             "producer 'client' may not send to queue 'cpuu'. Did you mean 'cpu'?",
-            "a new queue is added to `queues` in the inventory",
+            "to create the queue, add it to `queues` in the inventory",
         ),
         (
             "producer-web",
             LOGIN,
-            "the broker refuses the password of producer 'web'",
-            "make producer-export NAME=web, and copy its files here again",
+            "the broker rejected the password of producer 'web'",
+            "run make producer-export NAME=web, and copy the exported files to this machine",
         ),
     ],
     ids=["a queue", "with a delay", "a misspelt queue", "an old password"],
@@ -50,4 +50,4 @@ def test_a_refusal_says_what_would_allow_it(role: str, said: str, message: str, 
     file = ClusterFile("shop", role, "amqp://", "redis://", ("default", "cpu"), "default", "shop:app")
     app = join(configure(Celery("unit", set_as_current=False)), file)
     error = refusals.explained(AccessRefused(said), app)
-    assert (str(error), error.next_step.removesuffix(", and make cluster-up")) == (message, next_step)
+    assert (str(error), error.next_step.removesuffix(", then run make cluster-up")) == (message, next_step)

@@ -194,7 +194,7 @@ def test_a_result_that_is_too_large_is_a_failure(store: Store) -> None:
     worker, producer = store.app("worker"), store.app("producer")
     with start_worker(worker, pool="solo", perform_ping_check=False):
         sent = producer.send_task("add", ("x" * LARGEST_MESSAGE, ""))
-        with pytest.raises(ResultTooLargeError, match="has 16,777,218 bytes, and may have 16,777,216"):
+        with pytest.raises(ResultTooLargeError, match="has 16,777,218 bytes; the limit is 16,777,216"):
             sent.get(timeout=60)
 
 

@@ -128,7 +128,7 @@ def test_a_watcher_that_was_killed_is_started_anew(run: Any) -> None:
         while not select.select([sys.stdin], [], [], 0.1)[0]:
             watchdog.beat()
         for _ in range(2):
-            watchdog._told = 0
+            watchdog._sent_at = 0
             watchdog.beat()
         time.sleep(1000)
         """,
@@ -150,7 +150,7 @@ def test_a_loop_that_hangs_is_ended_and_the_log_says_where_it_stood(
     process = silent[HANGS]
     _, said = process.communicate(timeout=300)
     assert process.returncode == -signal.SIGABRT
-    assert f"the main process {process.pid} has stood still for 4 s" in said
+    assert f"the main process {process.pid} has been unresponsive for 4 s" in said
     assert "hangs_here" in said
 
 
@@ -200,7 +200,7 @@ def test_systemd_is_told_for_how_long_and_then_now_and_again(
     assert systemd() == ["WATCHDOG_USEC=40000000"]
     watchdog.beat()
     assert systemd() == [], "it has just spoken"
-    watchdog._told -= module.INTERVAL
+    watchdog._sent_at -= module.INTERVAL
     watchdog.beat()
     assert systemd() == ["WATCHDOG=1"]
 
@@ -211,7 +211,7 @@ def test_a_stopping_node_asks_for_time_as_long_as_it_may_take(systemd: Any) -> N
     watchdog.stopping()
     assert systemd()[1:] == ["WATCHDOG=1", "EXTEND_TIMEOUT_USEC=40000000"]
     watchdog._stop_by = time.monotonic() - 1
-    watchdog._told = 0
+    watchdog._sent_at = 0
     watchdog.beat()
     assert systemd() == ["WATCHDOG=1"], "its time is over: systemd ends it"
 
@@ -222,7 +222,7 @@ def test_a_pools_process_never_speaks_for_the_main_process(systemd: Any) -> None
     systemd()
     child = os.fork()
     if not child:
-        watchdog._told = 0
+        watchdog._sent_at = 0
         watchdog.beat()
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
