@@ -449,7 +449,7 @@ def test_the_worker_met_no_refusal_and_no_differing_declaration(worker: Path) ->
 @pytest.mark.parametrize(
     ("role", "act"), [(role, act) for role, works in WORKS.items() for act in ACTS if act not in works]
 )
-def test_a_role_is_refused_what_is_not_its_work(broker: Broker, worker: Path, role: str, act: str) -> None:
+def test_acl_denies_commands_outside_the_role(broker: Broker, worker: Path, role: str, act: str) -> None:
     del worker  # its control queue has to be there
     with broker.connection(role) as connection:
         channel = connection.channel()

@@ -34,8 +34,9 @@ SAID = """\
 1
 [2, 3]
 [4, 5]
-producer 'web' may not send to queue 'nowhere'. Queues: default, cpu, io; a new queue is added to `queues` \
-(and of producer 'web', if it has some) in the inventory, and make cluster-up
+producer 'web' may not send to queue 'nowhere'. Queues: default, cpu, io; to create the queue, add it to \
+`queues` (and to those of producer 'web', if it lists any) in the inventory, then run clusterkit cluster up \
+(an operator runs clusterkit on the control machine)
 """
 
 

@@ -1,4 +1,4 @@
-"""Chords end: with their body, or with an error that those who wait and the error callbacks hear of."""
+"""A chord always finishes: with its body, or with an error that reaches callers and error callbacks."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from .store.test_backend import store
 
 __all__ = ["store"]
 
-#: Seconds that an end may take on a busy machine.
-PATIENCE = 60
+#: Seconds to wait for a result on a busy machine.
+TIMEOUT = 60
 #: How often `count` was called, by its argument.
 calls: Counter[str] = Counter()
 
 
 @pytest.fixture(scope="module")
 def app(store: Store) -> Iterator[Celery]:
-    """An app whose worker runs beside the tests; `heard` returns what it is called with."""
+    """An app with an embedded worker. The task `heard` returns its arguments."""
     ignored_results.patch_ignored_results()
     ignored_results.patch_ignore_exception()
     app = store.app("worker")
@@ -70,12 +70,12 @@ def app(store: Store) -> Iterator[Celery]:
 
 
 def end(app: Celery, task_id: str) -> Any:
-    """What a chord's body returns, or the error that somebody hears who knows its id alone."""
-    return app.AsyncResult(task_id).get(timeout=PATIENCE)
+    """Return the result or error of a chord's body, fetched by id."""
+    return app.AsyncResult(task_id).get(timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize("how", ["fail", "ignore", "reject"])
-def test_a_chord_fails_with_an_error_that_names_the_part(app: Celery, how: str) -> None:
+def test_ignore_in_the_header_fails_the_chord(app: Celery, how: str) -> None:
     part = app.signature(how)
     part_id = part.freeze().id
     for header in (
@@ -88,12 +88,12 @@ def test_a_chord_fails_with_an_error_that_names_the_part(app: Celery, how: str) 
         assert header[-1] is not part or part_id in str(caught.value)
 
 
-def test_a_part_that_is_replaced_has_the_result_of_the_other(app: Celery) -> None:
+def test_replaced_header_task_has_its_replacements_result(app: Celery) -> None:
     sent = chord([app.signature("add", (1, 2)), app.signature("replace")], app.signature("heard"), app=app)
     assert end(app, sent.apply_async().id) == [3, 3]
 
 
-def test_who_waits_for_the_end_of_a_chain_hears_that_a_task_of_it_was_ignored(app: Celery) -> None:
+def test_ignore_in_a_chain_fails_the_chain(app: Celery) -> None:
     sent = chain(app.signature("ignore"), app.signature("heard"), app=app).apply_async()
     with pytest.raises(RuntimeError, match="raised Ignore"):
         end(app, sent.id)
@@ -101,9 +101,7 @@ def test_who_waits_for_the_end_of_a_chain_hears_that_a_task_of_it_was_ignored(ap
 
 @pytest.mark.parametrize("how", ["chord", "group | task"])
 @pytest.mark.parametrize("inner_body", ["task", "group", "chain", "chord"])
-def test_the_error_callback_of_a_body_hears_of_a_nested_chord_that_failed(
-    app: Celery, how: str, inner_body: str
-) -> None:
+def test_failed_nested_chord_calls_the_outer_error_callback(app: Celery, how: str, inner_body: str) -> None:
     called = app.signature("heard")
     call = called.freeze()
     heard, added = app.signature("heard"), app.signature("add", (1, 2))
@@ -162,19 +160,17 @@ def test_a_frozen_chord_runs_as_often_as_it_is_applied(app: Celery) -> None:
         (lambda quiet, heard: chord([heard, heard], group(quiet, heard)), [None, 1]),
     ],
 )
-def test_nobody_waits_for_a_result_that_is_ignored(
+def test_waiting_for_an_ignored_result_returns_at_once(
     app: Celery, build: Callable[[Signature, Signature], Signature], value: Any
 ) -> None:
     quiet, heard = (
         app.signature(name, args, immutable=True) for name, args in (("quiet", ()), ("heard", (1,)))
     )
-    assert build(quiet, heard).apply_async().get(timeout=PATIENCE) == value
+    assert build(quiet, heard).apply_async().get(timeout=TIMEOUT) == value
 
 
 @pytest.mark.parametrize("options", [{}, {"ignore_result": True}])
-def test_a_chords_header_has_the_results_of_tasks_that_ignore_theirs(
-    app: Celery, options: dict[str, bool]
-) -> None:
+def test_chord_header_stores_results_despite_ignore_result(app: Celery, options: dict[str, bool]) -> None:
     quiet, added = app.signature("quiet"), app.signature("add", (1, 2), immutable=True)
     heard = app.signature("heard")
     heard_id = heard.freeze().id

@@ -1,4 +1,4 @@
-"""``configure`` gives any app the settings under which no task is lost."""
+"""``configure`` gives any app the settings that prevent task loss."""
 
 from __future__ import annotations
 
@@ -51,16 +51,14 @@ def new_app(**settings: Any) -> Celery:
     return app
 
 
-def test_without_a_cluster_the_broker_stays_the_apps_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_app_keeps_its_broker_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CLUSTERKIT_CONFIG", raising=False)
     app = configure(new_app(broker_url="memory://"))
     assert app.conf.broker_url == "memory://"
 
 
 @pytest.mark.parametrize("loaded", [False, True])
-def test_an_app_that_joins_later_gets_the_settings_it_would_have_had_from_the_start(
-    loaded: bool, file: Path
-) -> None:
+def test_joining_later_gives_the_same_settings(loaded: bool, file: Path) -> None:
     app = configure(new_app(task_acks_late=False))
     app.conf.accept_content = ["json", "msgpack"]
 
@@ -75,18 +73,16 @@ def test_an_app_that_joins_later_gets_the_settings_it_would_have_had_from_the_st
     assert work.acks_late
 
 
-def test_the_app_is_that_of_shared_tasks_in_every_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(celery._state, "default_app", None)  # put back afterwards
+def test_app_is_the_default_in_every_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(celery._state, "default_app", None)  # restored after the test
     monkeypatch.setattr(celery._state._tls, "current_app", None)
     app = configure(Celery("unit"))
     with ThreadPoolExecutor(1) as another_thread:
-        # What a @shared_task asks for when it is called.
+        # A @shared_task resolves the app this way.
         assert another_thread.submit(celery.current_app._get_current_object).result() is app
 
 
-def test_with_a_cluster_file_the_app_is_pointed_at_the_cluster(
-    file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cluster_file_sets_the_broker_and_queues(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
     app = configure(new_app(broker_url="memory://"))
     assert app.conf.broker_url == FILE["broker_url"]
@@ -98,7 +94,7 @@ def test_with_a_cluster_file_the_app_is_pointed_at_the_cluster(
 
 
 @pytest.mark.parametrize("order", ["before", "after"])
-def test_an_apps_own_settings_object_does_not_undo_them(order: str) -> None:
+def test_settings_object_does_not_undo_no_loss_settings(order: str) -> None:
     app = Celery("unit", set_as_current=False)
     own = {"task_acks_late": False, "timezone": "Europe/Berlin"}
     if order == "before":
@@ -110,19 +106,19 @@ def test_an_apps_own_settings_object_does_not_undo_them(order: str) -> None:
     assert weakened(app) == {}
 
 
-def test_what_an_app_weakens_afterwards_is_told() -> None:
+def test_weakened_reports_later_overrides() -> None:
     app = protect(configure(new_app()))
     app.conf.task_acks_late = False
     app.conf.broker_transport_options = {}
     assert set(weakened(app)) == {"task_acks_late", "broker_transport_options.confirm_publish"}
 
 
-def test_the_kits_tasks_are_there() -> None:
+def test_builtin_tasks_are_registered() -> None:
     assert "clusterkit.probe" in configure(new_app()).tasks
 
 
 class Own(celery.Task):
-    """As Flask's documentation has it."""
+    """A custom task class, as in Flask's documentation."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return "in context", self.run(*args, **kwargs)
@@ -162,7 +158,7 @@ def test_an_apps_own_task_class_is_kept(way: Callable[[Celery], dict[str, Any]],
     assert work() == ("in context", "worked")
 
 
-def test_an_apps_own_senders_get_what_the_kits_have_also_if_they_were_used_before() -> None:
+def test_custom_amqp_and_control_classes_are_extended_even_after_use() -> None:
     class OwnAMQP(celery.app.amqp.AMQP):
         argsrepr_maxsize = 10
 
@@ -176,7 +172,7 @@ def test_an_apps_own_senders_get_what_the_kits_have_also_if_they_were_used_befor
 
 
 @pytest.mark.parametrize("order", ["before", "after"])
-def test_what_an_app_does_when_it_is_ready_is_done_on_the_cluster(
+def test_configure_and_finalize_hooks_run_on_a_cluster(
     order: str, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
@@ -222,7 +218,7 @@ def by_environment(_: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("way", [by_setting, by_setting_for_publishing, by_object, by_environment])
 @pytest.mark.parametrize("order", ["before", "after"])
-def test_on_the_cluster_an_app_uses_the_clusters_broker_and_results(
+def test_cluster_broker_and_backend_override_the_apps(
     order: str, way: Callable[..., None], file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
@@ -265,7 +261,7 @@ def test_lazy_settings_can_read_celerys_environment_variables(
     assert {os.environ.get(name) for name in names} == {"redis://localhost"}, "tasks may read them, too"
 
 
-def test_tasks_that_were_made_before_are_protected_too_unless_they_say_otherwise() -> None:
+def test_existing_tasks_get_the_settings_unless_they_define_them() -> None:
     class Work(celery.Task):
         def run(self) -> None:
             """Do nothing."""
@@ -273,7 +269,7 @@ def test_tasks_that_were_made_before_are_protected_too_unless_they_say_otherwise
     app = new_app()
     plain = app.register_task(type("Plain", (Work,), {"name": "plain"})())
     early = app.register_task(type("Early", (Work,), {"name": "early", "acks_late": False})())
-    app.tasks.register(type("Unbound", (Work,), {"name": "unbound"})())  # Celery has not made it yet
+    app.tasks.register(type("Unbound", (Work,), {"name": "unbound"})())  # not bound yet
     protect(configure(app))
     assert (plain.acks_late, plain.reject_on_worker_lost) == (True, True)
     assert (early.acks_late, early.reject_on_worker_lost) == (False, True)
@@ -286,12 +282,12 @@ def test_every_setting_exists_in_celery() -> None:
 @pytest.mark.parametrize(
     ("role", "deadline"), [("producer", PUBLISH_DEADLINE), ("worker", None), ("scheduler", None)]
 )
-def test_who_may_wait_for_the_broker_has_no_deadline(role: str, deadline: float | None) -> None:
+def test_only_producers_have_a_publish_deadline(role: str, deadline: float | None) -> None:
     file = ClusterFile(**{**FILE, "role": role, "queues": ("default", "cpu")})
     assert join(configure(new_app()), file).conf.clusterkit_publish_deadline == deadline
 
 
-def test_every_producer_of_an_app_is_the_kits() -> None:
+def test_every_producer_has_the_deadline_class() -> None:
     app = protect(new_app(broker_url="memory://"))
     assert isinstance(app.amqp.Producer(app.connection_for_write()), Producer), "beat makes its own"
     with app.producer_pool.acquire() as pooled:
@@ -315,18 +311,18 @@ def test_only_workers_declare_queues() -> None:
         assert queue.no_declare is not declares
 
 
-def test_tasks_by_name_go_where_the_release_has_them_unless_the_app_says_otherwise(file: Path) -> None:
+def test_release_routes_apply_unless_the_app_has_its_own(file: Path) -> None:
     app = join(configure(new_app()), ClusterFile.load(file))
     assert app.amqp.router.route({}, "shop.invoice")["queue"].name == "cpu"
     app = join(configure(new_app(task_routes={"shop.invoice": {"queue": "default"}})), ClusterFile.load(file))
     assert app.amqp.router.route({}, "shop.invoice")["queue"].name == "default"
 
 
-def test_a_cluster_file_s_passwords_are_not_in_its_repr(file: Path) -> None:
+def test_cluster_file_repr_hides_passwords(file: Path) -> None:
     assert "secret" not in repr(ClusterFile.load(file))
 
 
-def test_a_missing_or_broken_cluster_file_is_told_by_its_path(tmp_path: Path) -> None:
+def test_missing_or_invalid_cluster_file_error_names_the_path(tmp_path: Path) -> None:
     with pytest.raises(NoClusterError, match=r"client\.json"):
         ClusterFile.load(tmp_path / "client.json")
     (tmp_path / "client.json").write_text('{"cluster": "x", "queues": []}')
@@ -349,7 +345,7 @@ def test_a_producer_gets_only_producer_patches_and_no_worker_code(file: Path) ->
     run_with_cluster_file(
         file,
         "from clusterkit.runtime import bulk, client, executor, outbox; app.control, app.amqp, app.backend;"
-        "assert registry._applied == {one for one in registry.PATCHES if registry.Role.PRODUCER in one.roles};"
+        "assert registry._applied == {p for p in registry.PATCHES if registry.Role.PRODUCER in p.roles};"
         "assert not [name for name in sys.modules if name.startswith('clusterkit.runtime._worker')];"
         "assert Panel.data == commands",
     )

@@ -72,7 +72,7 @@ PATCHES: Final = (
             "amqp.transport:SSLTransport._shutdown_transport(self)",
             "amqp:Connection.collect(self)",
         ),
-        test="test_what_the_kernel_gave_up_is_lost",
+        test="test_kernel_timeout_is_a_lost_connection",
     ),
     Patch(
         "ssl_errors:patch_ssl_error_queue",
@@ -89,7 +89,7 @@ PATCHES: Final = (
         versions="Celery 5.7, kombu 5.7",
         roles=Role.PRODUCER,
         requires=("celery.app.base:calculate_routing_key(countdown, routing_key)",),
-        test="test_a_task_is_held_as_long_as_it_should_or_is_refused",
+        test="test_delay_is_rounded_up_or_rejected_if_too_long",
     ),
     Patch(
         "ignored_results:patch_ignored_results",
@@ -97,7 +97,7 @@ PATCHES: Final = (
         versions="Celery 5.7",
         roles=Role.PRODUCER,
         requires=("celery.canvas:Signature.freeze", "celery.canvas:group._apply_tasks(self, tasks)"),
-        test="test_nobody_waits_for_a_result_that_is_ignored",
+        test="test_waiting_for_an_ignored_result_returns_at_once",
     ),
     Patch(
         "ignored_results:patch_ignore_exception",
@@ -108,7 +108,7 @@ PATCHES: Final = (
             "celery.app.trace:TraceInfo.handle_ignore(self, task, req)",
             "celery.backends.base:Backend._fail_chain",
         ),
-        test="test_a_chord_fails_with_an_error_that_names_the_part",
+        test="test_ignore_in_the_header_fails_the_chord",
     ),
     Patch(
         "crontabs:patch_crontab_dst",
@@ -116,7 +116,7 @@ PATCHES: Final = (
         versions="Celery 5.7",
         roles=Role.SCHEDULER | Role.WORKER,  # a worker can embed beat, and its tasks can edit the schedule
         requires=("celery.schedules:crontab.remaining_delta(self, last_run_at, tz)",),
-        test="test_for_a_year_crontabs_run_when_the_clock_shows_their_times",
+        test="test_crontabs_match_local_time_for_a_whole_year",
         issue="celery #10107",
     ),
     Patch(
@@ -131,7 +131,7 @@ PATCHES: Final = (
             "amqp.serialization:loads(format, buf, offset)",
             "amqp.serialization:_read_item(buf, offset)",
         ),
-        test="test_what_is_no_text_is_escaped_and_the_rest_is_as_it_was",
+        test="test_invalid_utf8_is_escaped_and_other_properties_are_kept",
     ),
 )
 _applied: Final[set[Patch]] = set()

@@ -25,7 +25,7 @@ MOST_WAIT: Final = 0.1
 #: which counts as deliveries, and three more must remain for shutdowns and crashes.
 LEAST_DELIVERY_LIMIT: Final = 6
 
-Name = Literal["default", "latency", "throughput", "long-tasks"]
+Name = Literal["default", "throughput", "long-tasks"]
 
 
 @dataclass(frozen=True)
@@ -59,15 +59,14 @@ PROFILES: Final[dict[Name, Profile]] = {
     "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=32, log_tasks=False),
     "long-tasks": Profile(prefetch_multiplier=1, time_limit=86_400),
 }
-# The former name. Service definitions keep using it, because releases up to 0.2.0 know no other.
-PROFILES["latency"] = PROFILES["default"]
 
 
 def current() -> Profile:
     """Return the profile that ``$CLUSTERKIT_PROFILE`` names, or raise `BadInputError`."""
     name: Any = os.environ.get(PROFILE_VARIABLE) or "default"
     try:
-        return PROFILES[name]
+        # Service definitions still use the former name, the only one that releases up to 0.2.0 know.
+        return PROFILES["default" if name == "latency" else name]
     except KeyError:
         raise BadInputError(
             f"${PROFILE_VARIABLE} is {name!r}, which is not a profile",

@@ -44,7 +44,7 @@ def proposed(
     node: Any = SimpleNamespace(
         name="cpu", pool=pool, concurrency="auto", prefetch_multiplier=1, most_cores=most_cores
     )
-    return tune.propose(node, [(durations, of.nodes[0], of)], PROFILES["latency"])
+    return tune.propose(node, [(durations, of.nodes[0], of)], PROFILES["default"])
 
 
 def test_cpu_bound_tasks_get_one_process_per_core() -> None:

@@ -1,4 +1,4 @@
-"""Crontabs through a year of clocks that change, beside a clock that is read every quarter of an hour."""
+"""Crontab run times over a year of DST changes, compared with a clock sampled every 15 minutes."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ QUARTER = timedelta(minutes=15)
 BEGIN, END = datetime(2026, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)
 ZONES = [
     "Europe/Berlin",
-    "Europe/Dublin",  # its winter time is the one that is "saved"
+    "Europe/Dublin",  # negative DST in winter
     "America/New_York",
     "America/St_Johns",
     "America/Havana",  # changes at midnight
-    "America/Santiago",  # in autumn the last hour of the day comes twice
-    "America/Nuuk",  # in spring it is left out
+    "America/Santiago",  # the last hour of the day repeats in autumn
+    "America/Nuuk",  # the last hour of the day is skipped in spring
     "Atlantic/Azores",
     "Africa/Casablanca",  # changes for Ramadan
     "Antarctica/Troll",  # by two hours
@@ -36,10 +36,9 @@ ZONES = [
 
 @functools.cache
 def clock(zone: str) -> list[tuple[datetime, datetime, str]]:
-    """What a clock shows at each quarter of an hour of the year, as somebody notes it who watches.
+    """Return (UTC time, local time, "again" if the local time repeats) for each quarter hour of the year.
 
-    The time in UTC, the clock's face, and "again" when it was seen before. What the clock leaves out is in
-    the list as well, as much later as it was put forward.
+    Skipped local times are included, shifted by as much as the clock moved forward.
     """
     noted, seen = [], set()
     last = BEGIN.astimezone(ZoneInfo(zone)).replace(tzinfo=None)
@@ -70,7 +69,7 @@ AT_SOME_HOURS = {"", "left out"}
 
 
 @pytest.mark.parametrize("zone", ZONES)
-def test_for_a_year_crontabs_run_when_the_clock_shows_their_times(zone: str) -> None:
+def test_crontabs_match_local_time_for_a_whole_year(zone: str) -> None:
     def check(pattern: crontab, counts: set[str], due: Callable[[datetime], bool]) -> None:
         times = list(planned(pattern, zone))
         assert len(set(times)) == len(times)
@@ -94,7 +93,7 @@ def test_for_a_year_crontabs_run_when_the_clock_shows_their_times(zone: str) -> 
     )
 
 
-def test_an_hourly_crontab_of_celery_runs_in_the_second_hour_too() -> None:
+def test_hourly_crontab_runs_in_the_repeated_hour() -> None:
     patch_crontab_dst()
     app = Celery("unit", set_as_current=False)
     app.conf.timezone = "America/Los_Angeles"
@@ -104,7 +103,7 @@ def test_an_hourly_crontab_of_celery_runs_in_the_second_hour_too() -> None:
     assert pattern.is_due(datetime(1, 1, 2, tzinfo=app.timezone)).is_due, "redbeat's way to say never"
 
 
-def test_a_crontab_finds_the_29th_of_february_and_takes_zones_of_dateutil() -> None:
+def test_crontab_supports_february_29_and_dateutil_zones() -> None:
     leap: Any = crontab("0", "0", day_of_month="29", month_of_year="2")
     assert next_time(leap, datetime(2096, 3, 1, tzinfo=UTC), UTC) == datetime(2104, 2, 29, tzinfo=UTC)
     zone = tz.gettz("Europe/Berlin")

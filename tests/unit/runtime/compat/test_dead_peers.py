@@ -1,4 +1,4 @@
-"""A connection that the kernel gave up ends the wait for it."""
+"""Detection of dead broker connections."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def failing(error: OSError) -> Any:
     return fail
 
 
-def test_what_the_kernel_gave_up_is_lost(transport: Any) -> None:
+def test_kernel_timeout_is_a_lost_connection(transport: Any) -> None:
     gone = failing(TimeoutError(errno.ETIMEDOUT, "Connection timed out"))
     transport._quick_recv = transport._write = gone
     with pytest.raises(ConnectionResetError, match="is unresponsive"):
@@ -41,7 +41,7 @@ def test_what_the_kernel_gave_up_is_lost(transport: Any) -> None:
         transport.write(b"a heartbeat")
 
 
-def test_where_nothing_came_in_time_one_goes_on(transport: Any) -> None:
+def test_read_timeout_keeps_the_connection(transport: Any) -> None:
     transport._quick_recv = transport._write = failing(TimeoutError("timed out"))
     transport.sock = SimpleNamespace(gettimeout=lambda: 2, settimeout=lambda _: None)
     with pytest.raises(TimeoutError), transport.having_timeout(2):
@@ -49,7 +49,7 @@ def test_where_nothing_came_in_time_one_goes_on(transport: Any) -> None:
     assert transport.connected
 
 
-def test_a_broker_that_accepts_and_says_nothing_comes_last_at_the_next_try(
+def test_unresponsive_broker_address_is_tried_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     dead_peers.patch_dead_connections()

@@ -1,4 +1,4 @@
-"""A task runs after the delay it was given, or is refused; whoever sends it."""
+"""Rounding and limits of task delays, for each way to send a task."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from clusterkit.runtime.errors import BadInputError
 
 @pytest.fixture
 def app() -> Celery:
-    """An app that sends nothing: nobody listens where its broker is."""
+    """An app whose broker address is closed."""
     app = protect(Celery("unit", broker="amqp://127.0.0.1:1//", set_as_current=False))
     app.conf.update(task_queues=queues(["cpu"], declare=False), task_default_queue="cpu")
 
@@ -29,7 +29,7 @@ def app() -> Celery:
 
     @app.task(name="unit.own", base=celery.Task, shared=False)
     def own() -> None:
-        """Has a base class that knows nothing of the kit."""
+        """Use Celery's own base class."""
 
     return app
 
@@ -54,7 +54,7 @@ def delay(app: Celery, way: str, **options: Any) -> int:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_task_is_held_as_long_as_it_should_or_is_refused(app: Celery, way: str) -> None:
+def test_delay_is_rounded_up_or_rejected_if_too_long(app: Celery, way: str) -> None:
     now = datetime.now(UTC)
     app.now = lambda: now
     soon, later, never = (now + timedelta(seconds=seconds) for seconds in (0.5, 1.2, MAX_DELAY + 1))

@@ -1,4 +1,4 @@
-"""Consumers come and go so that their prefetch adds up to what is wanted."""
+"""`TaskConsumer` adds and cancels consumers to reach the requested prefetch count."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterkit.runtime._compat.prefetch import TaskConsumer
 
 
 class Broker:
-    """A channel that keeps what the broker would know: the prefetch of each consumer."""
+    """A fake channel that tracks each consumer's prefetch count."""
 
     def __init__(self) -> None:
         self.consumers: dict[str, int] = {}
@@ -21,7 +21,7 @@ class Broker:
         self.cancel_callbacks: dict[str, Any] = {}
 
     def stop(self, tag: str) -> None:
-        """Stop a consumer for a late message, as py-amqp tells of it; the others stay with it."""
+        """Simulate a consumer timeout. The consumer keeps its other messages."""
         self.consumers.pop(tag, None)
         self.callbacks.pop(tag, None)
         self.cancel_callbacks.pop(tag)(tag)
@@ -34,7 +34,7 @@ class Broker:
 
 
 class Tasks(TaskConsumer):
-    """A consumer of the queue `cpu` that began with a prefetch."""
+    """A consumer of the queue `cpu` with an initial prefetch count."""
 
     def __init__(self, broker: Broker, prefetch: int) -> None:
         self._active_tags = {"cpu": "first"}
@@ -53,7 +53,7 @@ class Tasks(TaskConsumer):
 
 
 class Consumed(Queue):
-    """A queue whose consumers the broker notes."""
+    """A fake queue that registers its consumers with `Broker`."""
 
     def __init__(self, name: str, broker: Broker) -> None:
         super().__init__(name)
@@ -68,7 +68,7 @@ def broker() -> Broker:
     return Broker()
 
 
-def test_a_paused_queue_has_no_consumer_until_it_is_taken_from_again(broker: Broker) -> None:
+def test_paused_queue_has_no_consumer_until_resumed(broker: Broker) -> None:
     tasks = Tasks(broker, 2)
     assert tasks.consumers_of("cpu", {}) == 1
     tasks.paused.add("cpu")
@@ -91,7 +91,7 @@ def test_a_cancelled_consumer_counts_until_the_broker_has_its_last_acknowledgeme
     assert tasks.consumers_of("cpu", {}) == 1
 
 
-def test_more_is_one_more_consumer_and_less_is_one_less(broker: Broker) -> None:
+def test_resizing_adds_or_cancels_a_consumer(broker: Broker) -> None:
     tasks = Tasks(broker, 2)
     tasks.fit(8, {"first": 2})
     assert (broker.consumers, tasks.fits) == ({"first": 2, "a": 6}, True)
@@ -99,7 +99,7 @@ def test_more_is_one_more_consumer_and_less_is_one_less(broker: Broker) -> None:
     assert (broker.consumers, tasks.fits) == ({"first": 2}, True)
 
 
-def test_nothing_more_comes_while_more_is_here_than_should_be(broker: Broker) -> None:
+def test_no_consumer_is_added_while_too_many_messages_are_held(broker: Broker) -> None:
     tasks = Tasks(broker, 2)
     tasks.fit(8, {"first": 2})
     tasks.fit(2, {"first": 1, "a": 1})
@@ -110,7 +110,7 @@ def test_nothing_more_comes_while_more_is_here_than_should_be(broker: Broker) ->
     assert (broker.consumers, tasks.fits) == ({"b": 1, "c": 1}, True)
 
 
-def test_what_a_consumer_left_behind_counts_until_it_is_done(broker: Broker) -> None:
+def test_messages_of_cancelled_consumers_count_until_settled(broker: Broker) -> None:
     tasks = Tasks(broker, 8)
     tasks.fit(3, {"first": 8})
     assert (broker.consumers, tasks.fits) == ({}, False)
@@ -120,14 +120,14 @@ def test_what_a_consumer_left_behind_counts_until_it_is_done(broker: Broker) -> 
     assert (broker.consumers, tasks.fits) == ({"a": 1, "b": 2}, True)
 
 
-def test_stopping_takes_all_of_them_away(broker: Broker) -> None:
+def test_cancel_removes_all_consumers(broker: Broker) -> None:
     tasks = Tasks(broker, 2)
     tasks.fit(8, {})
     tasks.cancel()
     assert broker.consumers == {}
 
 
-def test_a_queue_that_is_consumed_again_gets_the_prefetch_of_now(broker: Broker) -> None:
+def test_readded_queue_gets_the_current_prefetch(broker: Broker) -> None:
     tasks = Tasks(broker, 2)
     tasks.fit(120, {})
     tasks.fit(2, {})
@@ -139,7 +139,7 @@ def test_a_queue_that_is_consumed_again_gets_the_prefetch_of_now(broker: Broker)
     assert list(broker.consumers.values()) == [2, 1]
 
 
-def test_a_consumer_that_the_broker_stopped_gets_another_in_its_place(broker: Broker) -> None:
+def test_consumer_stopped_by_the_broker_is_replaced(broker: Broker) -> None:
     tasks = Tasks(broker, 3)
     broker.stop("first")
     assert not tasks.fits
@@ -150,9 +150,7 @@ def test_a_consumer_that_the_broker_stopped_gets_another_in_its_place(broker: Br
     assert (broker.consumers, tasks.fits) == ({"a": 1, "b": 2}, True)
 
 
-def test_a_consumer_that_is_stopped_while_another_is_taken_away_counts(
-    broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_consumer_stopped_during_a_cancel_is_counted(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     tasks = Tasks(broker, 2)
     tasks.fit(8, {})
     monkeypatch.setattr(broker, "basic_cancel", lambda _: broker.stop("first"))
@@ -162,7 +160,7 @@ def test_a_consumer_that_is_stopped_while_another_is_taken_away_counts(
     assert not tasks.fits
 
 
-def test_a_stopped_consumer_that_goes_on_hands_over_what_it_got_and_ends(broker: Broker) -> None:
+def test_resumed_consumer_delivers_its_message_and_is_cancelled(broker: Broker) -> None:
     tasks = Tasks(broker, 1)
     broker.stop("first")
     tasks.fit(1, {})

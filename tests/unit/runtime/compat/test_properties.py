@@ -1,4 +1,4 @@
-"""Properties that are no text are read all the same."""
+"""Decoding of message properties and headers, including invalid ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def read(frame: bytes) -> dict[str, object]:
 
 
 def some_value(chance: random.Random, depth: int = 0) -> Any:
-    """Return a value that a header may have."""
+    """Return a random header value."""
     makers: list[Callable[[], Any]] = [
         lambda: None,
         lambda: "".join(chance.choices("aZ9-é\u20ac\U0001f600", k=chance.randrange(50))),
@@ -39,12 +39,12 @@ def some_value(chance: random.Random, depth: int = 0) -> Any:
 
 
 def some_headers(chance: random.Random, depth: int = 0) -> dict[str, Any]:
-    """Return headers of any kind."""
+    """Return random headers."""
     return {f"é{number}": some_value(chance, depth) for number in range(chance.randrange(10))}
 
 
 def outcome(read: Callable[[bytes, int], Any], frame: bytes) -> Any:
-    """Return what ``read`` makes of a frame, or how it fails; as a text, for no NaN is another."""
+    """Return the result or error of ``read`` as text, so that NaNs compare equal."""
     try:
         return repr(read(frame, 0))
     except Exception as error:  # noqa: BLE001 - whatever it is, it has to be the same
@@ -52,8 +52,8 @@ def outcome(read: Callable[[bytes, int], Any], frame: bytes) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_headers_are_read_as_by_py_amqp(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where the bytes are broken: 200 of each seed, and of each some that were changed or cut off."""
+def test_headers_decode_as_with_py_amqp(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use 200 random tables per seed, and corrupted or truncated copies of each."""
     chance = random.Random(seed)  # noqa: S311 - tried with the same each time
     sent = [
         amqp.Message(b"", application_headers=some_headers(chance), reply_to="r")._serialize_properties()
@@ -69,7 +69,7 @@ def test_headers_are_read_as_by_py_amqp(seed: int, monkeypatch: pytest.MonkeyPat
     assert [outcome(serialization.decode_properties_basic, frame) for frame in sent] == own
 
 
-def test_what_is_no_text_is_escaped_and_the_rest_is_as_it_was() -> None:
+def test_invalid_utf8_is_escaped_and_other_properties_are_kept() -> None:
     properties.patch_property_decoding()
     properties.patch_property_decoding()
     kept = {"content_type": "text/plain", "application_headers": {"task": "shop.ping", "n": 1}}

@@ -1,4 +1,4 @@
-"""One table says what a broker can, and worker, operator and Ansible's modules read the same."""
+"""The table of RabbitMQ capabilities."""
 
 from pathlib import Path
 
@@ -20,19 +20,17 @@ ROOT = Path(__file__).parents[4]
         ("5.0", True, 32),
     ],
 )
-def test_a_version_can_what_the_newest_row_not_above_it_says(
-    version: str, khepri: bool, priorities: int
-) -> None:
+def test_version_gets_the_newest_matching_row(version: str, khepri: bool, priorities: int) -> None:
     found = capabilities.of(version)
     assert (found.khepri, found.priorities) == (khepri, priorities)
 
 
-def test_what_is_no_version_is_refused() -> None:
+def test_invalid_version_is_rejected() -> None:
     with pytest.raises(ValueError, match="'newest' is not a RabbitMQ version"):
         capabilities.of("newest")
 
 
-def test_a_broker_gets_no_policy_that_it_would_refuse() -> None:
+def test_unsupported_policy_keys_are_removed() -> None:
     policy = {"name": "cpu", "definition": {"delivery-limit": 20, "consumer-timeout": 1}}
     wanted = {"users": [], "policies": [policy]}
     assert capabilities.fitted(wanted, "4.3.6") == wanted

@@ -1,18 +1,18 @@
-"""What a worker node counts of its tasks."""
+"""A worker node's task counters."""
 
 from __future__ import annotations
 
 from clusterkit.runtime._config.counters import BOUNDS, MAX_NAMES, OTHER, Counters, Counts, Histogram
 
 
-def test_a_time_is_in_the_first_bucket_that_ends_at_it_or_above() -> None:
+def test_duration_goes_into_the_first_bucket_that_fits() -> None:
     histogram = Histogram()
     for seconds in (0, BOUNDS[0], BOUNDS[0] * 1.01, BOUNDS[-1], BOUNDS[-1] + 1):
         histogram.add(seconds)
     assert histogram.buckets == [2, 1, *[0] * (len(BOUNDS) - 3), 1, 1]
 
 
-def test_tasks_beyond_the_most_names_are_counted_together() -> None:
+def test_names_beyond_the_limit_are_counted_as_other() -> None:
     counters = Counters()
     for number in range(MAX_NAMES + 5):
         counters.started(f"shop.{number}", None, redelivered=False)
@@ -23,7 +23,7 @@ def test_tasks_beyond_the_most_names_are_counted_together() -> None:
     assert tasks["shop.0"].started == 2
 
 
-def test_tasks_that_may_run_are_counted_from_0() -> None:
+def test_expected_tasks_start_at_zero() -> None:
     counters = Counters()
     counters.started("shop.pay", None, redelivered=False)
     counters.expect(["celery.group", "shop.pay", "shop.send"])
@@ -33,13 +33,13 @@ def test_tasks_that_may_run_are_counted_from_0() -> None:
     assert tasks["shop.send"] == Counts()
 
 
-def test_many_tasks_that_may_run_leave_the_names_to_those_that_do() -> None:
+def test_too_many_expected_tasks_reserve_no_names() -> None:
     counters = Counters()
     counters.expect(f"shop.{number}" for number in range(MAX_NAMES + 1))
     assert counters.tasks() == {}
 
 
-def test_what_was_told_does_not_change_afterwards() -> None:
+def test_tasks_returns_a_snapshot() -> None:
     counters = Counters()
     counters.succeeded("shop.pay", 1)
     told = counters.tasks()

@@ -1,4 +1,4 @@
-"""What a log of JSON lines says."""
+"""The fields of JSON log lines."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from clusterkit.runtime._config.json_log import JsonLines
 
 @pytest.fixture
 def lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> pytest.LogCaptureFixture:
-    """Return what captures a log as JSON lines."""
+    """Return a function that captures a log as JSON lines."""
     monkeypatch.setenv("CLUSTERKIT_SERVICE", "cpu.b")
     monkeypatch.setenv("CLUSTERKIT_RELEASE", "7f3a")
     caplog.handler.setFormatter(JsonLines("shop"))
@@ -21,7 +21,7 @@ def lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> 
     return caplog
 
 
-def test_what_a_task_logs_has_its_ids(lines: pytest.LogCaptureFixture) -> None:
+def test_record_from_a_task_has_its_ids(lines: pytest.LogCaptureFixture) -> None:
     app = Celery("unit", set_as_current=False)
 
     @app.task(shared=False)
@@ -51,18 +51,18 @@ def test_what_a_task_logs_has_its_ids(lines: pytest.LogCaptureFixture) -> None:
     assert last["traceback"].endswith("ValueError: no change")
 
 
-def test_what_the_worker_logs_about_a_task_has_its_name_and_id(lines: pytest.LogCaptureFixture) -> None:
+def test_record_about_a_task_has_its_name_and_id(lines: pytest.LogCaptureFixture) -> None:
     logging.getLogger("celery").info("Task %(name)s[%(id)s] received", {"name": "pay", "id": "a7"})
     entry = json.loads(lines.text)
     assert (entry["task"], entry["task_id"], entry["message"]) == ("pay", "a7", "Task pay[a7] received")
     assert "root_id" not in entry
 
 
-def test_what_an_app_logs_outside_of_a_task_is_about_none(lines: pytest.LogCaptureFixture) -> None:
+def test_record_outside_a_task_has_no_task_fields(lines: pytest.LogCaptureFixture) -> None:
     logging.getLogger("shop").info(
         "%(name)s has %(id)s", {"name": "Ann", "id": {(1, 2): "x"}}, stack_info=True
     )
     entry = json.loads(lines.text)
     assert entry["message"] == "Ann has {(1, 2): 'x'}"
-    assert "in test_what_an_app_logs_outside_of_a_task_is_about_none" in entry["stack"]
+    assert "in test_record_outside_a_task_has_no_task_fields" in entry["stack"]
     assert not {"task", "task_id"} & entry.keys()

@@ -1,4 +1,4 @@
-"""What the inventory calls a node, whatever slot it runs in."""
+"""Conversion of Celery's node and pool names."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from clusterkit.runtime._config.node_name import logical, pool_of
         ("cpu@h4.example.org", "cpu@h4.example.org"),
     ],
 )
-def test_a_slot_is_no_part_of_the_nodes_name(name: str, node: str) -> None:
+def test_logical_name_drops_the_slot(name: str, node: str) -> None:
     assert logical(name) == node
 
 
@@ -30,5 +30,5 @@ def test_a_slot_is_no_part_of_the_nodes_name(name: str, node: str) -> None:
         ("celery.concurrency.solo:TaskPool", "solo"),
     ],
 )
-def test_celerys_pool_classes_have_the_inventorys_names(implementation: str, pool: str) -> None:
+def test_pool_classes_map_to_inventory_names(implementation: str, pool: str) -> None:
     assert pool_of(implementation) == pool

@@ -1,4 +1,4 @@
-"""What a worker node does as its profile and its own settings say."""
+"""How a worker node applies its profile."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterkit.runtime._config import profiles
 
 
 @pytest.mark.parametrize("name", profiles.PROFILES)
-def test_no_profile_turns_task_events_off_and_the_node_can(
+def test_only_the_node_setting_turns_task_events_off(
     name: profiles.Name, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = SimpleNamespace(send_events=True)
@@ -23,3 +23,9 @@ def test_no_profile_turns_task_events_off_and_the_node_can(
     monkeypatch.setenv(profiles.NO_EVENTS_VARIABLE, "1")
     profiles.apply(profile, app)
     assert not task.send_events
+
+
+@pytest.mark.parametrize("name", ["", "default", "latency"])
+def test_default_profile_also_has_its_former_name(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(profiles.PROFILE_VARIABLE, name)
+    assert profiles.current() is profiles.PROFILES["default"]

@@ -1,4 +1,4 @@
-"""The text of arguments is Celery's own, or left to it."""
+"""The fast path for `argsrepr` agrees with Celery's `saferepr`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from clusterkit.runtime._publish.argsrepr import plain
         {"a b": 1e100},
     ],
 )
-def test_the_text_of_plain_arguments_is_that_of_celery(arguments: Any) -> None:
+def test_plain_arguments_match_saferepr(arguments: Any) -> None:
     assert plain(arguments, 1_024) == saferepr(arguments, 1_024)
 
 
@@ -41,5 +41,5 @@ def test_the_text_of_plain_arguments_is_that_of_celery(arguments: Any) -> None:
         {(1,): 2},
     ],
 )
-def test_what_celery_shortens_or_quotes_is_left_to_it(arguments: Any) -> None:
+def test_truncated_or_escaped_arguments_fall_back_to_saferepr(arguments: Any) -> None:
     assert plain(arguments, 1_024) is None

@@ -1,4 +1,4 @@
-"""Waits for the broker end when the caller's time does, whatever they are for."""
+"""Every wait for the broker respects the caller's deadline."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from clusterkit.runtime._setup import protect
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import PublishTimeoutError
 
-#: Seconds that the test waits for a call to end; without the kit each would take days.
-PATIENCE = 300
+#: Seconds that the test waits for a call. Unpatched, each call would block for days.
+TIMEOUT = 300
 
 
 @pytest.fixture
@@ -47,8 +47,8 @@ def certificate(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(params=["plain", "TLS"])
-def silent(request: pytest.FixtureRequest, certificate: Path) -> Iterator[tuple[int, Any]]:
-    """A broker that takes connections and says nothing: its port, and the client's settings for TLS."""
+def unresponsive(request: pytest.FixtureRequest, certificate: Path) -> Iterator[tuple[int, Any]]:
+    """A broker that accepts connections and never replies: its port and the TLS client settings."""
     held = []
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(certificate)
@@ -78,11 +78,11 @@ def silent(request: pytest.FixtureRequest, certificate: Path) -> Iterator[tuple[
         connection.close()
 
 
-def ended(call: Callable[[], None]) -> bool:
-    """Whether a call ends by itself."""
+def returns(call: Callable[[], None]) -> bool:
+    """Return whether a call returns in time."""
     thread = threading.Thread(target=call, daemon=True)
     thread.start()
-    thread.join(PATIENCE)
+    thread.join(TIMEOUT)
     return not thread.is_alive()
 
 
@@ -95,10 +95,8 @@ def many(app: Celery) -> None:
 
 
 @pytest.mark.parametrize("send", [one, many])
-def test_the_deadline_is_that_of_connecting_too(
-    silent: tuple[int, Any], send: Callable[[Celery], None]
-) -> None:
-    port, tls = silent
+def test_deadline_includes_connecting(unresponsive: tuple[int, Any], send: Callable[[Celery], None]) -> None:
+    port, tls = unresponsive
     nodes = ";".join([f"amqp://127.0.0.1:{port}//"] * 3)
     app = protect(Celery("unit", broker=nodes, set_as_current=False))
     app.conf.update(broker_connection_timeout=1e6, broker_use_ssl=tls, task_ignore_result=True)
@@ -110,14 +108,14 @@ def test_the_deadline_is_that_of_connecting_too(
         except PublishTimeoutError as error:
             raised.append(error)
 
-    assert ended(call), "it goes on after its time"
+    assert returns(call), "it goes on after its time"
     assert "within 1 s" in str(raised[0]) or "for 1 s" in str(raised[0])
 
 
-@pytest.mark.parametrize("silent", ["TLS"], indirect=True)
-def test_a_connection_is_closed_though_the_other_side_says_no_goodbye(silent: tuple[int, Any]) -> None:
-    port, tls = silent
+@pytest.mark.parametrize("unresponsive", ["TLS"], indirect=True)
+def test_tls_close_does_not_wait_for_the_peer(unresponsive: tuple[int, Any]) -> None:
+    port, tls = unresponsive
     dead_peers.patch_dead_connections()
     transport = Transport(f"127.0.0.1:{port}", connect_timeout=1e6, ssl=tls)
     transport.connect()
-    assert ended(transport.close)
+    assert returns(transport.close)

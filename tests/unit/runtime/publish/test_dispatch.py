@@ -1,4 +1,4 @@
-"""What goes wrong in an executor's thread stays with the calls it is about."""
+"""An error in the executor's thread affects only the calls concerned."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from clusterkit.runtime.executor import CallFuture, _Work
 
 
 class Store:
-    """A result store that has nothing, in the place of the kit's backend."""
+    """A fake backend with an empty result store."""
 
     def __init__(self, app: Celery) -> None:
         self.exception_to_python = Backend(app).exception_to_python
@@ -53,11 +53,13 @@ def dispatcher(monkeypatch: pytest.MonkeyPatch) -> Dispatcher:
     return made
 
 
-Told = list[tuple[list[Any], dict[int, BaseException]]]
+Settled = list[tuple[list[Any], dict[int, BaseException]]]
 
 
-def chunk(calls: list[Any], told: Told) -> Chunk:
-    return Chunk("m:f", json.dumps(calls), len(calls), lambda values, errors: told.append((values, errors)))
+def chunk(calls: list[Any], settled: Settled) -> Chunk:
+    return Chunk(
+        "m:f", json.dumps(calls), len(calls), lambda values, errors: settled.append((values, errors))
+    )
 
 
 def outcome(task_id: str, values: list[Any]) -> bytes:
@@ -65,22 +67,22 @@ def outcome(task_id: str, values: list[Any]) -> bytes:
     return json.dumps({"status": "SUCCESS", "task_id": task_id, "result": result}).encode()
 
 
-def test_calls_wait_while_the_store_is_away(dispatcher: Dispatcher) -> None:
-    told: Told = []
-    dispatcher._sent["id"] = chunk([[1]], told)
+def test_calls_wait_during_a_store_outage(dispatcher: Dispatcher) -> None:
+    settled: Settled = []
+    dispatcher._sent["id"] = chunk([[1]], settled)
     dispatcher._listener = SimpleNamespace(
         connection=SimpleNamespace(can_read=dispatcher._app.backend.away), close=lambda: None
     )
     dispatcher._polled_at = time.monotonic()
     dispatcher._round()
     assert dispatcher._listener is None
-    assert not told
+    assert not settled
     assert not dispatcher._work.closed
 
 
-def test_a_value_of_a_type_that_is_not_known_here_fails_its_chunk_alone(dispatcher: Dispatcher) -> None:
-    first: Told = []
-    second: Told = []
+def test_unknown_result_type_fails_only_its_chunk(dispatcher: Dispatcher) -> None:
+    first: Settled = []
+    second: Settled = []
     dispatcher._sent |= {"a": chunk([[1], [2]], first), "b": chunk([[3]], second)}
     dispatcher._take(outcome("a", [1, {"__type__": "money", "__value__": 2}]))
     dispatcher._take(b"no json")
@@ -90,19 +92,19 @@ def test_a_value_of_a_type_that_is_not_known_here_fails_its_chunk_alone(dispatch
     assert second == [([3], {})]
 
 
-def test_an_outcome_of_another_form_fails_its_chunk_alone(dispatcher: Dispatcher) -> None:
-    told: Told = []
-    dispatcher._sent["a"] = chunk([[1]], told)
+def test_malformed_result_fails_only_its_chunk(dispatcher: Dispatcher) -> None:
+    settled: Settled = []
+    dispatcher._sent["a"] = chunk([[1]], settled)
     dispatcher._take(b'{"status": "SUCCESS", "task_id": "a", "result": 5}')
-    assert list(told[0][1]) == [0]
+    assert list(settled[0][1]) == [0]
     assert not dispatcher._sent
 
 
-def test_what_fails_before_it_is_sent_is_told(dispatcher: Dispatcher) -> None:
-    told: Told = []
+def test_error_before_sending_fails_the_chunk(dispatcher: Dispatcher) -> None:
+    settled: Settled = []
     dispatcher._app.conf.task_always_eager = True
-    dispatcher._publish(dispatcher._dispatch, chunk([[1]], told))
-    assert isinstance(told[0][1][0], BadInputError)
+    dispatcher._publish(dispatcher._dispatch, chunk([[1]], settled))
+    assert isinstance(settled[0][1][0], BadInputError)
     assert not dispatcher._sent
 
 
@@ -115,7 +117,7 @@ def _many_descriptors() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_many_descriptors")
-def test_it_waits_in_a_process_with_more_than_1024_open_files(dispatcher: Dispatcher) -> None:
+def test_waiting_works_with_more_than_1024_open_files(dispatcher: Dispatcher) -> None:
     high = fcntl.fcntl(dispatcher._wakened.fileno(), fcntl.F_DUPFD, 1_100)
     dispatcher._pipeline = SimpleNamespace(socket=high)  # type: ignore[assignment]
     dispatcher._waker.send(b".")
@@ -125,7 +127,7 @@ def test_it_waits_in_a_process_with_more_than_1024_open_files(dispatcher: Dispat
         dispatcher._wakened.recv(1)
 
 
-def test_after_the_program_has_ended_no_call_is_taken_that_nobody_would_send(
+def test_no_call_is_accepted_after_the_main_thread_exits(
     dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert not dispatcher._finished()
@@ -147,25 +149,25 @@ def test_a_cancelled_chunk_is_forgotten_by_the_thread(dispatcher: Dispatcher) ->
     assert not dispatcher._sent
 
 
-def test_results_and_claims_are_deleted_when_they_were_heard(dispatcher: Dispatcher) -> None:
+def test_received_results_and_claims_are_deleted(dispatcher: Dispatcher) -> None:
     for name in ("a", "b"):
         dispatcher._sent[name] = chunk([[1]], [])
         dispatcher._sent[name].claim = True
     dispatcher._take(outcome("a", [1]))
     cancelled = {"error": {"exc_module": "m", "exc_type": "E", "traceback": ""}, "by": "n", "cancelled": True}
     for name in ("b", "cancelled and forgotten"):
-        said = {"status": "SUCCESS", "task_id": name, "result": cancelled}
-        dispatcher._take(json.dumps(said).encode())
+        meta = {"status": "SUCCESS", "task_id": name, "result": cancelled}
+        dispatcher._take(json.dumps(meta).encode())
     dispatcher._delete_received()
     results = {f"celery-task-meta-{name}".encode() for name in ("a", "b", "cancelled and forgotten")}
     assert dispatcher._app.backend.deleted == [results, {"celery-taskset-meta-claim-a"}]
 
 
 def test_cancelling_stops_at_the_first_error_of_the_store(dispatcher: Dispatcher) -> None:
-    asked = []
+    keys_claimed = []
 
     def away(key: str, *_: Any) -> bool:
-        asked.append(key)
+        keys_claimed.append(key)
         raise redis.exceptions.ConnectionError
 
     dispatcher._app.backend.claim = away
@@ -174,10 +176,10 @@ def test_cancelling_stops_at_the_first_error_of_the_store(dispatcher: Dispatcher
         dispatcher._sent[name].future = future = CallFuture[Any]()
         future.revoke = functools.partial(dispatcher._revoke, name)
     dispatcher.cancel_sent()
-    assert len(asked) == 1
+    assert len(keys_claimed) == 1
 
 
-def test_a_process_that_is_not_heard_from_for_a_minute_counts_no_more(dispatcher: Dispatcher) -> None:
+def test_worker_process_expires_after_a_minute_without_results(dispatcher: Dispatcher) -> None:
     dispatcher._processes = {"old/1": time.monotonic() - 61, "new/2": time.monotonic()}
     dispatcher._poll()
     assert list(dispatcher._processes) == ["new/2"]

@@ -1,4 +1,4 @@
-"""A message made of a pattern is, byte by byte, the one that Celery and py-amqp would send."""
+"""A message built from a template is byte for byte the one that Celery and py-amqp would send."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ARGUMENTS: list[tuple[tuple[Any, ...], dict[str, Any]]] = [
 
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
-    monkeypatch.setattr(time, "time", lambda: 1.5e9)  # a message says when it was sent
+    monkeypatch.setattr(time, "time", lambda: 1.5e9)  # a message contains its publish time
     app = protect(Celery("unit", broker="memory://", set_as_current=False))
     exchange = Exchange("celery", type="topic")
     app.conf.task_queues = [Queue(name, exchange, routing_key=name) for name in ("celery", "other")]
@@ -55,12 +55,12 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
 
     @app.task(name="unit.take", shared=False)
     def take(x: Any = None, y: Any = None) -> None:
-        """Take what comes."""
+        """Accept any arguments."""
 
     return app
 
 
-def test_a_task_without_a_priority_has_none_also_when_it_is_sent_by_its_name(app: Celery) -> None:
+def test_task_sent_by_name_has_no_default_priority(app: Celery) -> None:
     with captured(app) as messages:
         app.tasks["unit.take"].delay()
         app.send_task("unit.take")
@@ -75,7 +75,7 @@ def as_celery_sends(app: Celery, args: Any, kwargs: Any, options: Any, task_id: 
 
 
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
-def test_a_message_of_a_pattern_is_the_one_that_celery_sends(app: Celery, options: dict[str, Any]) -> None:
+def test_templated_message_equals_celerys(app: Celery, options: dict[str, Any]) -> None:
     maker = Maker(app, app.tasks["unit.take"], options)
     for args, kwargs in ARGUMENTS * 2:
         task_id = uuid()
@@ -83,27 +83,27 @@ def test_a_message_of_a_pattern_is_the_one_that_celery_sends(app: Celery, option
         assert made == as_celery_sends(app, args, kwargs, options, task_id).to_message(0)
 
 
-def test_an_id_that_is_no_uuid_has_its_own_length(app: Celery) -> None:
+def test_id_of_another_length_is_supported(app: Celery) -> None:
     maker = Maker(app, app.tasks["unit.take"], {})
     for task_id in (uuid(), "mine", uuid()):
         sent = as_celery_sends(app, (1,), {}, {}, task_id)
         assert maker.message(0, task_id, (1,), {}) == sent.to_message(0)
 
 
-def test_relative_times_are_at_most_a_twentieth_of_a_second_off(app: Celery) -> None:
+def test_relative_times_are_at_most_50_ms_off(app: Celery) -> None:
     maker = Maker(app, app.tasks["unit.take"], {"countdown": 10, "expires": 60})
     maker.message(0, uuid(), (1,), {})
-    first = maker._pattern
+    first = maker._template
     assert first is not None
     maker._made_at += 3600  # however long this machine takes
     maker.message(1, uuid(), (1,), {})
-    assert maker._pattern is first
+    assert maker._template is first
     maker._made_at -= 3600.06
     maker.message(2, uuid(), (1,), {})
-    assert maker._pattern is not first
+    assert maker._template is not first
 
 
-def test_who_wants_to_see_each_message_sees_each(app: Celery) -> None:
+def test_publish_signals_fire_for_each_message(app: Celery) -> None:
     seen: list[tuple[Any, ...]] = []
 
     def note(sender: str, headers: dict[str, Any], body: Any, **_: Any) -> None:
@@ -120,7 +120,7 @@ def test_who_wants_to_see_each_message_sees_each(app: Celery) -> None:
     assert [b"trace" in message.head for message in messages] == [True] * 3
 
 
-def test_a_route_that_looks_at_arguments_gets_each(app: Celery) -> None:
+def test_router_function_sees_each_call(app: Celery) -> None:
     app.conf.task_routes = [
         lambda _name, args, *_, **__: {"queue": "other"} if args and args[0] > 1 else None
     ]
@@ -129,20 +129,20 @@ def test_a_route_that_looks_at_arguments_gets_each(app: Celery) -> None:
     assert [b"other" in target for target in targets] == [False, False, True, True]
 
 
-def test_arguments_that_the_task_does_not_take_are_refused_here(app: Celery) -> None:
+def test_wrong_arguments_are_rejected_before_sending(app: Celery) -> None:
     maker = Maker(app, app.tasks["unit.take"], {})
     with pytest.raises(TypeError, match="z"):
         maker.message(0, uuid(), (), {"z": 1})
 
 
-def test_an_app_that_runs_tasks_itself_is_refused(app: Celery) -> None:
+def test_eager_app_is_rejected(app: Celery) -> None:
     app.conf.task_always_eager = True
     with pytest.raises(BadInputError, match="task_always_eager"):
         Maker(app, app.tasks["unit.take"], {})
 
 
 @pytest.mark.parametrize("options", [{}, {"queue": "other"}, {"priority": 4}], ids=str)
-def test_the_broker_has_to_say_when_no_queue_takes_a_task(app: Celery, options: dict[str, Any]) -> None:
+def test_messages_are_mandatory(app: Celery, options: dict[str, Any]) -> None:
     content = as_celery_sends(app, (), {}, options, uuid())
     assert content.target == pipeline.target("celery", options.get("queue", "celery"), mandatory=True)
 
@@ -158,7 +158,7 @@ class _Transport:
 
 
 @pytest.mark.parametrize("size", [0, 1, 1_000, 130_000, 131_064, 131_065, 400_000])
-def test_frames_are_those_of_py_amqp(size: int) -> None:
+def test_frames_equal_py_amqps(size: int) -> None:
     body = "".join(random.Random(size).choices(string.ascii_letters, k=size)).encode()  # noqa: S311
     content = amqp.Message(body, content_type="application/json", application_headers={"id": "1"})
     transport = _Transport()
@@ -185,7 +185,7 @@ def lengths(data: bytes) -> list[int]:
 
 
 def contents(data: bytes) -> tuple[list[bytes], bytes]:
-    """The method and header frames, and the body, wherever it is cut."""
+    """Return the method frame, the header frame and the joined body."""
     first, second, *rest = split(data)
     assert all(frame[0] == 3 and frame[-1] == 0xCE for frame in rest)
     return [first, second], b"".join(frame[7:-1] for frame in rest)

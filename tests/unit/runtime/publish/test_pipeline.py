@@ -1,4 +1,4 @@
-"""A window of unconfirmed messages, at a broker that answers what the test says."""
+"""`Pipeline` against a scripted fake broker."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from clusterkit.runtime.errors import NotAllowedError, PublishTimeoutError
 
 
 class Clock:
-    """Time that passes only when somebody waits."""
+    """A fake clock that advances only during waits."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 1_000.0
@@ -27,7 +27,7 @@ class Clock:
 
 
 class Broker:
-    """The connection to a broker: what it is going to answer, what was written to it, which node it is."""
+    """A fake connection with scripted replies, which records writes and the current node."""
 
     recoverable_connection_errors = Connection.recoverable_connection_errors
     connect_timeout = 4.0
@@ -69,8 +69,8 @@ class Broker:
     def maybe_switch_next(self) -> None:
         self.node += 1
 
-    def says(self, event: str, *args: Any) -> Any:
-        """Let the pipeline hear something when it reads."""
+    def reply(self, event: str, *args: Any) -> Any:
+        """Queue a reply for the next read."""
 
         def say() -> None:
             [hear] = self.opened.events[event]
@@ -98,8 +98,8 @@ class Broker:
         self.answers.pop(0)()
 
 
-class Told:
-    """What became of messages: number and reason, if they were refused."""
+class Reported:
+    """Records each message's number, and the reason if it was refused."""
 
     def __init__(self) -> None:
         self.outcomes: list[tuple[int, str | None]] = []
@@ -123,16 +123,16 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def told() -> Told:
-    return Told()
+def reported() -> Reported:
+    return Reported()
 
 
 def opened(
-    clock: Clock, told: Told, *, nodes: int = 1, timeout: float | None = 15.0
+    clock: Clock, reported: Reported, *, nodes: int = 1, timeout: float | None = 15.0
 ) -> tuple[Broker, Pipeline]:
     """A pipeline that has sent messages 1, 2 and 3."""
     broker = Broker(clock, nodes)
-    pipe = Pipeline(broker, told, window=100, timeout=timeout)
+    pipe = Pipeline(broker, reported, window=100, timeout=timeout)
     for number in (1, 2, 3):
         pipe.send(message(number))
     pipe.poll()  # connects
@@ -151,122 +151,122 @@ def poll_now_and_then(clock: Clock, pipe: Pipeline, times: int, between: Any = N
             between()
 
 
-def test_who_polls_now_and_then_learns_that_the_broker_confirms_nothing(clock: Clock, told: Told) -> None:
-    _, pipe = opened(clock, told)
+def test_polling_times_out_without_confirms(clock: Clock, reported: Reported) -> None:
+    _, pipe = opened(clock, reported)
     began = clock.now
     with pytest.raises(PublishTimeoutError):
         poll_now_and_then(clock, pipe, 100)
     assert clock.now - began == pytest.approx(15, abs=1)
 
 
-def test_who_polls_now_and_then_leaves_a_node_that_confirms_nothing(clock: Clock, told: Told) -> None:
-    broker, pipe = opened(clock, told, nodes=3)
+def test_polling_leaves_a_node_that_confirms_nothing(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported, nodes=3)
     poll_now_and_then(clock, pipe, 8)
     assert (broker.node, broker.connects) == (1, 2)
 
 
-def test_what_is_sent_between_two_polls_does_not_begin_the_time_anew(clock: Clock, told: Told) -> None:
-    _, pipe = opened(clock, told)
+def test_sending_between_polls_does_not_reset_the_timeout(clock: Clock, reported: Reported) -> None:
+    _, pipe = opened(clock, reported)
     with pytest.raises(PublishTimeoutError):
         poll_now_and_then(clock, pipe, 100, between=lambda: pipe.send(message(4)))
 
 
-def test_time_in_which_the_next_message_was_not_there_does_not_count(clock: Clock, told: Told) -> None:
-    broker, pipe = opened(clock, told)
+def test_time_spent_in_the_caller_does_not_count(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported)
     for number in (4, 5, 6):
         clock.wait(60)
         pipe.send(message(number))
-    broker.says("basic_ack", 6, True)
+    broker.reply("basic_ack", 6, True)
     pipe.finish()
-    assert told.outcomes == [(number, None) for number in range(1, 7)]
+    assert reported.outcomes == [(number, None) for number in range(1, 7)]
 
 
 @pytest.mark.parametrize("trouble", [BrokenPipeError("standard output"), KeyboardInterrupt()], ids=repr)
-def test_who_is_told_may_fail_and_every_message_is_told_all_the_same(
-    trouble: BaseException, clock: Clock, told: Told
+def test_failing_callback_does_not_drop_other_outcomes(
+    trouble: BaseException, clock: Clock, reported: Reported
 ) -> None:
     """A broken pipe is no lost connection: nothing is sent again, and no outcome disappears."""
-    broker, pipe = opened(clock, told)
-    told.raises = trouble
-    broker.says(
+    broker, pipe = opened(clock, reported)
+    reported.raises = trouble
+    broker.reply(
         "basic_return", None, "exchange", "nowhere", SimpleNamespace(properties={"correlation_id": "id2"})
     )
-    broker.says("basic_ack", 3, True)
+    broker.reply("basic_ack", 3, True)
     with pytest.raises(type(trouble)):
         pipe.poll()
-    assert told.outcomes == [
+    assert reported.outcomes == [
         (1, None),
         (2, "no queue takes the routing key 'nowhere' of exchange 'exchange'"),
         (3, None),
     ]
     assert not pipe.unconfirmed
-    told.raises = None
+    reported.raises = None
     pipe.send(message(4))
-    broker.says("basic_ack", 4, False)
+    broker.reply("basic_ack", 4, False)
     pipe.finish()
-    assert (told.outcomes[3:], broker.connects, len(broker.written)) == ([(4, None)], 1, 4)
+    assert (reported.outcomes[3:], broker.connects, len(broker.written)) == ([(4, None)], 1, 4)
 
 
-def test_what_the_broker_said_before_a_connection_was_lost_is_told(clock: Clock, told: Told) -> None:
-    broker, pipe = opened(clock, told)
-    broker.says("basic_ack", 2, True)
+def test_confirms_before_a_lost_connection_are_reported(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported)
+    broker.reply("basic_ack", 2, True)
     broker.answers.append(lost)
     pipe.poll()
-    assert told.outcomes == [(1, None), (2, None)]
+    assert reported.outcomes == [(1, None), (2, None)]
     assert [message.number for message in pipe.unconfirmed] == [3]
 
 
-def test_what_the_broker_said_before_an_error_is_told(clock: Clock, told: Told) -> None:
-    broker, pipe = opened(clock, told)
-    broker.says("basic_ack", 2, True)
+def test_confirms_before_an_error_are_reported(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported)
+    broker.reply("basic_ack", 2, True)
     broker.answers.append(no_right)
     with pytest.raises(NotAllowedError):
         pipe.poll()
-    assert told.outcomes == [(1, None), (2, None)]
+    assert reported.outcomes == [(1, None), (2, None)]
 
 
-def test_what_a_full_queue_refuses_is_sent_again_until_its_time_is_over(clock: Clock, told: Told) -> None:
-    broker, pipe = opened(clock, told, timeout=2.0)
-    broker.says("basic_nack", 3, True)
+def test_nacked_message_is_resent_until_the_timeout(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported, timeout=2.0)
+    broker.reply("basic_nack", 3, True)
     pipe.poll()
-    assert not told.outcomes
+    assert not reported.outcomes
     broker.answers.append(lambda: clock.wait(2))
-    broker.says("basic_nack", 6, True)
+    broker.reply("basic_nack", 6, True)
     pipe.finish()
-    assert [number for number, _ in told.outcomes] == [1, 2, 3]
-    assert {reason for _, reason in told.outcomes} == {"the broker refused it (queue full, or not available)"}
+    assert [number for number, _ in reported.outcomes] == [1, 2, 3]
+    assert {reason for _, reason in reported.outcomes} == {
+        "the broker refused it (queue full, or not available)"
+    }
 
 
 @pytest.mark.parametrize(
     ("nodes", "timeout", "expected"),
     [(1, 15.0, 15.0), (1, None, None), (3, 15.0, 4.0), (3, 2.0, 2.0), (3, None, 4.0)],
 )
-def test_no_wait_of_a_connection_is_longer_than_a_node_or_the_caller_has_time(
-    nodes: int, timeout: float | None, expected: float | None, clock: Clock, told: Told
+def test_socket_waits_are_bounded_by_both_timeouts(
+    nodes: int, timeout: float | None, expected: float | None, clock: Clock, reported: Reported
 ) -> None:
-    broker, _ = opened(clock, told, nodes=nodes, timeout=timeout)
+    broker, _ = opened(clock, reported, nodes=nodes, timeout=timeout)
     assert broker.timeouts == [(what, expected) for what in ("channel", "confirms", *["write"] * 3)]
 
 
-def test_a_node_that_does_not_read_is_left_for_another_that_gets_the_same_messages(
-    clock: Clock, told: Told
-) -> None:
-    broker, pipe = opened(clock, told, nodes=3)
+def test_messages_are_resent_to_another_node_if_one_stops_reading(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported, nodes=3)
     broker.written.clear()
     broker.stuck = [0]
     began = clock.now
     pipe.send(message(4))
     assert clock.now - began == pytest.approx(4, abs=1)
     assert broker.node == 1
-    broker.says("basic_ack", 4, True)
+    broker.reply("basic_ack", 4, True)
     pipe.finish()
-    assert [number for number, _ in told.outcomes] == [1, 2, 3, 4]
+    assert [number for number, _ in reported.outcomes] == [1, 2, 3, 4]
     assert len(broker.written) == 4
     assert broker.timeout == 6.0
 
 
-def test_patience_has_an_end(clock: Clock, told: Told) -> None:
-    broker, pipe = opened(clock, told, nodes=3, timeout=None)
+def test_node_timeout_is_capped(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported, nodes=3, timeout=None)
     broker.stuck = list(range(10_000))
     for _ in range(3_000):
         pipe.poll(1.0)
@@ -275,8 +275,8 @@ def test_patience_has_an_end(clock: Clock, told: Told) -> None:
     assert broker.timeout == 60.0
 
 
-def test_a_large_message_has_time_for_each_of_its_pieces(clock: Clock, told: Told) -> None:
-    broker, pipe = opened(clock, told)
+def test_large_message_gets_a_timeout_per_write(clock: Clock, reported: Reported) -> None:
+    broker, pipe = opened(clock, reported)
     broker.written.clear()
     large = message(4, b"x" * 5 * 2**19)
     pipe.send(large)

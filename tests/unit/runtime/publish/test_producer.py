@@ -1,4 +1,4 @@
-"""A publish has one deadline, however many of the broker's nodes it tries."""
+"""A publish has one deadline, however many broker nodes it tries."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._publish import producer as publish
 from clusterkit.runtime.errors import PublishTimeoutError
 
-LOST, SILENT = ConnectionResetError("lost"), TimeoutError("no confirm")
+LOST, NO_CONFIRM = ConnectionResetError("lost"), TimeoutError("no confirm")
 
 
 class Publishes:
-    """What becomes of each try, and how many seconds it was given; time passes only here."""
+    """Scripts the outcome of each attempt on a fake clock, and records its timeout."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, *fates: tuple[float, Exception | None]) -> None:
-        self.now, self.fates, self.given = 0.0, list(fates), list[float]()
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *outcomes: tuple[float, Exception | None]) -> None:
+        self.now, self.outcomes, self.given = 0.0, list(outcomes), list[float]()
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._wait)
         monkeypatch.setattr(publish, "time", clock)
         monkeypatch.setattr(connecting, "connect", lambda *_: None)
@@ -40,7 +40,7 @@ class Publishes:
 
     def _try(self, *_: Any, timeout: float, confirm_timeout: float, **__: Any) -> str:
         assert timeout == confirm_timeout >= self.given[-1]
-        seconds, error = self.fates.pop(0)
+        seconds, error = self.outcomes.pop(0)
         self._wait(min(seconds, self.given[-1]))
         if error:
             raise error
@@ -52,8 +52,8 @@ def producer(nodes: int, deadline: float | None = 15) -> publish.Producer:
     return publish.Producer(kombu.Connection(urls), deadline=deadline)
 
 
-def test_a_busy_broker_has_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    tries = Publishes(monkeypatch, (60, SILENT))
+def test_first_attempt_gets_the_whole_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    tries = Publishes(monkeypatch, (60, NO_CONFIRM))
     with pytest.raises(PublishTimeoutError):
         producer(3).publish("", retry=True)
     assert tries.given == [15]
@@ -62,28 +62,28 @@ def test_a_busy_broker_has_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize(
     ("headers", "end"), [({"task": "add"}, "the task may still run"), ({"clock": 1}, "cannot be reached")]
 )
-def test_only_of_a_task_it_is_said_that_it_may_still_run(
+def test_timeout_error_mentions_a_task_only_for_task_messages(
     monkeypatch: pytest.MonkeyPatch, headers: dict[str, object], end: str
 ) -> None:
-    Publishes(monkeypatch, (60, SILENT))
+    Publishes(monkeypatch, (60, NO_CONFIRM))
     with pytest.raises(PublishTimeoutError, match=f"did not confirm.*{end}\nnext"):
         producer(1).publish("", headers=headers)
 
 
-def test_who_has_lost_a_node_tries_the_others_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    tries = Publishes(monkeypatch, (5, LOST), (60, SILENT), (0, None))
+def test_other_nodes_are_tried_after_a_lost_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    tries = Publishes(monkeypatch, (5, LOST), (60, NO_CONFIRM), (0, None))
     assert producer(3).publish("", retry=True) == "confirmed"
     assert tries.given == [15, 4, 5]
 
 
-def test_the_only_node_has_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_node_gets_all_the_remaining_time(monkeypatch: pytest.MonkeyPatch) -> None:
     tries = Publishes(monkeypatch, (5, LOST), (0, None))
     assert producer(1).publish("", retry=True) == "confirmed"
     assert tries.given == [15, 9.5]
 
 
 @pytest.mark.parametrize(("nodes", "waits"), [(1, 86_400), (3, 60)])
-def test_who_has_no_deadline_waits_longer_than_connecting_may_take(
+def test_publish_without_deadline_outlasts_the_connect_timeout(
     monkeypatch: pytest.MonkeyPatch, nodes: int, waits: int
 ) -> None:
     tries = Publishes(monkeypatch, (5, LOST), (50, None))
@@ -91,7 +91,7 @@ def test_who_has_no_deadline_waits_longer_than_connecting_may_take(
     assert tries.given == [waits, waits]
 
 
-def test_a_node_that_holds_publishers_back_is_not_left_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_node_is_not_left_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
     now, waits = 0.0, list[float | None]()
     monkeypatch.setattr(connecting, "time", SimpleNamespace(monotonic=lambda: now))
     amqp = SimpleNamespace(transport=SimpleNamespace(sock=object(), having_timeout=waits.append))

@@ -1,4 +1,4 @@
-"""What the broker refuses is told with who may not do what, and what has to be written."""
+"""An ACCESS_REFUSED error names the user, the denied action and the fix."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LOGIN = "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN
 
 
 @pytest.mark.parametrize(
-    ("role", "said", "message", "next_step"),
+    ("role", "reply", "message", "next_step"),
     [
         (
             "producer-web",
@@ -46,8 +46,8 @@ LOGIN = "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN
     ],
     ids=["a queue", "with a delay", "a misspelt queue", "an old password"],
 )
-def test_a_refusal_says_what_would_allow_it(role: str, said: str, message: str, next_step: str) -> None:
+def test_access_refused_error_names_the_fix(role: str, reply: str, message: str, next_step: str) -> None:
     file = ClusterFile("shop", role, "amqp://", "redis://", ("default", "cpu"), "default", "shop:app")
     app = join(configure(Celery("unit", set_as_current=False)), file)
-    error = refusals.explained(AccessRefused(said), app)
+    error = refusals.explained(AccessRefused(reply), app)
     assert (str(error), error.next_step.removesuffix(", then run make cluster-up")) == (message, next_step)

@@ -1,4 +1,4 @@
-"""A task goes to the queue that is named, in whichever of Celery's ways."""
+"""A task reaches the named queue with each of Celery's routing options."""
 
 from __future__ import annotations
 
@@ -44,17 +44,17 @@ def key(app: Celery, name: str, **options: Any) -> str:
         {"routing_key": "feeds"},
         {"exchange": "feeds"},
         {"exchange": "media", "routing_key": "feeds"},
-        # What a retry takes over of its delivery, the first time and after a delay.
+        # The delivery info that a retry inherits: of a first delivery, and of a delayed one.
         {"exchange": "celery", "routing_key": "feeds"},
         {"exchange": "celery_delayed_delivery", "routing_key": "0." * 27 + "1.feeds"},
     ],
     ids=str,
 )
-def test_a_call_goes_to_the_queue_that_it_names(app: Celery, options: dict[str, Any]) -> None:
+def test_call_options_select_the_queue(app: Celery, options: dict[str, Any]) -> None:
     assert key(app, "other", **options) == "feeds"
 
 
-def test_so_does_a_route(app: Celery) -> None:
+def test_task_routes_select_the_queue(app: Celery) -> None:
     assert {name: key(app, name) for name in ("import", "keyed", "other")} == {
         "import": "feeds",
         "keyed": "feeds",
@@ -62,12 +62,12 @@ def test_so_does_a_route(app: Celery) -> None:
     }
 
 
-def test_another_exchange_is_refused_with_the_queue_that_is_not_there(app: Celery) -> None:
+def test_unknown_exchange_is_reported_as_an_unknown_queue(app: Celery) -> None:
     with pytest.raises(QueueNotFound, match="'video'"):
         key(app, "other", exchange="media", routing_key="video")
 
 
-def test_a_retry_of_a_task_from_a_queue_that_is_gone_goes_where_the_task_came_from(app: Celery) -> None:
+def test_retry_from_a_removed_queue_keeps_its_route(app: Celery) -> None:
     routed = app.amqp.Router().route({"exchange": "celery", "routing_key": "old"}, "other")
     assert (routed["exchange"], routed["routing_key"]) == ("celery", "old")
 
@@ -79,11 +79,11 @@ def joined(role: str) -> Celery:
 
 
 @pytest.mark.parametrize("role", ["producer", "revoker", "producer-web"])
-def test_a_producers_file_may_be_older_than_a_queue(role: str) -> None:
+def test_producer_can_send_to_a_queue_newer_than_its_file(role: str) -> None:
     assert key(joined(role), "shop.invoice", queue="invoices") == "invoices"
 
 
-def test_a_service_knows_all_queues_and_refuses_others() -> None:
+def test_service_rejects_an_unknown_queue() -> None:
     with pytest.raises(UnknownQueueError) as refused:
         joined("worker").send_task("shop.invoice", queue="invoices")
     assert (

@@ -1,4 +1,4 @@
-"""Results through the kit's backend, against real servers: each role's rights, and the death of a master."""
+"""The result backend against real servers: each role's permissions, and failover."""
 
 from __future__ import annotations
 
@@ -71,15 +71,15 @@ def cluster(tmp_path: Path) -> Iterator[Store]:
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let nobody wait for long."""
+def short_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the retry timeout to 1 s."""
     monkeypatch.setattr(connection, "RETRY_TIMEOUT", 1.0)
 
 
-# What needs no server.
+# Without a server.
 
 
-def test_no_setting_has_the_password() -> None:
+def test_settings_contain_no_password() -> None:
     settings = results.store_settings(
         cluster_file(result_url="sentinel://u:secret@a:1/0;sentinel://u:secret@b:1/0")
     )
@@ -89,19 +89,19 @@ def test_no_setting_has_the_password() -> None:
     assert "secret" not in repr(settings)
 
 
-def test_a_password_with_signs_is_read_from_its_url() -> None:
+def test_url_password_is_unquoted() -> None:
     place = Address.parse("rediss://worker:a%2Fb%40c@10.0.0.1:6379/2")
     assert (place.username, place.password, place.port, place.database) == ("worker", "a/b@c", 6379, 2)
 
 
-def test_patience_ends_after_its_time_with_the_last_error() -> None:
-    begin = time.monotonic()
+def test_retry_policy_raises_the_last_error_after_its_timeout() -> None:
+    start = time.monotonic()
     with pytest.raises(redis.exceptions.ConnectionError, match="away"):
         RetryPolicy(0.7).call_with_retry(raising(redis.exceptions.ConnectionError("away")), ignore)
-    assert 0.5 <= time.monotonic() - begin < 60
+    assert 0.5 <= time.monotonic() - start < 60
 
 
-def test_without_an_end_patience_goes_on_until_it_works(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unlimited_retry_policy_retries_until_success(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redis.retry.sleep", ignore)
     errors = [redis.exceptions.ResponseError("NOREPLICAS Not enough good replicas to write.")] * 2_000
 
@@ -117,7 +117,7 @@ def test_without_an_end_patience_goes_on_until_it_works(monkeypatch: pytest.Monk
     "error",
     [redis.exceptions.AuthenticationError("WRONGPASS"), redis.exceptions.NoPermissionError("no permission")],
 )
-def test_what_waiting_does_not_help_fails_at_once(error: Exception) -> None:
+def test_permission_errors_are_not_retried(error: Exception) -> None:
     tried: list[int] = []
 
     def do() -> None:
@@ -129,7 +129,7 @@ def test_what_waiting_does_not_help_fails_at_once(error: Exception) -> None:
     assert tried == [1]
 
 
-def test_submitting_does_not_wait_for_the_store_and_waiting_ends_with_a_reason(
+def test_store_outage_does_not_block_sending_and_fails_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def submit() -> AsyncResult:
@@ -138,9 +138,9 @@ def test_submitting_does_not_wait_for_the_store_and_waiting_ends_with_a_reason(
         return app.send_task("add", (1, 2))
 
     monkeypatch.setattr(connection, "RETRY_TIMEOUT", 60.0)
-    begin = time.monotonic()
+    start = time.monotonic()
     submit()
-    assert time.monotonic() - begin < 60
+    assert time.monotonic() - start < 60
     monkeypatch.setattr(connection, "RETRY_TIMEOUT", 1.0)
     with pytest.raises(redis.exceptions.ConnectionError, match="has been unreachable"):
         submit().get(timeout=60)
@@ -161,10 +161,10 @@ def ignore(*_: Any) -> None:
     return None
 
 
-# Rights.
+# Permissions.
 
 
-def test_worker_and_producer_can_do_their_work(store: Store) -> None:
+def test_worker_and_producer_acls_allow_their_commands(store: Store) -> None:
     worker, producer = store.app("worker"), store.app("producer")
     adding, totalling = producer.signature("add"), producer.signature("total")
     with start_worker(worker, pool="solo", perform_ping_check=False):
@@ -318,7 +318,7 @@ def test_the_revoke_lookup_retries_an_unknown_error_reply(store: Store) -> None:
                 admin.script_kill()
 
 
-def test_of_an_error_with_too_many_data_their_text_is_kept(store: Store) -> None:
+def test_oversized_exception_arguments_are_stored_as_text(store: Store) -> None:
     backend = store.app("worker").backend
     mistakes, more = ["a mistake"] * 1_000, ["a mistake"] * 1_000_000
     for task_id, error in {"some": ValueError(mistakes), "many": ValueError(more)}.items():
@@ -344,21 +344,21 @@ def test_a_scheduler_keeps_its_schedule_and_its_lock(store: Store) -> None:
     scheduler.close()
 
 
-def test_a_relay_tells_what_waits_in_its_outbox(store: Store) -> None:
-    ended = threading.Event()
+def test_relay_reports_its_outbox_backlog(store: Store) -> None:
+    stop = threading.Event()
     engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
     metadata = MetaData()
     add_tables(metadata)
     metadata.create_all(engine)
-    relay = threading.Thread(target=backlog.report, args=(store.file("scheduler"), engine, ended))
+    relay = threading.Thread(target=backlog.report, args=(store.file("scheduler"), engine, stop))
     relay.start()
     operator = store.app("operator").backend.client
-    wait_until("the relay has told", lambda: backlog.read(operator) == backlog.Backlog(0, 0))
-    ended.set()
+    wait_until("the relay has outcomes", lambda: backlog.read(operator) == backlog.Backlog(0, 0))
+    stop.set()
     relay.join()
 
 
-def test_metrics_are_read_with_flowers_rights_as_worker_nodes_wrote_them(store: Store) -> None:
+def test_flower_user_reads_the_metrics_that_workers_write(store: Store) -> None:
     counters = counts.Counters()
     counters.started("shop.pay", 0.5, redelivered=True)
     counters.succeeded("shop.pay", 2)
@@ -369,8 +369,8 @@ def test_metrics_are_read_with_flowers_rights_as_worker_nodes_wrote_them(store: 
     worker.zadd(counts.INDEX, {"of-yesterday@h1": 1})
     flower = store.app("flower").backend.client
     assert counts.read(flower) == {"io@h1": report}
-    said = json.loads(flower.get(f"{counts.PREFIX}io@h1"))
-    assert said.keys() == {"pool", "release", "slots", "busy", "queues", "ended", "tasks"}, (
+    stored_report = json.loads(flower.get(f"{counts.PREFIX}io@h1"))
+    assert stored_report.keys() == {"pool", "release", "slots", "busy", "queues", "ended", "tasks"}, (
         "an older exporter reads no report with more"
     )
     assert not flower.exists(schedule_keys.LOCK)
@@ -380,18 +380,18 @@ def test_metrics_are_read_with_flowers_rights_as_worker_nodes_wrote_them(store: 
         counts.write(flower, "io@h1", report)
 
 
-def test_worker_nodes_keep_a_rate_together_and_each_alone_without_the_store(store: Store) -> None:
-    def begins(client: Any) -> bool:
+def test_rate_limit_is_shared_and_falls_back_to_local(store: Store) -> None:
+    def may_start(client: Any) -> bool:
         rate = ClusterRate(1 / 3_600, set(), name="sum", store=client)
         return rate.ask(turn=None, hold=0, until=math.inf)[1]
 
     worker = store.admin(store.addresses[0], user="worker")
-    assert [begins(worker), begins(worker)] == [True, False]
+    assert [may_start(worker), may_start(worker)] == [True, False]
     nowhere = redis.Redis(port=1)
-    assert [begins(nowhere), begins(nowhere)] == [True, True]
+    assert [may_start(nowhere), may_start(nowhere)] == [True, True]
 
 
-#: What each role is refused, besides all that is not listed for it.
+#: Commands that each role must be denied, in addition to `FOR_NOBODY`.
 REFUSED: dict[str, list[tuple[Any, ...]]] = {
     "producer": [
         ("SET", "celery-task-meta-x", "forged"),
@@ -445,12 +445,12 @@ ACTS = [(role, act) for role, acts in REFUSED.items() for act in acts + FOR_NOBO
 @pytest.mark.parametrize(
     ("role", "act"), ACTS, ids=[f"{role}: {' '.join(map(str, act))}" for role, act in ACTS]
 )
-def test_a_role_is_refused_what_is_not_its_work(store: Store, role: str, act: tuple[Any, ...]) -> None:
+def test_acl_denies_commands_outside_the_role(store: Store, role: str, act: tuple[Any, ...]) -> None:
     with pytest.raises(redis.exceptions.NoPermissionError):
         run(store.admin(store.addresses[0], user=role), *act)
 
 
-def test_a_producer_without_results_sends_groups_and_chords_and_is_told_what_would_let_it_read(
+def test_producer_without_results_can_send_canvases_but_not_read(
     store: Store,
 ) -> None:
     worker, blind = store.app("worker"), store.app("producer-blind")
@@ -481,22 +481,20 @@ def test_a_refused_forget_or_chord_names_the_inventory_key(store: Store) -> None
     assert "`chords: true`" in refused.value.next_step
 
 
-def test_who_may_revoke_aborts_a_task_and_a_producer_is_told_how_to(store: Store) -> None:
-    asked = AbortableAsyncResult("long", app=store.app("revoker"))
-    asked.abort()
+def test_abort_needs_the_revoke_permission(store: Store) -> None:
+    aborted = AbortableAsyncResult("long", app=store.app("revoker"))
+    aborted.abort()
     worker = store.app("worker").backend
     assert worker.get_state("long") == "ABORTED"
     assert AbortableAsyncResult("long", app=store.app("producer")).is_aborted()
     worker.store_result("long", "as far as it came", "SUCCESS")
-    assert (asked.state, asked.result) == ("SUCCESS", "as far as it came")
+    assert (aborted.state, aborted.result) == ("SUCCESS", "as far as it came")
     with pytest.raises(NotAllowedError, match="producer") as refused:
         AbortableAsyncResult("long", app=store.app("producer")).abort()
     assert "revoker.json" in refused.value.next_step
 
 
-def test_what_was_revoked_is_known_until_its_time_has_passed(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_revokes_are_kept_until_they_expire(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     revoker, worker = store.app("revoker").backend, store.app("worker").backend.client
     ids = [f"task-{number}" for number in range(2_500)]
     revoker.record_revokes(ids)
@@ -514,7 +512,7 @@ def test_what_was_revoked_is_known_until_its_time_has_passed(
     assert set(found) >= {name.encode() for name in (*ids, "delayed")}
 
 
-def test_who_waits_for_a_revoked_task_is_told_when_no_node_runs_it(
+def test_caller_gets_revoked_once_no_node_runs_the_task(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     producer, worker = store.app("producer"), store.app("worker").backend
@@ -524,18 +522,18 @@ def test_who_waits_for_a_revoked_task_is_told_when_no_node_runs_it(
     worker.record_revokes([revokes.RUNS + runs.id])
     assert [one.state for one in (runs, started, waits)] == ["PENDING", "STARTED", "PENDING"]
     monkeypatch.setattr(result_consumer, "_POLL_INTERVAL", 0.1)
-    told: list[Any] = []
+    outcomes: list[Any] = []
     waiting = threading.Thread(
-        target=lambda: told.append(waits.get(timeout=300, propagate=False)), daemon=True
+        target=lambda: outcomes.append(waits.get(timeout=300, propagate=False)), daemon=True
     )
     waiting.start()
-    monkeypatch.setattr(revokes, "_REPORT_WINDOW", -60.0)  # a node that runs it would have said so by now
+    monkeypatch.setattr(revokes, "_REPORT_WINDOW", -60.0)  # the time for a node to report the task has passed
     waiting.join(timeout=300)
-    assert (waits.state, [type(one) for one in told]) == ("REVOKED", [TaskRevokedError])
+    assert (waits.state, [type(one) for one in outcomes]) == ("REVOKED", [TaskRevokedError])
     assert [one.state for one in (runs, started)] == ["PENDING", "STARTED"]
 
 
-def test_a_server_that_starts_again_has_its_transactions_and_scripts(tmp_path: Path) -> None:
+def test_transactions_and_scripts_survive_a_restart(tmp_path: Path) -> None:
     store = Store(tmp_path, replicated=False)
     store.start()
     try:
@@ -577,19 +575,19 @@ def test_a_certificate_from_one_of_the_systems_cas_is_refused(
             server.kill()
 
 
-def test_without_a_login_nothing_works(store: Store) -> None:
+def test_anonymous_access_is_denied(store: Store) -> None:
     with pytest.raises(redis.exceptions.AuthenticationError):
         store.admin(store.addresses[0], username=None, password=None).ping()
 
 
-def test_ping_tells_a_wrong_password_at_once(store: Store) -> None:
+def test_ping_reports_a_wrong_password_at_once(store: Store) -> None:
     ping_store(store.file("producer"), timeout=60)
     with pytest.raises(StoreLoginError, match="password of producer 'web'") as refused:
         ping_store(store.file("producer-web", password="wrong"), timeout=60)
     assert "make producer-export NAME=web" in refused.value.next_step
 
 
-def test_a_death_ends_a_task_once_and_never_after_its_success_or_its_replay(store: Store) -> None:
+def test_dead_letter_outcome_is_stored_once_and_never_over_a_success_or_replay(store: Store) -> None:
     worker = store.app("worker").backend
     operator = store.admin(store.addresses[0], decode_responses=False)
 
@@ -600,7 +598,7 @@ def test_a_death_ends_a_task_once_and_never_after_its_success_or_its_replay(stor
         return settled.end(worker.client, settled.Death(task, task, number), value("FAILURE", number), 60)
 
     assert end("dies", 1)
-    assert end("dies", 1), "who told of it had died before the end, and another goes on"
+    assert end("dies", 1), "who outcomes of it had died before the end, and another goes on"
     settled.replayed(operator, settled.Death("dies", "dies", 1))
     assert settled.result(operator, "dies") is None
     assert not end("dies", 1), "the notice came after the replay"
@@ -620,7 +618,7 @@ def test_a_death_ends_a_task_once_and_never_after_its_success_or_its_replay(stor
 # Several servers.
 
 
-def test_a_master_dies_and_nothing_is_lost_and_who_waits_gets_the_result(cluster: Store) -> None:
+def test_failover_loses_no_result_and_wakes_the_caller(cluster: Store) -> None:
     worker, producer = cluster.app("worker"), cluster.app("producer")
     waited_for = producer.send_task("add", (20, 22))
     got: list[Any] = []
@@ -643,7 +641,7 @@ def test_a_master_dies_and_nothing_is_lost_and_who_waits_gets_the_result(cluster
     assert stored == [*range(50), *range(50)]
 
 
-def test_clients_may_find_the_master_and_not_choose_it(cluster: Store) -> None:
+def test_clients_can_query_sentinel_but_not_reconfigure_it(cluster: Store) -> None:
     for role in ("worker", "producer", "scheduler"):
         sentinel = cluster.admin(ADDRESSES[1], cluster.sentinel_port, user=role)
         assert "results" in sentinel.sentinel_masters()
@@ -652,7 +650,7 @@ def test_clients_may_find_the_master_and_not_choose_it(cluster: Store) -> None:
                 run(sentinel, *act.split())
 
 
-def test_a_master_without_replicas_stores_nothing(cluster: Store, impatient: None) -> None:
+def test_a_master_without_replicas_stores_nothing(cluster: Store, short_retries: None) -> None:
     master = cluster.master()
     for address in ADDRESSES:
         if address != master:
@@ -662,7 +660,7 @@ def test_a_master_without_replicas_stores_nothing(cluster: Store, impatient: Non
         backend.ensure(backend.write_chord_key, ("celery-taskset-meta-x.s", 3))
 
 
-def test_the_last_part_of_a_chord_calls_back_although_the_first_answer_was_lost(cluster: Store) -> None:
+def test_chord_body_is_sent_although_the_first_reply_was_lost(cluster: Store) -> None:
     backend = cluster.app("worker").backend
     backend.set_chord_size("chord", 1)
     keys = [backend.get_key_for_group("chord", end) for end in (".j", ".t", ".s", ".d", "", ".c")]
@@ -673,7 +671,7 @@ def test_the_last_part_of_a_chord_calls_back_although_the_first_answer_was_lost(
 
 
 @pytest.mark.parametrize(("first", "calls_back"), [("is lost", 1), ("calls back", 0), ("fails the chord", 0)])
-def test_a_part_that_comes_again_calls_back_only_if_the_first_was_lost_before_it_had(
+def test_redelivered_header_task_sends_the_body_only_if_the_first_did_not(
     store: Store, first: str, calls_back: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backend = store.app("worker").backend

@@ -1,4 +1,4 @@
-"""Notes of why messages were rejected: best effort, and no harm to the worker."""
+"""Rejection records are best effort, and never harm the worker."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def notes(result_url: str) -> Notes:
 
 
 class Store:
-    """A result store that takes notes, as redis-py's pipeline does."""
+    """A fake redis-py client and pipeline that records writes."""
 
     def __init__(self) -> None:
         self.written: list[str] = []
@@ -55,13 +55,13 @@ class Store:
         pass
 
 
-def test_a_message_is_known_again_among_the_dead_letters() -> None:
+def test_fingerprint_survives_dead_lettering() -> None:
     assert fingerprint(message("{ä")) == fingerprint(message("{ä".encode(), **{"x-death": [{}]}))
     assert fingerprint(message()) != fingerprint(message(id="2"))
     assert fingerprint(message()) != fingerprint(message(b"["))
 
 
-def test_a_message_of_an_encoding_that_nobody_has_is_known_again_too() -> None:
+def test_fingerprint_supports_an_unknown_encoding() -> None:
     named = {
         "content_type": "application/json",
         "content_encoding": "none such",
@@ -71,7 +71,7 @@ def test_a_message_of_an_encoding_that_nobody_has_is_known_again_too() -> None:
     assert fingerprint(Message(body="{ä", **named)) == fingerprint(Message(body="{ä".encode(), **named))
 
 
-def test_what_could_not_be_noted_is_noted_later_without_another_rejection(
+def test_failed_write_is_retried_by_flush(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backoff, "_FIRST", 600.0)
@@ -86,7 +86,7 @@ def test_what_could_not_be_noted_is_noted_later_without_another_rejection(
     assert server.written == [rejections.PREFIX + fingerprint(message())]
 
 
-def test_a_store_that_is_away_costs_the_worker_a_moment_and_then_nothing(
+def test_store_outage_delays_the_worker_only_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backoff, "_FIRST", 600.0)
@@ -106,7 +106,7 @@ def test_a_store_that_is_away_costs_the_worker_a_moment_and_then_nothing(
     assert options["retry"].seconds == 0
 
 
-def test_an_app_that_is_on_no_cluster_writes_none() -> None:
+def test_nothing_is_written_without_a_cluster() -> None:
     Notes(Celery("shop"), "cpu@h1").write(message(), ValueError("no"))
 
 
@@ -119,7 +119,7 @@ def test_a_flood_of_bad_messages_does_not_fill_the_store(monkeypatch: pytest.Mon
     assert all(key.startswith(rejections.PREFIX) for key in server.written)
 
 
-def test_notes_of_while_the_store_was_away_are_written_with_the_next(
+def test_records_buffered_in_an_outage_are_written_with_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store, server = notes("redis://127.0.0.1:1/0"), Store()

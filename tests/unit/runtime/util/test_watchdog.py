@@ -1,4 +1,4 @@
-"""A main process that stands still is ended, and one that has good reason to wait is not."""
+"""The watchdog kills a hung main process, but not one that waits legitimately."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from clusterkit.runtime._util.watchdog import Watchdog
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.notifier_launcher import Notifier
 
-#: Seconds that each of these processes may stand still.
+#: The watchdog timeout of these processes, in seconds.
 SECONDS = "4"
 
 
@@ -49,7 +49,7 @@ Run = Callable[..., subprocess.Popen[str]]
 
 @pytest.fixture(scope="module")
 def run() -> Iterator[Run]:
-    """Runs a program that has a watchdog, in a group of its own as under supervisor."""
+    """Run a program with a watchdog in its own process group, as supervisor does."""
     running: list[subprocess.Popen[str]] = []
 
     def start(program: str, seconds: str = SECONDS) -> subprocess.Popen[str]:
@@ -76,13 +76,13 @@ def run() -> Iterator[Run]:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def silent(run: Run) -> dict[str, subprocess.Popen[str]]:
-    """Processes that say nothing any more; their time passes while other tests run."""
+def hung(run: Run) -> dict[str, subprocess.Popen[str]]:
+    """Processes that have stopped sending keep-alives. They time out while other tests run."""
     return {program: run(program) for program in (HANGS, STOPS_ALTOGETHER)}
 
 
 def watchers(group: int) -> list[psutil.Process]:
-    """The processes that watch one of the group, whose number is that of the watched."""
+    """Return the monitor processes of a process group."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -93,11 +93,11 @@ def watchers(group: int) -> list[psutil.Process]:
     return found
 
 
-def test_a_loop_that_turns_is_left_alone_and_its_watcher_ends_with_it(run: Any) -> None:
+def test_live_loop_is_not_killed_and_the_monitor_exits_with_it(run: Any) -> None:
     process = run(
         """
         watchdog.arm()
-        child = os.fork()  # as a pool's process: it must not keep the watcher
+        child = os.fork()  # like a pool process, which must not keep the monitor alive
         if not child:
             os.setpgrp()
             time.sleep(1000)
@@ -106,7 +106,7 @@ def test_a_loop_that_turns_is_left_alone_and_its_watcher_ends_with_it(run: Any) 
             watchdog.beat()
             time.sleep(0.1)
         """,
-        "8",  # a sign of life comes every 2.5 s, on a machine that is not busy
+        "8",  # an idle machine sends a keep-alive every 2.5 s
     )
     child = int(process.stdout.readline())
     [watcher] = watchers(process.pid)
@@ -119,7 +119,7 @@ def test_a_loop_that_turns_is_left_alone_and_its_watcher_ends_with_it(run: Any) 
         os.kill(child, signal.SIGKILL)
 
 
-def test_a_watcher_that_was_killed_is_started_anew(run: Any) -> None:
+def test_killed_monitor_is_restarted(run: Any) -> None:
     process = run(
         """
         import select
@@ -144,20 +144,20 @@ def test_a_watcher_that_was_killed_is_started_anew(run: Any) -> None:
     assert process.returncode == -signal.SIGABRT
 
 
-def test_a_loop_that_hangs_is_ended_and_the_log_says_where_it_stood(
-    silent: dict[str, subprocess.Popen[str]],
+def test_hung_loop_is_killed_and_its_stack_is_logged(
+    hung: dict[str, subprocess.Popen[str]],
 ) -> None:
-    process = silent[HANGS]
-    _, said = process.communicate(timeout=300)
+    process = hung[HANGS]
+    _, output = process.communicate(timeout=300)
     assert process.returncode == -signal.SIGABRT
-    assert f"the main process {process.pid} has been unresponsive for 4 s" in said
-    assert "hangs_here" in said
+    assert f"the main process {process.pid} has been unresponsive for 4 s" in output
+    assert "hangs_here" in output
 
 
-def test_one_that_is_stopped_altogether_is_killed_and_its_pool_with_it(
-    silent: dict[str, subprocess.Popen[str]],
+def test_suspended_process_is_killed_with_its_pool(
+    hung: dict[str, subprocess.Popen[str]],
 ) -> None:
-    process = silent[STOPS_ALTOGETHER]
+    process = hung[STOPS_ALTOGETHER]
     assert process.stdout
     child = int(process.stdout.readline())
     process.communicate(timeout=300)
@@ -168,7 +168,7 @@ def test_one_that_is_stopped_altogether_is_killed_and_its_pool_with_it(
 
 @pytest.fixture
 def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], list[str]]]:
-    """Where systemd listens; returns what it was told since."""
+    """A fake NOTIFY_SOCKET. Returns a function that reads the new notifications."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(str(tmp_path / "notify"))
         listening.setblocking(False)
@@ -188,7 +188,7 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
         yield told
 
 
-def test_systemd_is_told_for_how_long_and_then_now_and_again(
+def test_systemd_gets_the_timeout_and_periodic_keepalives(
     systemd: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "INTERVAL", 3_600.0)
@@ -205,7 +205,7 @@ def test_systemd_is_told_for_how_long_and_then_now_and_again(
     assert systemd() == ["WATCHDOG=1"]
 
 
-def test_a_stopping_node_asks_for_time_as_long_as_it_may_take(systemd: Any) -> None:
+def test_stopping_node_extends_the_timeout_up_to_its_limit(systemd: Any) -> None:
     watchdog = Watchdog()
     watchdog.arm()
     watchdog.stopping()
@@ -216,7 +216,7 @@ def test_a_stopping_node_asks_for_time_as_long_as_it_may_take(systemd: Any) -> N
     assert systemd() == ["WATCHDOG=1"], "its time is over: systemd ends it"
 
 
-def test_a_pools_process_never_speaks_for_the_main_process(systemd: Any) -> None:
+def test_pool_process_sends_no_keepalives(systemd: Any) -> None:
     watchdog = Watchdog()
     watchdog.arm()
     systemd()
@@ -229,7 +229,7 @@ def test_a_pools_process_never_speaks_for_the_main_process(systemd: Any) -> None
     assert systemd() == []
 
 
-def test_without_the_variable_nothing_is_watched(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_is_off_without_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CLUSTERKIT_WATCHDOG", raising=False)
     watchdog = Watchdog()
     watchdog.arm()
@@ -242,7 +242,7 @@ def test_without_the_variable_nothing_is_watched(monkeypatch: pytest.MonkeyPatch
     [(True, None, 1), (None, None, 0), (None, object(), 1)],
     ids=["a loop fires timers", "a greenlet does", "it stops"],
 )
-def test_a_timer_speaks_for_the_loop_only_where_it_can_know(
+def test_timer_sends_keepalives_only_where_it_reflects_the_loop(
     monkeypatch: pytest.MonkeyPatch, hub: Any, drain: Any, beats: int
 ) -> None:
     consumer: Any = Consumer.__new__(Consumer)
@@ -254,7 +254,7 @@ def test_a_timer_speaks_for_the_loop_only_where_it_can_know(
     assert len(spoken) == beats
 
 
-def test_a_node_whose_loop_waits_asks_for_time_as_soon_as_it_is_to_stop(
+def test_blocked_loop_extends_the_timeout_on_the_stop_signal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its loop waits for a broker, and may not see the signal for long."""
@@ -270,7 +270,7 @@ def test_a_node_whose_loop_waits_asks_for_time_as_soon_as_it_is_to_stop(
     assert asked == [1]
 
 
-def test_an_apps_own_preparations_may_take_longer_than_a_loop_may_stand_still(
+def test_slow_app_startup_is_not_monitored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     order: list[str] = []
@@ -284,7 +284,7 @@ def test_an_apps_own_preparations_may_take_longer_than_a_loop_may_stand_still(
     assert order == ["worker_ready", "watched"]
 
 
-def test_each_try_to_connect_is_a_sign_of_life(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_connection_attempt_sends_a_keepalive(monkeypatch: pytest.MonkeyPatch) -> None:
     consumer: Any = Consumer.__new__(Consumer)
     spoken: list[str] = []
     monkeypatch.setattr(module.watchdog, "beat", lambda: spoken.append("beat"))
