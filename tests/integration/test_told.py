@@ -21,7 +21,7 @@ from labcluster import FIGURES
 
 from clusterkit.ops.queues import transport
 from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import DeadLetterError, MessageTooLargeError, ResultTooLargeError
 
 SETTINGS = everypool.SETTINGS
@@ -227,7 +227,7 @@ def test_a_letter_waits_for_the_queue_of_dead_letters_when_that_is_gone(
         result = app.send_task(UNKNOWN, queue="default")
         assert isinstance(fate(result), DeadLetterError)
         eventually(
-            lambda: not channel.queue_declare(NOTICES, passive=True).message_count,
+            lambda: not channel.queue_declare(NOTIFICATIONS, passive=True).message_count,
             what="the notice was taken",
         )
         channel.queue_declare(

@@ -1,32 +1,49 @@
-"""The ledger of workarounds names modules and tests that exist, and leaves no module out."""
+"""The registry of patches, and the two pages that list clusterkit's changes to Celery."""
 
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+
+from clusterkit.ops.cli import patch_table
+from clusterkit.runtime._compat import registry
+from clusterkit.runtime.errors import ClusterkitError
 
 ROOT = Path(__file__).parents[3]
 RUNTIME = ROOT / "deploy" / "clusterkit" / "runtime"
-LEDGER = (ROOT / "docs" / "celery-workarounds.md").read_text(encoding="utf-8")
-MODULES = {str(path.relative_to(RUNTIME)) for path in RUNTIME.rglob("*.py") if path.name != "__init__.py"}
 
 
-def rows() -> list[list[str]]:
-    """The cells of each entry: what happens, version, module, issue, test."""
-    lines = [line for line in LEDGER.splitlines() if line.startswith("| ")]
-    cells = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
-    return [row for row in cells if row[0] != "---" and row[2] != "Module"]
+@pytest.fixture(scope="module")
+def test_names() -> set[str]:
+    source = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+    return set(re.findall(r"^def (test_\w+)\(", source, re.MULTILINE))
 
 
-def test_every_entry_names_a_module_and_a_test_that_exist() -> None:
-    files = (ROOT / "tests").rglob("test_*.py")
-    defined = "\n".join(path.read_text(encoding="utf-8") for path in files)
-    tests = set(re.findall(r"^def (test_\w+)\(", defined, re.MULTILINE))
-    for what, version, module, _issue, test in rows():
-        assert version, what
-        assert module.strip("`") in MODULES, what
-        assert test == "no test" or test.strip("`") in tests, f"{what} {test}"
+def test_generated_page_is_up_to_date() -> None:
+    assert (ROOT / "docs" / "celery-workarounds.md").read_text() == patch_table.document(), (
+        "run make reference"
+    )
 
 
-def test_every_module_is_in_the_ledger() -> None:
-    assert set(re.findall(r"`([\w/]+\.py)`", LEDGER)) == MODULES
+@pytest.mark.parametrize("patch", registry.PATCHES, ids=lambda patch: patch.function)
+def test_patch_names_a_function_and_a_test_that_exist(patch: registry.Patch, test_names: set[str]) -> None:
+    assert callable(resolve_name(f"clusterkit.runtime._compat.{patch.function}"))
+    assert patch.test in test_names
+    assert patch.versions
+    patch.check()
+
+
+@pytest.mark.parametrize("requirement", ["no_such_module:name", "json:no_such_name", "shlex:quote(other)"])
+def test_unmet_requirement_is_reported(requirement: str) -> None:
+    with pytest.raises(ClusterkitError, match=re.escape(requirement)):
+        replace(registry.PATCHES[0], requires=(requirement,)).check()
+
+
+def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]) -> None:
+    page = (ROOT / "docs" / "celery-extensions.md").read_text()
+    assert [path for path in re.findall(r"`([\w/]+\.py)`", page) if not (RUNTIME / path).exists()] == []
+    assert set(re.findall(r"`(test_\w+)`", page)) - test_names == set()

@@ -8,7 +8,7 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args, get_origin
 
-from clusterkit.ops.cli import make
+from clusterkit.ops.cli import make, patch_table
 from clusterkit.ops.common import errors as ops_errors
 from clusterkit.ops.config import network, result_acl, topology
 from clusterkit.ops.doctor.doctor import RULES
@@ -44,6 +44,7 @@ FOLDER = Path("docs") / "reference"
 def documents() -> dict[Path, str]:
     """Return each reference document's path, relative to the checkout, and its text."""
     return {
+        FOLDER.parent / "celery-workarounds.md": patch_table.document(),
         FOLDER / "cli.md": _cli(),
         FOLDER / "doctor.md": _doctor(),
         FOLDER / "exit-codes.md": _exit_codes(),

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._config.node_name import SLOT_PATTERN
 from clusterkit.runtime._config.queues import REVOKES
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -125,7 +125,7 @@ def _worker(cluster: Cluster) -> Permissions:
         # From RabbitMQ 4.3, checking that the dead-letter queue exists requires some permission on it
         # (rabbitmq-server #16272). `write` is the safest: it allows neither reading nor removing messages.
         write=_names(EXCHANGE, queues, _DELAYED, _EVENTS, _REPLIES, control, re.escape(DEAD_LETTERS)),
-        read=_names(EXCHANGE, queues, _DELAYED, _PIDBOX, control, re.escape(NOTICES)),
+        read=_names(EXCHANGE, queues, _DELAYED, _PIDBOX, control, re.escape(NOTIFICATIONS)),
         routing_keys={DEAD_LETTERS: _NO_KEY},  # the exchange has the queue's name
     )
 
@@ -201,7 +201,7 @@ def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
         "queues": [
             *(_classic_queue(name) if cluster.stock else _queue(name) for name in cluster.queues),
             _queue(DEAD_LETTERS),
-            _queue(NOTICES),
+            _queue(NOTIFICATIONS),
             *(_queue(_level(level), _delay_arguments(level)) for level in range(DELAY_BITS)),
         ],
         "bindings": [*_task_bindings(cluster), *_delay_bindings()],
@@ -217,7 +217,7 @@ def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
             ),
             # A notification is rejected when it is the only copy, because the dead-letter queue was missing.
             _policy(
-                NOTICES,
+                NOTIFICATIONS,
                 {
                     "dead-letter-exchange": "",
                     "dead-letter-routing-key": DEAD_LETTERS,
@@ -360,7 +360,7 @@ def _queue_policy(cluster: Cluster, name: str) -> dict[str, Any]:
 
 def _task_bindings(cluster: Cluster) -> list[dict[str, Any]]:
     """Bind each task queue by its name and, for delayed tasks, by its name with any delay prefix."""
-    bindings = [_binding(DEAD_LETTERS, queue, "#") for queue in (DEAD_LETTERS, NOTICES)]
+    bindings = [_binding(DEAD_LETTERS, queue, "#") for queue in (DEAD_LETTERS, NOTIFICATIONS)]
     for queue in cluster.queues:
         delayed = f"#.{queue}"
         bindings += [

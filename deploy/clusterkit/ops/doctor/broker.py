@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.doctor.rules import NEARLY, Severity, Symptom, rule
 from clusterkit.ops.remote import queue_problems
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +30,7 @@ def foreign_policy(facts: Facts) -> Iterator[Symptom]:
     Only the matching policy with the highest priority applies. An operator policy applies in addition, and
     `cluster-up` does not remove it.
     """
-    kept = (*facts.cluster.queues, DEAD_LETTERS, NOTICES)
+    kept = (*facts.cluster.queues, DEAD_LETTERS, NOTIFICATIONS)
     foreign: dict[tuple[str, str], list[str]] = {}
     for queue in facts.queues:
         name, policy = queue["name"], queue.get("policy")

@@ -23,7 +23,7 @@ from clusterkit.ops.drills.load import Options, Sender, seconds
 from clusterkit.ops.drills.producer import Producer
 from clusterkit.ops.drills.publish_log import PublishLog
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config.x_death import NOTICES
+from clusterkit.runtime._config.x_death import NOTIFICATIONS
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -243,7 +243,7 @@ def _waiting(cluster: Cluster) -> int:
     """Return how many tasks have not ended, and of how many dead letters the callers are not told."""
     with session.monitor(cluster) as broker:
         queues = broker.queues()
-    names = {*cluster.queues, NOTICES} & queues.keys()
+    names = {*cluster.queues, NOTIFICATIONS} & queues.keys()
     return sum(queues[name].ready + queues[name].unacknowledged for name in names)
 
 

@@ -22,7 +22,7 @@ from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.schedule_keys import LOCK
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_addresses, store_client
 from clusterkit.runtime.errors import (
@@ -216,7 +216,9 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
         shovel.run()
         progress.idle()
         progress.done(f"no messages left on {old.name}", changed=bool(shovel.waiting or shovel.delayed))
-    tasks = {queue: count for queue, count in shovel.waiting.items() if queue not in {DEAD_LETTERS, NOTICES}}
+    tasks = {
+        queue: count for queue, count in shovel.waiting.items() if queue not in {DEAD_LETTERS, NOTIFICATIONS}
+    }
     return Moved(entries, tasks, dict(shovel.delayed), shovel.waiting[DEAD_LETTERS], stored)
 
 

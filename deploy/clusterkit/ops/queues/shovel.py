@@ -19,7 +19,7 @@ from clusterkit.ops.config.topology import DELAY_BITS, EXCHANGE
 from clusterkit.ops.queues.transport import Publisher, Reader, connected, interruptible
 from clusterkit.ops.remote import queue_problems, session
 from clusterkit.runtime._config.queues import DELAY
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime._worker.rates import TURN
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
 
@@ -97,7 +97,9 @@ class Shovel:
         with session.administrator(self._old) as broker:
             self._routes = _routes(broker.declared()["bindings"])
             queues = broker.queues()
-            names = [name for name in (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTICES) if name in queues]
+            names = [
+                name for name in (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTIFICATIONS) if name in queues
+            ]
             self._empty(names)
             moved_at = time.monotonic()
             # A message in transit between two queues shows up only in the broker's counts.
@@ -128,7 +130,7 @@ class Shovel:
         if queue in _LEVELS:
             delay = seconds_left(message, _LEVELS[queue], time.time())
             queue = self._queue_of(message)
-        is_dead = queue in {DEAD_LETTERS, NOTICES}
+        is_dead = queue in {DEAD_LETTERS, NOTIFICATIONS}
         publisher.publish(message if is_dead else message.without_deaths(), queue, delay=delay)
         (self.delayed if delay else self.waiting)[queue] += 1
 

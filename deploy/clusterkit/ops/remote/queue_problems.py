@@ -13,7 +13,7 @@ from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.problems import Problem, list_names, restart, restart_broker, up
 from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTICES
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime._util.quorum_members import UNKNOWN
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.management import Broker, Contents, Queue
 
 #: Celery's queues for delays, control commands and events, and the queue of dead-letter notifications.
-INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_|celeryev|.*pidbox|" + re.escape(NOTICES))
+INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_|celeryev|.*pidbox|" + re.escape(NOTIFICATIONS))
 #: Seconds to wait for fresh queue statistics; RabbitMQ updates them every 5 s.
 STATS_DELAY: Final = 6.0
 
@@ -131,7 +131,7 @@ def _undrain_command(cluster: Cluster, queue: str) -> str:
 
 
 def _notifier(cluster: Cluster, queues: dict[str, Queue]) -> list[Problem]:
-    notifications = queues.get(NOTICES)
+    notifications = queues.get(NOTIFICATIONS)
     if not notifications or not notifications.ready or notifications.consumers:
         return []
     # One worker node on each host runs the notifier, and it is not known here which.

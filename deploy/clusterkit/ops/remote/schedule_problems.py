@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.ops.remote.problems import Problem, list_names, restart
-from clusterkit.runtime._compat.crontabs import BEGIN
+from clusterkit.runtime._compat.crontabs import EPOCH
 from clusterkit.runtime._config.schedule_keys import DUE, LOCK, PREFIX
 from clusterkit.runtime.services.scheduler import last_run_in_future
 
@@ -31,8 +31,8 @@ def check(cluster: Cluster, store: Any) -> list[Problem]:
     if not cluster.group("schedulers"):
         return []
     now, found = datetime.now(UTC), []
-    # Entries with a custom schedule class always have the due time BEGIN.
-    late = store.zrangebyscore(DUE, f"({BEGIN.timestamp()}", (now - _OVERDUE).timestamp(), withscores=True)
+    # Entries with a custom schedule class always have the due time EPOCH.
+    late = store.zrangebyscore(DUE, f"({EPOCH.timestamp()}", (now - _OVERDUE).timestamp(), withscores=True)
     if late and not store.exists(LOCK):
         names = list_names([bytes_to_str(key).removeprefix(PREFIX) for key, _ in late])
         minutes = (now.timestamp() - late[0][1]) / 60

@@ -18,7 +18,7 @@ from celery.utils.time import timezone
 _HOURS_OF_A_DAY: Final = 24
 _DAY: Final = timedelta(days=1)
 #: Lower bound for a last run. RedBeat uses the year 1 for "never", which overflows in some time zones.
-BEGIN: Final = datetime(1970, 1, 2, tzinfo=UTC)
+EPOCH: Final = datetime(1970, 1, 2, tzinfo=UTC)
 
 
 def patch_crontab_dst() -> None:
@@ -70,6 +70,6 @@ def _times(day: date, hours: frozenset[int], minutes: frozenset[int], zone: tzin
 def _remaining_delta(
     self: crontab, last_run_at: datetime, tz: str | tzinfo | None = None, **_: Any
 ) -> tuple[datetime, timedelta, datetime]:
-    last = max(self.maybe_make_aware(last_run_at).astimezone(UTC), BEGIN)
+    last = max(self.maybe_make_aware(last_run_at).astimezone(UTC), EPOCH)
     following = next_time(self, last, timezone.get_timezone(tz or self.tz))
     return last, following - last, self.maybe_make_aware(self.now())

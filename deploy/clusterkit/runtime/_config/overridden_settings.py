@@ -27,7 +27,7 @@ _EQUIVALENT: Final = ("beat_scheduler", "django_celery_beat.schedulers:DatabaseS
 _IGNORED: Final = ("broker_", "task_routes")
 
 
-def said(app: Celery) -> dict[str, str]:
+def non_default(app: Celery) -> dict[str, str]:
     """Return the settings that differ from Celery's defaults, as text without passwords."""
     return {
         name: _text(app.conf.get(name))

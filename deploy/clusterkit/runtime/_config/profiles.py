@@ -23,7 +23,7 @@ WAIT_VARIABLE: Final = "CLUSTERKIT_MOST_WAIT"
 MOST_WAIT: Final = 0.1
 #: A queue with a lower `delivery_limit` gets a fixed prefetch. Excess prefetch is requeued up to three times,
 #: which counts as deliveries, and three more must remain for shutdowns and crashes.
-LEAST_DELIVERY_LIMIT: Final = 6
+MIN_DELIVERY_LIMIT: Final = 6
 
 Name = Literal["default", "throughput", "long-tasks"]
 

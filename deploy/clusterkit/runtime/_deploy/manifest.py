@@ -150,7 +150,7 @@ def _own_settings(name: str) -> dict[str, str]:
     for output in (_STDOUT, _STDERR):  # the second import prints the same
         os.dup2(devnull, output)
     clusterkit.runtime.configure = lambda app: app
-    return overridden_settings.said(find_app(name))
+    return overridden_settings.non_default(find_app(name))
 
 
 def _inspect_app(name: str) -> dict[str, Any]:

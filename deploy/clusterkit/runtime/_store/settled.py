@@ -62,7 +62,7 @@ def settle(store: redis.Redis, death: Death) -> None:
     store.set(PREFIX + death.identity, death.number, ex=KEEP)
 
 
-def end(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
+def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
     """Store ``value`` as the result of ``death``. Return False if the call already has another outcome."""
     key, number = _key(death.task_id), death.number
     while True:

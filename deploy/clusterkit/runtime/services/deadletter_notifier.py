@@ -197,7 +197,7 @@ class Backend(results.Backend):
         request, state = notification.request, notification.state
         meta = self.result_meta(self.encode_result(error, state), state, None, request)
         value = self.encode({**meta, "task_id": request.id})
-        if not settled.end(self.client, notification.death, value, self.expires):
+        if not settled.store_outcome(self.client, notification.death, value, self.expires):
             return False
         # Write the same value again to wait for a replica, as for any other result.
         self.ensure(
@@ -330,7 +330,7 @@ class Consumer:
         channel: Any = connection.channel()
         channel.auto_decode = False
         channel.basic_qos(0, _PREFETCH, False)  # noqa: FBT003 - a_global is positional
-        channel.basic_consume(x_death.NOTICES, callback=self._arrived.append)
+        channel.basic_consume(x_death.NOTIFICATIONS, callback=self._arrived.append)
         while not self._stop.is_set():
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=_BUSY if self._held else _IDLE)

@@ -21,7 +21,7 @@ from redbeat.schedules import rrule
 
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime._compat.beat import EntryClock
-from clusterkit.runtime._compat.crontabs import BEGIN
+from clusterkit.runtime._compat.crontabs import EPOCH
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def last_run_in_future(store: Any, now: datetime) -> list[str]:
     for key, text in zip(keys, stored, strict=True):
         name, meta = key.removeprefix(PREFIX), RedBeatSchedulerEntry.decode_meta(text)
         by_scheduler = name in static_names or "total_run_count" in meta
-        if by_scheduler and (meta["last_run_at"] or BEGIN) > now + CLOCK_TOLERANCE:
+        if by_scheduler and (meta["last_run_at"] or EPOCH) > now + CLOCK_TOLERANCE:
             found.append(name)
     return found
 
@@ -98,10 +98,10 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
         if self.last_run_at is None:
             return self.default_now()
         if _is_custom(self.schedule):
-            return BEGIN  # check on every tick: only its `is_due` knows
+            return EPOCH  # check on every tick: only its `is_due` knows
         remaining = self.schedule.remaining_estimate(self.last_run_at)
         # Not "now" for an overdue entry: a standby scheduler with a wrong clock stores this time, too.
-        return None if remaining is None else max(self.default_now() + remaining, BEGIN)
+        return None if remaining is None else max(self.default_now() + remaining, EPOCH)
 
     def is_due(self) -> schedstate:
         """Return whether the entry is due now, and the seconds until the next check."""
@@ -109,7 +109,7 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
             return super().is_due()
         try:
             # Celery's own scheduler gives the time of the last run in the app's time zone.
-            state = self.schedule.is_due((self.last_run_at or BEGIN).astimezone(self.schedule.tz))
+            state = self.schedule.is_due((self.last_run_at or EPOCH).astimezone(self.schedule.tz))
             return self._unless_too_late(state) if state[0] and self.last_run_at else state
         except Exception:  # noqa: BLE001 - a bug in one custom schedule must not stop the others
             _log.exception("beat: cannot determine when %r is due", self.name)

@@ -353,7 +353,7 @@ def test_relay_reports_its_outbox_backlog(store: Store) -> None:
     relay = threading.Thread(target=backlog.report, args=(store.file("scheduler"), engine, stop))
     relay.start()
     operator = store.app("operator").backend.client
-    wait_until("the relay has outcomes", lambda: backlog.read(operator) == backlog.Backlog(0, 0))
+    wait_until("the relay has reported", lambda: backlog.read(operator) == backlog.Backlog(0, 0))
     stop.set()
     relay.join()
 
@@ -595,10 +595,12 @@ def test_dead_letter_outcome_is_stored_once_and_never_over_a_success_or_replay(s
         return json.dumps({"status": status, "result": None, settled.MARK: died}).encode()
 
     def end(task: str, number: int) -> bool:
-        return settled.end(worker.client, settled.Death(task, task, number), value("FAILURE", number), 60)
+        return settled.store_outcome(
+            worker.client, settled.Death(task, task, number), value("FAILURE", number), 60
+        )
 
     assert end("dies", 1)
-    assert end("dies", 1), "who outcomes of it had died before the end, and another goes on"
+    assert end("dies", 1), "the notifier died halfway, and another one continues"
     settled.replayed(operator, settled.Death("dies", "dies", 1))
     assert settled.result(operator, "dies") is None
     assert not end("dies", 1), "the notice came after the replay"

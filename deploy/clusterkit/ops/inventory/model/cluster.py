@@ -18,7 +18,7 @@ from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS, Settings
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
-from clusterkit.runtime._config.profiles import LEAST_DELIVERY_LIMIT
+from clusterkit.runtime._config.profiles import MIN_DELIVERY_LIMIT
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.workers import WorkerNode
@@ -180,7 +180,7 @@ class Cluster(Settings):
                     # Releases built by clusterkit 0.2 know the default profile only as `latency`.
                     "profile": {"default": "latency"}.get(self.profile_of(node), self.profile_of(node)),
                     "prefetch_fixed": any(
-                        self.queues[queue].delivery_limit < LEAST_DELIVERY_LIMIT for queue in node.queues
+                        self.queues[queue].delivery_limit < MIN_DELIVERY_LIMIT for queue in node.queues
                     ),
                     "stop_timeout": self.stop_timeout_of(node),
                     "writable": self.writable_by(node),
