@@ -169,9 +169,10 @@ def revokes(context: FaultContext) -> Iterator[None]:
             yield
     finally:
         # The notes of the delayed ones stay: those are only now about to run.
-        for at in range(_DELAYED, _REVOKED, revoked.PART):
+        for at in range(_DELAYED, _REVOKED, revoked.BATCH):
             store.zrem(
-                revoked.KEY, *(note for one in ids[at : at + revoked.PART] for note in revoked.asked(one))
+                revoked.KEY,
+                *(note for one in ids[at : at + revoked.BATCH] for note in revoked.members_of(one)),
             )
 
 
