@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: have the distribution's packages on a host, without their services."""
+"""Ansible module: install or upgrade distribution packages without starting their services."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_packages import PACKAGE, found
+from ansible.module_utils.common.sys_info import get_distribution_codename
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -23,72 +24,70 @@ if TYPE_CHECKING:
 DOCUMENTATION = r"""
 ---
 module: distribution_packages
-short_description: Have the distribution's packages, or a newer one, without their services
+short_description: Install or upgrade distribution packages without starting their services
 description:
-  - Installs what is missing in one go with apt-get, which asks nothing, removes nothing and starts nothing,
-    and keeps O(services) that came along from starting with the machine. What was there stays as it is.
-  - Needs nothing on the host but apt-get, not even C(python3-apt).
+  - Installs the missing packages with one non-interactive apt-get call that removes no package and starts no
+    service, then disables the O(services) that it installed. Existing services are not touched.
+  - Unlike M(ansible.builtin.apt), does not need C(python3-apt) on the host.
 options:
   state:
     description:
-      - V(present) installs what is missing of O(packages).
-      - V(inspected) tells what V(upgraded) would do with O(upgrade); only the lists of packages are fetched.
-      - V(fetched) brings O(version) of O(upgrade), and what that needs, and installs nothing.
-      - V(upgraded) installs them.
+      - V(present) installs the missing O(packages).
+      - V(inspected) updates the package lists and reports what V(upgraded) would change.
+      - V(fetched) downloads O(version) of O(upgrade) and its dependencies without installing them.
+      - V(upgraded) installs that version.
     type: str
     choices: [present, inspected, fetched, upgraded]
     default: present
   upgrade:
     description:
-      - Package that the other states are about; it has to be installed, except for V(inspected).
-      - Without one they are about the whole host, which is brought to O(release) with its own sources.
+      - Package to inspect, fetch or upgrade. It must be installed, except with V(inspected).
+      - If empty, the whole host is upgraded to O(release), using its own apt sources.
     type: str
     default: ""
   version:
-    description: Version of it that V(fetched) and V(upgraded) are about.
+    description: Version of O(upgrade) for V(fetched) and V(upgraded).
     type: str
     default: ""
   packages:
-    description: Programs that have to be there.
+    description: Required programs.
     type: list
     elements: dict
     default: []
     suboptions:
       names:
-        description: Packages, any of which will do; the first that the distribution has is installed.
+        description: Alternative package names. The first one available is installed.
         type: list
         elements: str
         required: true
       provides:
-        description:
-          - Absolute paths; nothing is installed when one is there. With none the package itself counts.
+        description: Absolute paths. If one exists, nothing is installed. If empty, dpkg is queried instead.
         type: list
         elements: path
         default: []
   services:
-    description: Units and init scripts that do not start with the machine when an installation brings them.
+    description: Units and init scripts to disable if this call installs them.
     type: list
     elements: str
     default: []
   bundle:
     description:
-      - Directory on the host with a bundle, the only source then; empty for the host's own sources.
-      - One with an operator's own packages, or the name of a source, counts beside the host's own.
+      - Directory of an offline bundle on the host, used as the only apt source. Empty for the host's sources.
+      - A bundle with the operator's own packages, or that names a source, is added to the host's sources.
     type: path
     default: ""
   release:
     description:
-      - Name of another release of the distribution, such as V(forky), to take packages from instead of the
-        host's own. The host's sources stay as they are, unless the whole host gets it. For all states but
-        V(present).
+      - Codename of another distribution release to take packages from, such as V(forky). Ignored with
+        V(present). The host's sources are changed only when the whole host is upgraded.
     type: str
     default: ""
   cache_valid_time:
-    description: Seconds for which the lists of packages count as fresh; if they lack something, they do not.
+    description: Maximum age of the package lists in seconds. They are also updated if a package is not found.
     type: int
     default: 3600
   lock_timeout:
-    description: Seconds to wait for other programs that install packages.
+    description: Seconds to wait for the apt and dpkg locks.
     type: int
     default: 300
 attributes:
@@ -110,13 +109,13 @@ EXAMPLES = r"""
 RETURN = r"""
 programs:
   description:
-    - For each of O(packages), by the first of its names, the path that is there; empty if none is.
-    - Of one without paths it is the name of the installed package.
+    - The existing path for each of O(packages), keyed by its first name. Empty if no path exists.
+    - For an entry without paths, the name of the installed package.
   type: dict
   returned: always
   sample: {"nftables": "/usr/sbin/nft", "valkey-server": "/usr/bin/redis-server"}
 missing:
-  description: The first names of what was not there before.
+  description: First name of each package that was missing.
   type: list
   elements: str
   returned: always
@@ -126,101 +125,100 @@ installed:
   elements: str
   returned: always
 version:
-  description: The version of O(upgrade) that is installed.
+  description: Installed version of O(upgrade).
   type: str
   returned: with V(inspected) and V(upgraded)
 candidate:
-  description: The version of it that the sources have.
+  description: Version of O(upgrade) that the sources offer.
   type: str
   returned: with V(inspected)
 order:
-  description: What the candidate is to the one installed, C(newer), C(same) or C(older).
+  description: Whether the candidate is C(newer), the C(same) or C(older) than the installed version.
   type: str
   returned: with V(inspected)
 changes:
-  description: What would be installed with the candidate, by name of package; the candidate itself is in it.
+  description: Versions that the upgrade would install, by package name, including the candidate.
   type: dict
   returned: with V(inspected)
   sample: {"rabbitmq-server": "4.0.7-1"}
 versions:
-  description: The versions of O(upgrade) and of Erlang's packages that are installed, by name of package.
+  description: Installed versions of O(upgrade) and of the Erlang packages, by package name.
   type: dict
   returned: with V(inspected)
 removed:
-  description: Packages that the host would lose.
+  description: Packages that the upgrade would remove.
   type: list
   elements: str
-  returned: with V(inspected) of the whole host, whose O(version) and O(candidate) are names of releases
+  returned: with V(inspected) for the whole host; RV(version) and RV(candidate) are then release codenames
 megabytes:
-  description: Size of the packages that would be fetched.
+  description: Download size of the upgrade.
   type: int
-  returned: with V(inspected) of the whole host
+  returned: with V(inspected) for the whole host
 python:
-  description: The version of Python that the host would have.
+  description: Python version after the upgrade.
   type: str
-  returned: with V(inspected) of the whole host
+  returned: with V(inspected) for the whole host
   sample: "3.14"
 """
 
 _LISTS = Path("/var/lib/apt/lists")
 _SOURCES, _SOURCES_PARTS = Path("/etc/apt/sources.list"), Path("/etc/apt/sources.list.d")
-#: Where apt's lists of another release are; removing it costs nothing but time.
+#: Cache of apt's package lists for other releases. Safe to delete.
 _OTHER_RELEASE = Path("/var/cache/clusterkit-release")
-#: A source in one line: deb [options] uri suite components.
+#: A one-line source: deb [options] uri suite components.
 _ONE_LINE = re.compile(
     r"deb\s+(?P<options>\[[^]]*\]\s+)?(?P<uri>\S+)\s+(?P<suite>\S+)\s+(?P<components>[^#]+?)\s*(?:#|$)"
 )
-#: A field of a source in paragraphs.
+#: A field of a deb822 source.
 _FIELD = re.compile(r"^([\w-]+):(.*)$", re.MULTILINE)
 _UNITS = [Path("/usr/lib/systemd/system"), Path("/lib/systemd/system")]
 _INIT_SCRIPTS = Path("/etc/init.d")
 _POLICY = Path("/usr/sbin/policy-rc.d")
 _POLICY_BEFORE = Path("/usr/sbin/policy-rc.d.before-clusterkit")
-#: What apt-get and dpkg say when somebody else is at it.
+#: Output of apt-get and dpkg when another process holds their lock.
 _LOCKED = re.compile(r"Could not get lock|Unable to (acquire|lock)|(using it|locked) by another process")
 _INTERRUPTED = "dpkg --configure -a"
-#: What apt-get says when it cannot reach a registry, or has no list of one.
-_NO_REGISTRY = re.compile(
+#: Output of apt-get when a repository is unreachable or its package list is missing.
+_NO_REPOSITORY = re.compile(
     r"Could not resolve|Temporary failure resolving|Could not connect|Connection (failed|timed out|refused)"
     r"|Network is unreachable|Failed to fetch|Unable to locate package|No installation candidate"
 )
 _POLL = 1.0
-#: Lines of a failed command's output that are shown.
+#: Number of output lines shown for a failed command.
 _TAIL = 25
 
-# A list that cannot be fetched is an error, not a warning; and a host without a network knows it soon.
+# Fail, rather than warn, if a list cannot be fetched. Retry only once, so that an offline host fails quickly.
 _UPDATE = [
     *("apt-get", "update", "--quiet"),
     *("--option=APT::Update::Error-Mode=any", "--option=Acquire::Retries=1"),
 ]
 _INSTALL = [
     *("apt-get", "install", "--quiet", "--assume-yes", "--no-install-recommends"),
-    # An operator's other programs are worth more than ours.
+    # Never remove the operator's packages to make ours installable.
     "--no-remove",
     "--option=Dpkg::Options::=--force-confdef",
     "--option=Dpkg::Options::=--force-confold",
 ]
-# Of the whole host, as Debian's release notes have it: what is in the way is removed, and what is recommended
-# now comes.
+# As in Debian's release notes: conflicting packages are removed and newly recommended ones are installed.
 _UPGRADE_ALL = [
     *("apt-get", "dist-upgrade", "--quiet", "--assume-yes", "--fix-broken"),
     "--option=Dpkg::Options::=--force-confdef",
     "--option=Dpkg::Options::=--force-confold",
 ]
 
-#: A line of what apt-get says it would do: Inst name [installed] (to be installed, and where from).
+#: A line of `apt-get --simulate`: Inst name [installed version] (new version and origin).
 _WOULD_INSTALL = re.compile(r"^Inst (\S+)(?: \[[^]]*\])? \((\S+)", re.MULTILINE)
 _WOULD_REMOVE = re.compile(r"^Remv (\S+)", re.MULTILINE)
-#: What it says of a file that it would fetch: 'address' name size checksum.
+#: A line of `apt-get --print-uris`: 'uri' name size checksum.
 _WOULD_FETCH = re.compile(r"^'\S+' \S+ (\d+) ", re.MULTILINE)
-#: Room for a package, in its own sizes: its files are three times that, and take the others' place only then.
-_ROOM = 4
-#: What a package runs on can matter as much as its own version: the machine that a broker runs in.
+#: Disk space per downloaded byte: the archive, plus three times its size unpacked next to the old files.
+_DISK_FACTOR = 4
+#: Reported with the package's version, because a RabbitMQ upgrade also depends on the Erlang version.
 _RUNTIMES = ["erlang-base", "erlang-base-hipe"]
 
 
 class PackagesError(Exception):
-    """The packages cannot be had; `output` is what the failed command said."""
+    """A package operation failed. `output` is the end of the failed command's output."""
 
     def __init__(self, message: str, output: str = "") -> None:
         super().__init__(message)
@@ -228,13 +226,13 @@ class PackagesError(Exception):
 
 
 class UnknownPackageError(PackagesError):
-    """No source has a package of the name."""
+    """No apt source has a package with this name."""
 
 
 class Apt:
-    """apt-get with the host's own sources, or with those of a bundle: alone, or beside the host's.
+    """Runs apt with the sources of the host, of a bundle, or of another distribution release.
 
-    Or with those of another release: the distribution's own, or as the `whole` host will have them.
+    For another `release`, only the distribution's main source is used, unless the `whole` host is upgraded.
     """
 
     def __init__(self, bundle: str, lock_timeout: int, release: str = "", *, whole: bool = False) -> None:
@@ -250,19 +248,19 @@ class Apt:
             self.environment["APT_CONFIG"] = str(configure(_OTHER_RELEASE / release, release))
 
     def run(self, command: list[str]) -> str:
-        """Run a command and return its output; wait for others that hold apt's or dpkg's locks.
+        """Run a command and return its output. Wait for locks, and resume an interrupted dpkg run.
 
         Raises:
-            PackagesError: it failed.
+            PackagesError: The command failed.
         """
-        mended = False
+        resumed = False
         while True:
-            done = self.once(command)
+            done = self.run_once(command)
             output = done.stdout + done.stderr
             if done.returncode == 0:
                 return done.stdout
-            if _INTERRUPTED in output and not mended:
-                mended = True
+            if _INTERRUPTED in output and not resumed:
+                resumed = True
                 self.run(["dpkg", "--configure", "-a"])
             elif _LOCKED.search(output) and time.monotonic() < self.deadline:
                 time.sleep(_POLL)
@@ -270,8 +268,8 @@ class Apt:
                 lines = output.strip().splitlines()[-_TAIL:]
                 raise PackagesError(f"{' '.join(command[:2])} failed", "\n".join(lines))
 
-    def once(self, command: list[str]) -> subprocess.CompletedProcess[str]:
-        """Run a command that asks nothing."""
+    def run_once(self, command: list[str]) -> subprocess.CompletedProcess[str]:
+        """Run a command once, non-interactively."""
         return subprocess.run(
             command,
             stdin=subprocess.DEVNULL,
@@ -282,69 +280,67 @@ class Apt:
         )
 
     def update(self) -> None:
-        """Fetch the lists of packages."""
+        """Update the package lists."""
         self.run(_UPDATE)
 
     def is_fresh(self, seconds: int) -> bool:
-        """Tell whether the lists of packages were fetched within these seconds."""
+        """Return whether the package lists were updated in the last `seconds`."""
         lists = [path for path in self.lists.glob("*_Packages*") if path.is_file()]
         return bool(lists) and time.time() - self.lists.stat().st_mtime < seconds
 
     def installed(self, name: str) -> str:
-        """Return the version of a package that is installed; empty when none is."""
-        done = self.once(["dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", name])
+        """Return the installed version of a package, or an empty string."""
+        done = self.run_once(["dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", name])
         status, _, version = done.stdout.strip().partition(" ")
         return version if status == "installed" else ""
 
     def candidate(self, name: str, *, bundle: bool) -> str:
-        """Return the version of a package that the sources have; with a bundle, the one in it."""
+        """Return the version of a package that the sources, or the bundle, offer."""
         if bundle:
-            # Of the installed and the bundle's version, apt's own choice would be the newer one.
+            # `apt-cache policy` would report the installed version if it is newer than the bundle's.
             lines = self.run(["apt-cache", "madison", name]).splitlines()
             return lines[0].split("|")[1].strip() if lines else ""
         found = re.search(r"^\s*Candidate: (\S+)", self.run(["apt-cache", "policy", name]), re.MULTILINE)
         return found[1] if found and found[1] != "(none)" else ""
 
     def order(self, version: str, installed: str) -> str:
-        """Return what a version is to the installed one: newer, same or older."""
+        """Return whether `version` is "newer", the "same" or "older" than the installed one."""
         if version == installed:
             return "same"
-        newer = self.once(["dpkg", "--compare-versions", version, "gt", installed]).returncode == 0
+        newer = self.run_once(["dpkg", "--compare-versions", version, "gt", installed]).returncode == 0
         return "newer" if newer else "older"
 
     def choose(self, names: list[str]) -> str | None:
-        """Return the first of the packages that there is."""
-        return next((name for name in names if self.once(["apt-cache", "show", name]).returncode == 0), None)
+        """Return the first of the package names that apt knows."""
+        return next(
+            (name for name in names if self.run_once(["apt-cache", "show", name]).returncode == 0), None
+        )
 
 
 def bundle_configuration(bundle: Path) -> Path:
-    """Write apt's configuration for a bundle, and return its path.
+    """Write the apt configuration for a bundle and return its path.
 
-    It is apt's only source, unless it names another or has an operator's own packages.
+    The bundle is the only source, unless it names a source or contains the operator's own packages.
 
     Raises:
-        PackagesError: the bundle is for another release or machine.
+        PackagesError: The bundle was built for another release or architecture.
     """
-    about = json.loads(Path(bundle, "bundle.json").read_text(encoding="utf-8"))
-    if "source" in about:
-        return additional_configuration(bundle, about["source"])
+    metadata = json.loads(Path(bundle, "bundle.json").read_text(encoding="utf-8"))
+    if "source" in metadata:
+        return additional_configuration(bundle, metadata["source"])
     here = {"release": release_name(), "architecture": architecture()}
-    if any(about[key] != value for key, value in here.items()):
+    if any(metadata[key] != value for key, value in here.items()):
         raise PackagesError(
-            f"the bundle is for Debian {about['release']} ({about['architecture']}), and this host is "
-            f"{here['release'] or 'something else'} ({here['architecture']}): "
-            f"make a bundle for it with make bundle DEBIAN={here['release'] or '...'}"
+            f"the bundle is for Debian {metadata['release']} ({metadata['architecture']}), and this host is "
+            f"{here['release'] or 'unknown'} ({here['architecture']}). "
+            f"Build a matching bundle with: make bundle DEBIAN={here['release'] or '...'}"
         )
-    # Trusted, because it came from the control machine, which has checked the signatures.
-    return configuration_of(bundle, f"deb [trusted=yes] file:{bundle} ./\n")
+    # The control machine has already verified the signatures.
+    return exclusive_configuration(bundle, f"deb [trusted=yes] file:{bundle} ./\n")
 
 
 def release_configuration(directory: Path, release: str) -> Path:
-    """Write apt's configuration that makes another release its only source, and return its path.
-
-    Raises:
-        PackagesError: the host has no source of its distribution.
-    """
+    """Write an apt configuration with another release as the only source and return its path."""
     files = [_SOURCES, *sorted(_SOURCES_PARTS.glob("*.list")), *sorted(_SOURCES_PARTS.glob("*.sources"))]
     lines = [
         line
@@ -354,37 +350,39 @@ def release_configuration(directory: Path, release: str) -> Path:
     ]
     if not lines:
         raise PackagesError(
-            f"this host has no source of packages for {release_name()}, to be one for {release}"
+            f"the host has no apt source for {release_name()} to derive one for {release} from"
         )
-    return configuration_of(directory, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
+    return exclusive_configuration(directory, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
 
 
 def whole_configuration(directory: Path, release: str) -> Path:
-    """Write apt's configuration with the host's sources as they will be with `release`; return its path."""
+    """Write an apt configuration with all the host's sources switched to `release` and return its path."""
     parts = directory / "sources.list.d"
     shutil.rmtree(parts, ignore_errors=True)
     parts.mkdir(parents=True)
-    sources = moved_sources(release)
+    sources = switched_sources(release)
     sources_list = sources.pop(_SOURCES, "")
     for path, text in sources.items():
         (parts / path.name).write_text(text, encoding="utf-8")
-    return configuration_of(directory, sources_list, parts)
+    return exclusive_configuration(directory, sources_list, parts)
 
 
-def moved_sources(release: str) -> dict[Path, str]:
-    """Return the host's files of sources as they will be with `release`."""
+def switched_sources(release: str) -> dict[Path, str]:
+    """Return the contents of the host's apt source files, switched to `release`."""
     files = [_SOURCES, *_SOURCES_PARTS.glob("*.list"), *_SOURCES_PARTS.glob("*.sources")]
     return {
-        path: moved(path.read_text(encoding="utf-8"), release_name(), release, by_line=path.suffix == ".list")
+        path: switch_suite(
+            path.read_text(encoding="utf-8"), release_name(), release, by_line=path.suffix == ".list"
+        )
         for path in files
         if path.is_file()
     }
 
 
-def moved(text: str, here: str, release: str, *, by_line: bool) -> str:
-    """Return a text of sources that names `release`, its updates and its security instead of those of `here`.
+def switch_suite(text: str, here: str, release: str, *, by_line: bool) -> str:
+    """Replace the suite `here` with `release` in a sources file, including -updates and -security.
 
-    What others publish stays as it is: they have no component `main`, or suites of their own.
+    Third-party sources are unchanged: they have no `main` component, or use their own suite names.
     """
     suite = re.compile(rf"(?<!\S){re.escape(here)}(?=(-updates|-security)?(?!\S))")
     entries = re.split(r"(\n)" if by_line else r"(\n\s*\n)", text)
@@ -394,10 +392,10 @@ def moved(text: str, here: str, release: str, *, by_line: bool) -> str:
 
 
 def sources_of(text: str, here: str, release: str) -> list[str]:
-    """Return the lines that name `release` where a file of sources names the distribution's release `here`.
+    """Return a one-line source for `release` for each main source of the suite `here` in a sources file.
 
-    Both of sources.list(5)'s forms are read. What others publish for the release, and its updates, are left
-    out: the release that follows may have neither yet.
+    Reads both formats of sources.list(5). Skips updates and third-party sources, which the next release may
+    not have yet.
     """
     found = []
     for line in text.splitlines():
@@ -415,8 +413,8 @@ def sources_of(text: str, here: str, release: str) -> list[str]:
     return found
 
 
-def configuration_of(directory: Path, sources_list: str, parts: Path = Path("/dev/null")) -> Path:
-    """Write apt's configuration with these sources alone into `directory`, and return its path."""
+def exclusive_configuration(directory: Path, sources_list: str, parts: Path = Path("/dev/null")) -> Path:
+    """Write an apt configuration with only the given sources into `directory` and return its path."""
     sources, lists, configuration = directory / "sources.list", directory / "lists", directory / "apt.conf"
     (lists / "partial").mkdir(parents=True, exist_ok=True)
     sources.write_text(sources_list, encoding="utf-8")
@@ -432,14 +430,14 @@ def configuration_of(directory: Path, sources_list: str, parts: Path = Path("/de
 
 
 def additional_configuration(bundle: Path, source: str) -> Path:
-    """Write apt's configuration that adds a source to the host's own; with none it is the bundle itself."""
+    """Write an apt configuration that adds `source` (if empty, the bundle) to the host's sources."""
     parts = bundle / "sources.list.d"
     parts.mkdir(exist_ok=True)
     for path in _SOURCES_PARTS.glob("*"):
         shutil.copy(path, parts)
     if not source:
-        index(bundle)
-        # Trusted, because they came from the control machine.
+        write_index(bundle)
+        # The packages came from the control machine.
         source = f"deb [trusted=yes] file:{bundle} ./"
     kind = "list" if source.startswith("deb ") else "sources"
     (parts / f"clusterkit.{kind}").write_text(f"{source.strip()}\n", encoding="utf-8")
@@ -447,8 +445,8 @@ def additional_configuration(bundle: Path, source: str) -> Path:
     return write_configuration(bundle / "apt.conf", settings)
 
 
-def index(folder: Path) -> None:
-    """Write the index, as apt reads it, of the packages in a folder."""
+def write_index(folder: Path) -> None:
+    """Write apt's Packages index for the .deb files in `folder`."""
     entries = []
     for package in sorted(folder.glob("*.deb")):
         command = ["dpkg-deb", "--field", str(package)]
@@ -460,17 +458,15 @@ def index(folder: Path) -> None:
 
 
 def write_configuration(path: Path, settings: Mapping[str, object]) -> Path:
-    """Write apt's settings, and return where."""
+    """Write an apt.conf file and return its path."""
     text = "".join(f'{name} "{value}";\n' for name, value in settings.items())
     path.write_text(text, encoding="utf-8")
     return path
 
 
 def release_name() -> str:
-    """Return the host's release as Debian calls it, such as trixie (os-release(5))."""
-    text = Path("/etc/os-release").read_text(encoding="utf-8")
-    match = re.search(r'^VERSION_CODENAME="?([\w-]+)', text, re.MULTILINE)
-    return match[1] if match else ""
+    """Return the codename of the host's release, such as trixie."""
+    return get_distribution_codename() or ""
 
 
 def architecture() -> str:
@@ -480,20 +476,15 @@ def architecture() -> str:
 
 
 def install(apt: Apt, wanted: list[list[str]], cache_valid_time: int) -> list[str]:
-    """Install one of each of the alternatives, and return which.
-
-    Raises:
-        PackagesError: that cannot be done.
-    """
-    fresh = apt.is_fresh(cache_valid_time)
-    if fresh:
-        # The lists may still be too old, or lack a package: then they are fetched, and all is tried again.
+    """Install one package from each list of alternatives and return the chosen names."""
+    if apt.is_fresh(cache_valid_time):
+        # The cached lists may still be stale or incomplete. If so, update them and retry.
         with contextlib.suppress(PackagesError):
             return install_from_lists(apt, wanted)
     try:
         apt.update()
     except PackagesError as update:
-        # One of the host's sources may be broken, and not the one that is needed.
+        # The broken source may not be one that is needed.
         try:
             return install_from_lists(apt, wanted)
         except PackagesError as error:
@@ -502,7 +493,7 @@ def install(apt: Apt, wanted: list[list[str]], cache_valid_time: int) -> list[st
 
 
 def install_from_lists(apt: Apt, wanted: list[list[str]]) -> list[str]:
-    """Install what the lists have, all at once."""
+    """Install the packages with one apt-get call, without updating the package lists."""
     chosen = [apt.choose(names) for names in wanted]
     unknown = [names for names, name in zip(wanted, chosen, strict=True) if name is None]
     if unknown:
@@ -510,17 +501,13 @@ def install_from_lists(apt: Apt, wanted: list[list[str]]) -> list[str]:
             f"Unable to locate package {', '.join(' or '.join(names) for names in unknown)}"
         )
     names = [name for name in chosen if name]
-    with nothing_started():
+    with block_service_starts():
         apt.run([*_INSTALL, *names])
     return names
 
 
 def inspect(apt: Apt, name: str, bundle: str) -> dict[str, Any]:
-    """Return what an upgrade of the package would do.
-
-    Raises:
-        PackagesError: it is not installed, the sources lack it, or what it needs cannot be had.
-    """
+    """Return what upgrading the package would change."""
     apt.update()
     version, candidate = apt.installed(name), apt.candidate(name, bundle=bool(bundle))
     if not candidate:
@@ -541,71 +528,66 @@ def inspect(apt: Apt, name: str, bundle: str) -> dict[str, Any]:
 
 
 def upgrade(apt: Apt, name: str, version: str) -> bool:
-    """Install a version of a package that is there in another one; return whether anything was done.
-
-    Raises:
-        PackagesError: that cannot be done.
-    """
+    """Install `version` of a package unless it is installed. Return whether anything changed."""
     if apt.installed(name) == version:
         return False
-    with nothing_started():
+    with block_service_starts():
         apt.run([*_INSTALL, f"{name}={version}"])
     return True
 
 
 def inspect_host(apt: Apt, release: str) -> dict[str, Any]:
-    """Return what it would do to bring the whole host to another release.
+    """Return what upgrading the whole host to `release` would change.
 
     Raises:
-        PackagesError: a source does not have it, packages do not fit together, or there is no room.
+        PackagesError: A source lacks the release, packages conflict, or disk space is short.
     """
     here = release_name()
     found = {"version": here, "candidate": release, "order": "same" if here == release else "newer"}
     if here == release:
-        # An upgrade that was interrupted may have the release's name already, and its Python not yet.
-        coming = {"python3": apt.candidate("python3", bundle=False)}
-        return {**found, "changes": {}, "removed": [], "megabytes": 0, "python": python(apt, coming)}
+        # An interrupted upgrade may already have changed the codename, but not yet Python.
+        pending = {"python3": apt.candidate("python3", bundle=False)}
+        return {**found, "changes": {}, "removed": [], "megabytes": 0, "python": python_version(apt, pending)}
     apt.update()
-    said = apt.run([*_UPGRADE_ALL, "--simulate"])
-    changes = dict(_WOULD_INSTALL.findall(said))
+    simulated = apt.run([*_UPGRADE_ALL, "--simulate"])
+    changes = dict(_WOULD_INSTALL.findall(simulated))
     fetched = sum(map(int, _WOULD_FETCH.findall(apt.run([*_UPGRADE_ALL, "--print-uris"])))) // 1_000_000
     free = min(shutil.disk_usage(path).free for path in ("/usr", "/var")) // 1_000_000
-    if free < _ROOM * fetched:
-        raise PackagesError(f"that takes {_ROOM * fetched} MB of disk for a while, and {free} MB are free")
-    removed = sorted(set(_WOULD_REMOVE.findall(said)) - changes.keys())
+    if free < _DISK_FACTOR * fetched:
+        raise PackagesError(
+            f"the upgrade needs {_DISK_FACTOR * fetched} MB of disk space, but only {free} MB are free"
+        )
+    removed = sorted(set(_WOULD_REMOVE.findall(simulated)) - changes.keys())
     return {
         **found,
         "changes": changes,
         "removed": removed,
         "megabytes": fetched,
-        "python": python(apt, changes),
+        "python": python_version(apt, changes),
     }
 
 
-def python(apt: Apt, changes: Mapping[str, str]) -> str:
+def python_version(apt: Apt, changes: Mapping[str, str]) -> str:
     """Return the version of Python, such as 3.14, that the host has after these changes."""
     return ".".join((changes.get("python3") or apt.installed("python3")).split(".")[:2])
 
 
 def upgrade_host(apt: Apt, release: str) -> None:
-    """Bring the whole host to another release, or go on with that; its sources name the release from now on.
+    """Switch the host's sources to `release` and upgrade all packages, or resume an interrupted upgrade.
 
-    Services of the host are restarted as its packages say: an old one may not work with new files.
-
-    Raises:
-        PackagesError: that cannot be done.
+    Packages may restart their services here, because an old process may not work with the new files.
     """
-    for path, text in moved_sources(release).items():
+    for path, text in switched_sources(release).items():
         path.write_text(text, encoding="utf-8")
     apt.update()
     apt.run(_UPGRADE_ALL)
 
 
 @contextlib.contextmanager
-def nothing_started() -> Iterator[None]:
-    """Keep packages from starting their services: invoke-rc.d(8) asks a policy, and 101 is "not allowed".
+def block_service_starts() -> Iterator[None]:
+    """Prevent packages from starting their services: policy-rc.d exits with 101 (see invoke-rc.d(8)).
 
-    The policy counts as long as this process lives; should it be killed, what it leaves behind does nothing.
+    The policy applies only while this process exists, so a file left behind by a killed run is harmless.
     """
     if _POLICY.exists() and not _POLICY_BEFORE.exists():
         _POLICY.rename(_POLICY_BEFORE)
@@ -624,8 +606,8 @@ def nothing_started() -> Iterator[None]:
             _POLICY.unlink()
 
 
-def there(services: list[str]) -> set[str]:
-    """Return those of the services that the host has."""
+def existing_services(services: list[str]) -> set[str]:
+    """Return the `services` that have a unit file or an init script."""
     return {
         name
         for name in services
@@ -635,7 +617,7 @@ def there(services: list[str]) -> set[str]:
 
 
 def disable(apt: Apt, services: list[str]) -> None:
-    """Keep services from starting with the machine."""
+    """Prevent services from starting at boot."""
     if services and shutil.which("systemctl"):
         apt.run(["systemctl", "--quiet", "disable", *services])
         return
@@ -645,33 +627,29 @@ def disable(apt: Apt, services: list[str]) -> None:
             apt.run(["update-rc.d", script, "disable"])
 
 
-def explained(error: PackagesError, missing: list[str], bundle: str) -> str:
-    """Return what failed, and what helps."""
-    text = f"{', '.join(missing)}: cannot be installed: {error}"
+def failure_message(error: PackagesError, missing: list[str], bundle: str) -> str:
+    """Return the message for a failed installation, with advice on how to fix it."""
+    text = f"cannot install {', '.join(missing)}: {error}"
     if isinstance(error, UnknownPackageError) and not bundle:
-        return f"{text}; this host's sources have none of that name: correct it, or add a source that has it"
-    if _NO_REGISTRY.search(f"{error}\n{error.output}"):
+        return f"{text}. Correct the name, or add an apt source that has the package"
+    if _NO_REPOSITORY.search(f"{error}\n{error.output}"):
         text += (
-            "; the bundle lacks something: make it again with this kit (make bundle CLUSTER=...)"
+            ". The bundle is incomplete: rebuild it with this version of the kit (make bundle CLUSTER=...)"
             if bundle
-            else "; if the host is to reach no registry of packages: make bundle, then cluster-up BUNDLE=..."
+            else ". If the host is offline, run make bundle, then cluster-up BUNDLE=..."
         )
     return text
 
 
-def replace_all(module: AnsibleModule) -> dict[str, Any]:
-    """Look at, fetch or install another release for the whole host; return the module's result.
-
-    Raises:
-        PackagesError: that cannot be done.
-    """
+def run_host_upgrade(module: AnsibleModule) -> dict[str, Any]:
+    """Inspect, download or install a release upgrade of the whole host. Return the module's result."""
     options = module.params
     release, timeout = options["release"], options["lock_timeout"]
     if options["state"] == "upgraded":
-        before = there(options["services"])
+        before = existing_services(options["services"])
         if not module.check_mode:
             upgrade_host(Apt("", timeout), release)
-        disable(Apt("", timeout), sorted(there(options["services"]) - before))
+        disable(Apt("", timeout), sorted(existing_services(options["services"]) - before))
         return {"changed": True}
     apt = Apt("", timeout, release, whole=True)
     if options["state"] == "inspected":
@@ -681,12 +659,8 @@ def replace_all(module: AnsibleModule) -> dict[str, Any]:
     return {"changed": False}
 
 
-def replace(module: AnsibleModule) -> dict[str, Any]:
-    """Look at, or install, another version of a package; return the module's result.
-
-    Raises:
-        PackagesError: that cannot be done.
-    """
+def run_package_upgrade(module: AnsibleModule) -> dict[str, Any]:
+    """Inspect, download or install another version of one package. Return the module's result."""
     options = module.params
     name = options["upgrade"]
     apt = Apt(options["bundle"], options["lock_timeout"], options["release"])
@@ -697,9 +671,9 @@ def replace(module: AnsibleModule) -> dict[str, Any]:
             apt.update()
         apt.run([*_INSTALL, "--download-only", f"{name}={options['version']}"])
         return {"changed": False, "version": apt.installed(name)}
-    before = there(options["services"])
+    before = existing_services(options["services"])
     changed = not module.check_mode and upgrade(apt, name, options["version"])
-    disable(apt, sorted(there(options["services"]) - before))
+    disable(apt, sorted(existing_services(options["services"]) - before))
     return {"changed": changed, "version": apt.installed(name)}
 
 
@@ -724,37 +698,43 @@ def main() -> None:
         supports_check_mode=True,
     )
     if module.params["state"] == "present":
-        module.exit_json(**have(module))
+        module.exit_json(**install_missing(module))
     name = module.params["upgrade"]
     try:
-        module.exit_json(**(replace(module) if name else replace_all(module)))
+        module.exit_json(**(run_package_upgrade(module) if name else run_host_upgrade(module)))
     except PackagesError as error:
         release = module.params["release"]
-        msg = explained(error, [name], module.params["bundle"]) if name else f"no way to {release}: {error}"
+        msg = (
+            failure_message(error, [name], module.params["bundle"])
+            if name
+            else f"cannot upgrade to {release}: {error}"
+        )
         module.fail_json(msg=msg, stderr=error.output)
 
 
-def have(module: AnsibleModule) -> dict[str, Any]:
-    """Install what is missing and return the module's result."""
+def install_missing(module: AnsibleModule) -> dict[str, Any]:
+    """Install the missing packages and return the module's result."""
     options = module.params
     programs = found(options["packages"])
     missing = [name for name, path in programs.items() if not path]
     if not missing or module.check_mode:
         return {"changed": bool(missing), "programs": programs, "missing": missing, "installed": []}
-    before = there(options["services"])
+    before = existing_services(options["services"])
     try:
         apt = Apt(options["bundle"], options["lock_timeout"])
         wanted = [item["names"] for item in options["packages"] if item["names"][0] in missing]
         installed = install(apt, wanted, options["cache_valid_time"])
-        disable(apt, sorted(there(options["services"]) - before))
+        disable(apt, sorted(existing_services(options["services"]) - before))
     except PackagesError as error:
         module.fail_json(
-            msg=explained(error, missing, options["bundle"]), stderr=error.output, missing=missing
+            msg=failure_message(error, missing, options["bundle"]), stderr=error.output, missing=missing
         )
     programs = found(options["packages"])
-    lost = [name for name, path in programs.items() if not path]
-    if lost:
-        module.fail_json(msg=f"{', '.join(lost)}: installed, but not where it is looked for", missing=missing)
+    absent = [name for name, path in programs.items() if not path]
+    if absent:
+        module.fail_json(
+            msg=f"installed {', '.join(absent)}, but the expected files are missing", missing=missing
+        )
     return {"changed": True, "programs": programs, "missing": missing, "installed": installed}
 
 

@@ -11,16 +11,15 @@ DOCUMENTATION = r"""
 module: file_set
 short_description: Write several directories and files in one call
 description:
-  - Does for all files of a component what M(ansible.builtin.file) and M(ansible.builtin.copy) do for one. A
-    run that changes nothing then costs one call per role, not one per file.
-  - Contents are never shown, not in differences either; the result names the paths.
-  - A file is replaced as a whole or not at all, and only after its O(files[].validate) command succeeded.
+  - Does the work of M(ansible.builtin.file) and M(ansible.builtin.copy) for all files of a component, so that
+    a run costs one module call per role instead of one per file.
+  - Never shows file contents, even in diff mode. The result lists only paths.
+  - Replaces each file atomically, and only after its O(files[].validate) command has succeeded.
 extends_documentation_fragment:
   - clusterkit.files
 options:
   owner:
-    description: User who owns what does not name an owner itself, and so does that user's own group.
-      Unchanged when empty.
+    description: Default owner. The group is this user's primary group. If empty, ownership is not changed.
     type: str
     default: ""
 attributes:
@@ -42,7 +41,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 changed_paths:
-  description: Paths that were made, written or given another mode or owner.
+  description: Paths that were created or written, or whose mode or owner changed.
   type: list
   elements: str
   returned: always

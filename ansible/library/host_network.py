@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: a cluster's names in /etc/hosts and its firewall, in one call."""
+"""Ansible module: manage a cluster's /etc/hosts entries and firewall rules."""
 
 from __future__ import annotations
 
@@ -13,26 +13,31 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_files import read, replace
 from ansible.module_utils.clusterkit_firewall import kernel_problem, ruleset, table
-from ansible.module_utils.clusterkit_hosts_block import HostsFileError, begin, block, check_names, with_block
+from ansible.module_utils.clusterkit_hosts_block import (
+    HostsFileError,
+    begin_marker,
+    block,
+    check_names,
+    with_block,
+)
 
 DOCUMENTATION = r"""
 ---
 module: host_network
-short_description: Give a host the names of its cluster and a firewall for its ports
+short_description: Manage a cluster's /etc/hosts entries and firewall rules
 description:
-  - Keeps a marked block in /etc/hosts. Where that cannot be replaced (Docker mounts it) it is written in
-    place. A unit puts the block back at boot where something else writes the file anew (Docker, cloud-init).
-  - Keeps a table of nftables of its own, replaced in one step, and a unit that loads it at boot. Other tables
-    are not touched. The distribution's nftables.service, which flushes them all, then loads this one again.
-  - Connections that are already there stay when the rules change.
-  - A run that changes nothing reads a few files and asks nft once.
+  - Maintains a marked block in /etc/hosts, writing in place if the file is a mount (Docker). A systemd unit
+    restores the block at boot if Docker or cloud-init has rewritten the file.
+  - Maintains its own nftables table, replaced atomically, and a unit that loads it at boot. Other tables are
+    not touched. The table is reloaded after the distribution's nftables.service has flushed all tables.
+  - Established connections survive rule changes. A run without changes calls nft once.
 options:
   cluster:
     description: Name of the cluster.
     type: str
     required: true
   names:
-    description: Lines of the block in /etc/hosts, in their order. Without any the block is removed.
+    description: Entries of the /etc/hosts block, in order. An empty list removes the block.
     type: list
     elements: dict
     default: []
@@ -42,17 +47,17 @@ options:
         type: str
         required: true
       name:
-        description: The name that is there; a name with several addresses has a line for each.
+        description: The host name. Add one entry for each of its addresses.
         type: str
         required: true
   openings:
-    description: The ports that are guarded. Without any the firewall is removed.
+    description: Ports to protect. An empty list removes the firewall.
     type: list
     elements: dict
     default: []
     suboptions:
       name:
-        description: What listens there, for whoever reads the rules.
+        description: Name of the service, written into the rule as a comment.
         type: str
         required: true
       port:
@@ -73,7 +78,7 @@ options:
     type: str
     default: ""
   hosts_file:
-    description: The file with names.
+    description: Path of the hosts file.
     type: path
     default: /etc/hosts
   config_directory:
@@ -110,12 +115,12 @@ changed_paths:
   elements: str
   returned: always
 loaded:
-  description: Whether the firewall's rules were loaded, because they are new or the kernel had others.
+  description: Whether the rules were loaded because they changed or differed from those in the kernel.
   type: bool
   returned: always
 """
 
-# At boot, before anything of the cluster; after what may write /etc/hosts anew.
+# Runs at boot, before the cluster's services and after cloud-init, which may rewrite /etc/hosts.
 _NAMES_UNIT = """\
 # Written by the role `host`; changes are lost at the next run.
 [Unit]
@@ -151,7 +156,7 @@ ExecStop=-{nft} delete table inet {table}
 [Install]
 WantedBy=multi-user.target
 """
-# The distribution's unit begins with flushing every table, also this one.
+# The distribution's nftables.service starts by flushing every table, including the cluster's.
 _AFTER_FLUSH = """\
 # Written by the role `host`; changes are lost at the next run.
 [Service]
@@ -161,11 +166,11 @@ ExecReload=-{nft} -f {rules}
 
 
 class HostNetworkError(Exception):
-    """The host's network cannot be made as wanted."""
+    """The host names or the firewall cannot be configured."""
 
 
 class HostNetwork:
-    """The files, units and rules of one module call."""
+    """Applies the /etc/hosts block, the firewall rules and their systemd units."""
 
     def __init__(self, module: AnsibleModule) -> None:
         self._module = module
@@ -177,11 +182,11 @@ class HostNetwork:
         self.loaded = False
 
     def apply(self) -> None:
-        """Make names and firewall as wanted.
+        """Update the hosts file and the firewall.
 
         Raises:
-            HostNetworkError, HostsFileError: one of them is not possible.
-            OSError: a file cannot be written.
+            HostNetworkError, HostsFileError: The firewall or the hosts file cannot be configured.
+            OSError: A file cannot be written.
         """
         nft = self._nft() if self._options["openings"] else ""
         self._names()
@@ -207,40 +212,40 @@ class HostNetwork:
             check_names(self._options["names"])
 
     def _write_hosts(self, hosts: Path, text: str) -> None:
-        target = hosts.resolve()  # a link stays one
+        target = hosts.resolve()  # preserve a symlink
         handle, name = tempfile.mkstemp(dir=target.parent, prefix=".new-")
         try:
             with os.fdopen(handle, "w", encoding="utf-8", errors="surrogateescape") as file:
                 file.write(text)
-            # Ansible's own way keeps mode and owner, and writes in place what cannot be renamed over.
+            # Preserves mode and owner, and writes in place if the file cannot be replaced by a rename.
             self._module.atomic_move(name, str(target), unsafe_writes=True)
         finally:
             Path(name).unlink(missing_ok=True)
 
     def _names_at_boot(self, hosts: Path, wanted: str) -> None:
-        kept = self._config / f"names-{self._cluster}"
+        saved = self._config / f"names-{self._cluster}"
         unit = f"clusterkit-names-{self._cluster}.service"
         if not wanted:
-            self._remove_unit(unit, (kept,))
+            self._remove_unit(unit, (saved,))
             return
-        script = f"grep -qxF '{begin(self._cluster)}' {hosts} || cat {kept} >> {hosts}"
-        self._write(kept, wanted)
+        script = f"grep -qxF '{begin_marker(self._cluster)}' {hosts} || cat {saved} >> {hosts}"
+        self._write(saved, wanted)
         text = _NAMES_UNIT.format(cluster=self._cluster, hosts=hosts, script=shlex.quote(script))
         if self._write(self._units / unit, text, 0o644) or not self._enabled(unit):
             self._systemctl("daemon-reload")
             self._systemctl("enable", unit)
 
     def _nft(self) -> str:
-        """Return the path of nft, once it is sure that it can work."""
+        """Return the path of nft after checking that the kernel supports it."""
         nft: str | None = self._module.get_bin_path("nft")
         problem = kernel_problem() if nft else "the package nftables is not installed"
         if problem or not nft:
-            raise HostNetworkError(f"no firewall: {problem}. With `firewall: false` the cluster does without")
+            raise HostNetworkError(f"cannot set up the firewall: {problem}. Set `firewall: false` to skip it")
         return nft
 
     def _firewall(self, nft: str) -> None:
         unit = self._firewall_unit
-        rules, note, flush = self._firewall_files()
+        rules, record, flush = self._firewall_files()
         values = {"cluster": self._cluster, "nft": nft, "rules": rules, "table": table(self._cluster)}
         texts = {
             rules: ruleset(self._cluster, self._options["openings"], self._options["control_address"]),
@@ -251,20 +256,20 @@ class HostNetwork:
         self._write(self._units / unit, texts[self._units / unit], 0o644)
         self._write(flush, texts[flush], 0o644)
         wanted = "".join(texts.values())
-        if not self._enabled(unit) or self._loaded_note(nft, wanted) != read(note):
+        if not self._enabled(unit) or self._loaded_record(nft, wanted) != read(record):
             self.loaded = True
             self._systemctl("daemon-reload")
             self._systemctl("enable", unit)
             self._systemctl("reload-or-restart", unit)
             if not self._module.check_mode:
-                replace(note, self._loaded_note(nft, wanted))
+                replace(record, self._loaded_record(nft, wanted))
 
     @property
     def _firewall_unit(self) -> str:
         return f"clusterkit-firewall-{self._cluster}.service"
 
     def _firewall_files(self) -> tuple[Path, Path, Path]:
-        """Return the files with the rules, with a note of what was loaded, and for nftables.service."""
+        """Return the paths of the rules, the record of the loaded rules, and the nftables.service drop-in."""
         return (
             self._config / f"firewall-{self._cluster}.nft",
             self._config / f"firewall-{self._cluster}.loaded",
@@ -274,13 +279,12 @@ class HostNetwork:
     def _check_rules(self, nft: str, new: Path) -> None:
         code, _, err = self._module.run_command([nft, "-c", "-f", str(new)])
         if code:
-            raise HostNetworkError(f"nft refuses the firewall's rules: {err.strip()}")
+            raise HostNetworkError(f"nft rejected the firewall rules: {err.strip()}")
 
-    def _loaded_note(self, nft: str, wanted: str) -> bytes:
-        """Return a note that is another one when something else is wanted, or the kernel has other rules.
+    def _loaded_record(self, nft: str, wanted: str) -> bytes:
+        """Return a record that changes whenever the wanted rules or the rules in the kernel change.
 
-        Those in the kernel are in it as nft shows them, without counters: that is never quite the file
-        that nft was given.
+        It includes nft's own listing, without counters, because that never exactly matches the input file.
         """
         command = [nft, "--stateless", "list", "table", "inet", table(self._cluster)]
         code, out, _ = self._module.run_command(command)
@@ -288,7 +292,7 @@ class HostNetwork:
         return f"{hashlib.sha256(wanted.encode()).hexdigest()}\n{listed}".encode()
 
     def _write(self, path: Path, text: str, mode: int = 0o600, check: Any = None) -> bool:
-        """Write a file unless it is so already, and return whether it was not so."""
+        """Write a file if its content differs, and return whether it did."""
         if read(path) == text.encode():
             return False
         self.changed_paths.append(str(path))
@@ -301,7 +305,7 @@ class HostNetwork:
         return (self._units / "multi-user.target.wants" / unit).is_symlink()
 
     def _remove_unit(self, unit: str, files: tuple[Path, ...]) -> None:
-        """Stop and remove a unit and the files it reads, if they are there."""
+        """Stop and remove a unit and the files it reads, if they exist."""
         paths = [path for path in (self._units / unit, *files) if path.exists()]
         if not paths:
             return
@@ -314,12 +318,12 @@ class HostNetwork:
             path.unlink()
         self._systemctl("daemon-reload")
 
-    def _systemctl(self, *words: str) -> None:
+    def _systemctl(self, *arguments: str) -> None:
         if self._module.check_mode:
             return
-        code, out, err = self._module.run_command(["systemctl", *words])
+        code, out, err = self._module.run_command(["systemctl", *arguments])
         if code:
-            raise HostNetworkError(f"systemctl {' '.join(words)} failed: {(err or out).strip()}")
+            raise HostNetworkError(f"systemctl {' '.join(arguments)} failed: {(err or out).strip()}")
 
 
 def main() -> None:
@@ -359,7 +363,7 @@ def main() -> None:
         network.apply()
     except (HostNetworkError, HostsFileError, OSError, ValueError) as error:
         module.fail_json(
-            msg=f"the network of the cluster {module.params['cluster']}: {error}",
+            msg=f"network set-up for cluster {module.params['cluster']} failed: {error}",
             changed_paths=network.changed_paths,
         )
     module.exit_json(

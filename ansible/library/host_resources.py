@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: find what a host has for worker nodes."""
+"""Ansible module: report the CPU cores and memory available to worker nodes on a host."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ DOCUMENTATION = r"""
 module: host_resources
 short_description: Find the cores and the memory that worker nodes may use on a host
 description:
-  - Counts the processor cores this process may run on (affinity), and no more than a control group's quota
-    allows, in whole cores. A container of 1.5 cores has one.
-  - The memory is the host's, or a control group's limit where that is less. Both versions of control groups.
+  - Counts the cores in this process's CPU affinity, capped by the cgroup quota and rounded down. A container
+    limited to 1.5 cores has one.
+  - Reports the host's memory, or the cgroup limit if that is lower. Supports cgroup v1 and v2.
 options:
   seconds:
-    description: How long to look at what is used. Without it only what there is is told.
+    description: Seconds to sample usage for. With V(0), only the capacity is reported.
     type: float
     default: 0
   processes:
-    description: Name -> process id, of services whose use is to be told, with that of their descendants.
+    description: Process IDs to sample, by service name. Descendants are included.
     type: dict
     default: {}
   files:
-    description: A pattern of files to look for.
+    description: Glob pattern of files to list.
     type: path
   root:
-    description: Where C(proc) and C(sys) are.
+    description: Directory that contains C(proc) and C(sys).
     type: path
     default: /
 attributes:
@@ -42,7 +42,7 @@ author:
 """
 
 EXAMPLES = r"""
-- name: Look at what the host has, and at what it uses for three seconds
+- name: Read the host's capacity and sample its usage for three seconds
   host_resources:
     seconds: 3
 """
@@ -57,46 +57,46 @@ host_cores:
   type: int
   returned: always
 memory:
-  description: MiB of memory that worker nodes may use, with what is in use already.
+  description: MiB of memory that worker nodes may use, including memory already in use.
   type: int
   returned: always
 memory_available:
-  description: MiB of it that are free, or would be when needed.
+  description: MiB of RV(memory) that are free or reclaimable.
   type: int
   returned: always
 begin:
-  description: When it began to look, in seconds since 1970 by the host's clock.
+  description: Start of the sample, in seconds since the epoch by the host's clock.
   type: float
   returned: when O(seconds) is given
 end:
-  description: When it had looked.
+  description: End of the sample.
   type: float
   returned: when O(seconds) is given
 busy:
-  description: Cores that were in use while it looked, by whatever.
+  description: Average number of cores in use on the whole host during the sample.
   type: float
   returned: when O(seconds) is given
 used:
-  description: Of each of O(processes) that runs, V(cores) in use meanwhile, V(memory) in MiB at the
-    end, shared pages in equal parts, and the number of V(processes).
+  description: For each running entry of O(processes), the average V(cores) in use, V(memory) in MiB at the
+    end of the sample (proportional set size), and the number of V(processes).
   type: dict
   returned: when O(seconds) is given
 files:
-  description: The files that are there of those O(files) means.
+  description: Existing files that match O(files).
   type: list
   elements: str
   returned: always
 load:
-  description: Processes that ran or waited to run, on average of the last 1, 5 and 15 minutes.
+  description: Load averages over 1, 5 and 15 minutes.
   type: list
   elements: float
   returned: always
 """
 
 _MIB = 1024 * 1024
-# Of a process's stat, counted from the field after its name: its parent, and its times with its children's.
+# Fields of /proc/PID/stat, counted from after the name: the parent ID, and CPU times including children's.
 _PARENT, _TIMES = 1, slice(11, 15)
-# A limit of version 1 that is none is the largest number of pages.
+# cgroup v1 reports "unlimited" as the largest possible number of pages.
 _NO_LIMIT = 1 << 60
 
 
@@ -108,7 +108,7 @@ def cores_of(root: Path) -> int:
 
 
 def memory_of(root: Path) -> tuple[int, int]:
-    """Return MiB of memory in all, and available."""
+    """Return the total and the available memory in MiB."""
     fields = dict(line.split(":", 1) for line in (root / "proc/meminfo").read_text().splitlines())
     total, available = (int(fields[name].split()[0]) * 1024 for name in ("MemTotal", "MemAvailable"))
     for group in _groups(root, "memory"):
@@ -120,13 +120,13 @@ def memory_of(root: Path) -> tuple[int, int]:
 
 
 def _groups(root: Path, controller: str) -> list[Path]:
-    """Return the directories of this process's control group and all above it, of either version."""
+    """Return the directories of this process's cgroup (v1 or v2) and its ancestors."""
     found = []
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
-        # Mounted as `cpu`, `cpu,cpuacct`, or as a link from one to the other; version 2 has no name.
+        # v1 is mounted as `cpu` or `cpu,cpuacct`, possibly through a symlink. v2 has no controller name.
         top = root / "sys/fs/cgroup" / controllers
         inside = top / path.lstrip("/")
         found += [inside, *(above for above in inside.parents if above == top or top in above.parents)]
@@ -134,7 +134,7 @@ def _groups(root: Path, controller: str) -> list[Path]:
 
 
 def _quota(group: Path) -> float | None:
-    """Return how many cores' time a control group may use; None: as much as there is."""
+    """Return a cgroup's CPU quota in cores, or None if it is unlimited."""
     quota, _, period = _text(group / "cpu.max").partition(" ")
     if not period:
         quota, period = _text(group / "cpu.cfs_quota_us"), _text(group / "cpu.cfs_period_us")
@@ -156,8 +156,8 @@ def _text(path: Path) -> str:
         return ""
 
 
-def tree_of(root: Path, process: int) -> list[int]:
-    """Return a process and its descendants, none when it does not run."""
+def process_tree(root: Path, process: int) -> list[int]:
+    """Return the IDs of a process and its descendants, or an empty list if it is not running."""
     children: dict[int, list[int]] = {}
     for path in (root / "proc").glob("[0-9]*/stat"):
         if fields := _fields(path):
@@ -168,54 +168,54 @@ def tree_of(root: Path, process: int) -> list[int]:
     return found
 
 
-def cpu_of(root: Path, processes: list[int]) -> float:
-    """Return the seconds of processor time that processes have used, with those of children that ended."""
+def cpu_seconds(root: Path, processes: list[int]) -> float:
+    """Return the CPU seconds used by `processes`, including their exited children."""
     stats = [_fields(root / f"proc/{process}/stat") for process in processes]
     ticks = sum(int(field) for fields in stats if fields for field in fields[_TIMES])
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def busy_of(root: Path) -> float:
-    """Return the seconds of processor time that the host has used since it was started."""
+def host_cpu_seconds(root: Path) -> float:
+    """Return the CPU seconds that the host has used since boot."""
     user, nice, system, _, _, irq, softirq, steal = map(int, _text(root / "proc/stat").split()[1:9])
     return (user + nice + system + irq + softirq + steal) / os.sysconf("SC_CLK_TCK")
 
 
 def _pss(path: Path) -> int:
-    """Return the KiB of memory a process has, shared pages in equal parts."""
+    """Return a process's proportional set size in KiB."""
     found = [line.split()[1] for line in _text(path).splitlines() if line.startswith("Pss:")]
     return int(found[0]) if found else 0
 
 
 def _fields(path: Path) -> list[str]:
-    """Return the fields of a process's stat after its name, which may hold spaces."""
+    """Return the fields of /proc/PID/stat after the name, which may contain spaces."""
     return _text(path).rpartition(")")[2].split()
 
 
-def use(root: Path, seconds: float, processes: dict[str, int]) -> dict[str, Any]:
-    """Return what was in use for `seconds`."""
-    before = {name: cpu_of(root, tree_of(root, process)) for name, process in processes.items()}
-    busy, begin, began = busy_of(root), time.time(), time.monotonic()
+def sample_usage(root: Path, seconds: float, processes: dict[str, int]) -> dict[str, Any]:
+    """Sample CPU and memory usage for `seconds`."""
+    before = {name: cpu_seconds(root, process_tree(root, process)) for name, process in processes.items()}
+    busy, started_at, started = host_cpu_seconds(root), time.time(), time.monotonic()
     time.sleep(seconds)
-    took = time.monotonic() - began
+    elapsed = time.monotonic() - started
     used = {}
     for name, process in processes.items():
-        if tree := tree_of(root, process):
+        if tree := process_tree(root, process):
             used[name] = {
-                "cores": round(max(cpu_of(root, tree) - before[name], 0) / took, 3),
+                "cores": round(max(cpu_seconds(root, tree) - before[name], 0) / elapsed, 3),
                 "memory": sum(_pss(root / f"proc/{one}/smaps_rollup") for one in tree) // 1024,
                 "processes": len(tree),
             }
     return {
-        "begin": begin,
-        "end": begin + took,
-        "busy": round((busy_of(root) - busy) / took, 2),
+        "begin": started_at,
+        "end": started_at + elapsed,
+        "busy": round((host_cpu_seconds(root) - busy) / elapsed, 2),
         "used": used,
     }
 
 
 def resources(root: Path) -> dict[str, Any]:
-    """Return what the module returns."""
+    """Return the host's cores, memory and load averages."""
     total, available = memory_of(root)
     return {
         "cores": cores_of(root),
@@ -242,7 +242,9 @@ def main() -> None:
     pattern = (options["files"] or "").lstrip("/")
     found["files"] = [str(path) for path in Path("/").glob(pattern)] if pattern else []
     if options["seconds"]:
-        found |= use(root, options["seconds"], {name: int(pid) for name, pid in options["processes"].items()})
+        found |= sample_usage(
+            root, options["seconds"], {name: int(pid) for name, pid in options["processes"].items()}
+        )
     module.exit_json(changed=False, **found)
 
 

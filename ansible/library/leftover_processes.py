@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: end the processes that a cluster left behind."""
+"""Ansible module: terminate the processes that a cluster left behind."""
 
 from __future__ import annotations
 
@@ -17,19 +17,18 @@ if TYPE_CHECKING:
 DOCUMENTATION = r"""
 ---
 module: leftover_processes
-short_description: End the processes that a cluster left behind
+short_description: Terminate the processes that a cluster left behind
 description:
-  - Finds the processes that were started with C(CLUSTERKIT_HOME) set to O(home), whatever became of their
-    supervisor, and ends them by their ids. SIGTERM goes to those whose parent is not one of them, and
-    SIGKILL to all that are left after O(timeout).
-  - Meant for after an orderly stop, which leaves nothing to do.
+  - Finds the processes started with C(CLUSTERKIT_HOME) set to O(home), even if their supervisor has died.
+    Sends SIGTERM to the top-level ones, then SIGKILL to all that remain after O(timeout).
+  - Run it after a normal stop. It usually finds nothing.
 options:
   home:
     description: Absolute path of the cluster's home.
     type: path
     required: true
   state:
-    description: V(listed) only tells; V(absent) ends them.
+    description: V(listed) only lists the processes. V(absent) terminates them.
     type: str
     choices: [listed, absent]
     default: absent
@@ -45,7 +44,7 @@ author:
 """
 
 EXAMPLES = r"""
-- name: End what the stop has left
+- name: Terminate processes that survived the stop
   leftover_processes:
     home: /srv/demo/.cluster/local
 """
@@ -59,15 +58,15 @@ processes:
   sample: [{"pid": 4711, "command": "/usr/lib/erlang/erts-13.1.5/bin/beam.smp"}]
 """
 
-# Long command lines (Erlang's) are cut to this many characters.
-_COMMAND = 200
+# Long command lines, such as Erlang's, are truncated to this many characters.
+_MAX_COMMAND_LENGTH = 200
 
 # Seconds the kernel may need after SIGKILL.
 _KILL_TIMEOUT = 5.0
 
 
-def send(processes: Iterable[Process], home: str, number: signal.Signals) -> None:
-    """Send a signal to those of `processes` that still are the cluster's: an id may be another's by now."""
+def send_signal(processes: Iterable[Process], home: str, number: signal.Signals) -> None:
+    """Signal the `processes` that still belong to the cluster. A process ID may have been reused."""
     for process in processes:
         if belongs_to(process.pid, home):
             try:
@@ -76,8 +75,8 @@ def send(processes: Iterable[Process], home: str, number: signal.Signals) -> Non
                 continue
 
 
-def wait_gone(processes: Iterable[Process], timeout: float) -> list[Process]:
-    """Wait at most `timeout` seconds for the processes to end and return those that did not."""
+def wait_for_exit(processes: Iterable[Process], timeout: float) -> list[Process]:
+    """Wait up to `timeout` seconds for the processes to exit, and return those still running."""
     deadline = time.monotonic() + timeout
     left = list(processes)
     while left and time.monotonic() < deadline:
@@ -86,22 +85,22 @@ def wait_gone(processes: Iterable[Process], timeout: float) -> list[Process]:
     return left
 
 
-def end(home: str, timeout: float) -> tuple[list[Process], list[Process]]:
-    """End the processes of the cluster in `home`; return those that were there and those that still are."""
+def terminate(home: str, timeout: float) -> tuple[list[Process], list[Process]]:
+    """Terminate the processes of the cluster in `home`. Return those found and those that survived."""
     found = cluster_processes(home)
     pids = {process.pid for process in found}
-    # Those without a parent among them: a worker ends its children itself, in good order.
-    send((process for process in found if process.parent not in pids), home, signal.SIGTERM)
-    if wait_gone(found, timeout):
-        # Looked up again: one that was ending may have started another.
-        send(cluster_processes(home), home, signal.SIGKILL)
-        wait_gone(cluster_processes(home), _KILL_TIMEOUT)
+    # Signal only top-level processes: a worker shuts down its own children gracefully.
+    send_signal((process for process in found if process.parent not in pids), home, signal.SIGTERM)
+    if wait_for_exit(found, timeout):
+        # List them again: an exiting process may have started another.
+        send_signal(cluster_processes(home), home, signal.SIGKILL)
+        wait_for_exit(cluster_processes(home), _KILL_TIMEOUT)
     return found, cluster_processes(home)
 
 
-def shown(processes: Iterable[Process]) -> list[dict[str, Any]]:
-    """Return the processes as the module reports them."""
-    return [{"pid": process.pid, "command": process.command[:_COMMAND]} for process in processes]
+def as_result(processes: Iterable[Process]) -> list[dict[str, Any]]:
+    """Format processes for the module's result."""
+    return [{"pid": process.pid, "command": process.command[:_MAX_COMMAND_LENGTH]} for process in processes]
 
 
 def main() -> None:
@@ -117,12 +116,14 @@ def main() -> None:
     home = os.path.realpath(module.params["home"])
     if module.params["state"] == "listed" or module.check_mode:
         found = cluster_processes(home)
-        module.exit_json(changed=module.params["state"] == "absent" and bool(found), processes=shown(found))
-    found, left = end(home, module.params["timeout"])
+        module.exit_json(
+            changed=module.params["state"] == "absent" and bool(found), processes=as_result(found)
+        )
+    found, left = terminate(home, module.params["timeout"])
     if left:
         names = ", ".join(f"{process.pid} ({process.command[:60]})" for process in left)
-        module.fail_json(msg=f"these processes of {home} do not end, not even when killed: {names}")
-    module.exit_json(changed=bool(found), processes=shown(found))
+        module.fail_json(msg=f"these processes of the cluster in {home} survived SIGKILL: {names}")
+    module.exit_json(changed=bool(found), processes=as_result(found))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: find everything on a host that would keep a cluster from coming up, before any change."""
+"""Ansible module: check a host for problems that would prevent a cluster from starting."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 DOCUMENTATION = r"""
 ---
 module: preflight_host
-short_description: Find everything that would keep a cluster from coming up
+short_description: Check a host for problems that would prevent a cluster from starting
 description:
-  - Looks at ports, processes, packages, Python, the file system and the limits of the host, changes nothing,
-    and fails with all problems at once, each with the way out of it.
-  - Runs on Python 3.9, to be able to say that a newer one is needed.
+  - Checks ports, processes, packages, Python, the file system and resource limits, without changing anything.
+    Reports all problems in one failure, each with its fix.
+  - Runs on Python 3.9, so that it can report that a newer version is needed.
 options:
   home:
     description: Absolute path of the cluster's home.
@@ -62,56 +62,56 @@ options:
         type: str
         required: true
       service:
-        description: What listens there, for the message.
+        description: Name of the service, for messages.
         type: str
         required: true
       variable:
-        description: The variable that changes it, for the message.
+        description: Inventory variable that sets the port, for messages.
         type: str
         required: true
   packages:
-    description: Programs that have to be there, or that can be installed.
+    description: Programs that must be installed or installable.
     type: list
     elements: dict
     default: []
     suboptions:
       names:
-        description: Packages of the distribution, any of which will do; the first that it has is meant.
+        description: Alternative package names. The first one available is used.
         type: list
         elements: str
         required: true
       provides:
-        description: Absolute paths, one of which is enough. With none the package itself counts.
+        description: Absolute paths, one of which must exist. If empty, dpkg is queried instead.
         type: list
         elements: path
         default: []
   writable:
-    description: Directories that worker nodes shall write to. Those that are missing will be made.
+    description: Directories that worker nodes need to write to. Missing ones are created by the deployment.
     type: list
     elements: path
     default: []
   writable_user:
-    description: User who shall write there; empty for the one that runs this module.
+    description: User who needs write access. If empty, the user who runs this module.
     type: str
     default: ""
   variables_file:
-    description: The file in which variables are changed, for the messages.
+    description: Inventory file to edit, for messages.
     type: str
     default: ""
   python_version:
-    description: Lowest version of Python on the host.
+    description: Minimum Python version.
     type: str
     default: "3.11"
   disk_free_mb:
-    description: Megabytes that have to be free in the home's file system.
+    description: Free megabytes required in the file system of O(home).
     type: int
     default: 1024
   memory_free_mb:
-    description: Megabytes of memory that have to be available; not asked of a cluster that runs.
+    description: Available megabytes of memory required. Not checked if the cluster is running.
     type: int
     default: 1024
   processes_free:
-    description: Processes and threads that may still be started.
+    description: Number of additional processes and threads that the cgroup must allow.
     type: int
     default: 300
   stop_command:
@@ -119,11 +119,11 @@ options:
     type: str
     default: ""
   destroy_command:
-    description: The command that removes another cluster, for the messages; C({cluster}) stands for its name.
+    description: The command that removes another cluster, for messages. C({cluster}) is replaced by its name.
     type: str
     default: ""
   service_backend:
-    description: What runs the services. A supervisor can die and leave them behind; systemd cannot.
+    description: The service manager. Only supervisord can die and leave services running.
     type: str
     choices: [supervisor, systemd]
     default: supervisor
@@ -137,22 +137,22 @@ options:
     default: bind_address
   clock_tolerance:
     description:
-      - Seconds the clocks may differ. Certificates and delayed tasks count on them.
-      - V(0) leaves the clock alone.
+      - Maximum clock skew in seconds. Certificates and delayed tasks need synchronized clocks.
+      - V(0) disables the check.
     type: int
     default: 0
   clock_ahead:
     description:
-      - Seconds by which the clock is ahead of that of the machine that runs Ansible; behind when negative.
-      - The action of this module's name measures it.
+      - Seconds that the host's clock is ahead of the control machine's, negative if it is behind.
+      - Set by the action plugin of the same name.
     type: float
     default: 0
   firewall:
-    description: Whether the host is to get firewall rules.
+    description: Whether to check that the kernel supports the firewall.
     type: bool
     default: false
   cluster:
-    description: Name of the cluster; a host on which another one lives is refused. Only with systemd.
+    description: Name of the cluster. With systemd, a host that belongs to another cluster is rejected.
     type: str
     default: ""
 attributes:
@@ -163,7 +163,7 @@ author:
 """
 
 EXAMPLES = r"""
-- name: Look at the host
+- name: Check the host
   preflight_host:
     home: /srv/demo/.cluster/local
     variables_file: deploy/clusters/local/group_vars/all.yml
@@ -175,20 +175,20 @@ EXAMPLES = r"""
 
 RETURN = r"""
 problems:
-  description: What was found; empty when the module does not fail.
+  description: The problems found. Empty on success.
   type: list
   elements: dict
   returned: always
   sample:
     - what: port 24672 on 127.0.0.1, for RabbitMQ (AMQP), is taken by process 812 (beam.smp)
       variable: ports.amqp
-      next: end that process, or set ports.amqp in deploy/clusters/local/group_vars/all.yml to a free port
+      next: stop that process, or set ports.amqp in deploy/clusters/local/group_vars/all.yml to a free port
 running:
-  description: Whether the cluster runs, or with supervisor its supervisor.
+  description: Whether any process of the cluster (systemd) or its supervisord (supervisor) is running.
   type: bool
   returned: always
 packages:
-  description: Packages that have to be installed, and can be.
+  description: Missing packages that can be installed.
   type: list
   elements: str
   returned: always
@@ -207,29 +207,29 @@ control_address:
   type: str
   returned: always
 programs:
-  description: What C(distribution_packages) returns under this name.
+  description: The same as C(programs) of M(distribution_packages).
   type: dict
   returned: always
   sample: {"rabbitmq-server": "/usr/lib/rabbitmq/bin/rabbitmq-server", "valkey-server": ""}
 """
 
-# Letters that no shell, no file of supervisor (%, ;, #) and no argument of Erlang takes for something else.
+# Characters with no special meaning to shells, supervisord's configuration (%, ;, #) or Erlang's arguments.
 _PLAIN_PATH = re.compile(r"[\w./+@,=~-]+")
 
 _DISTRIBUTIONS = {"debian", "ubuntu"}
-# Whole hosts are only managed where the kit has been run. A release has its name before it has a number.
-_HOSTS = {"debian": ("bookworm", "trixie", "forky"), "ubuntu": ("noble",)}
-# In the home: the name of the cluster the host belongs to.
+# The tested releases for systemd hosts. Codenames, because an unreleased Debian has no version number.
+_SUPPORTED_RELEASES = {"debian": ("bookworm", "trixie", "forky"), "ubuntu": ("noble",)}
+# File in the cluster's home that names the cluster that owns the host.
 CLUSTER_FILE = "cluster"
 _MEGABYTE = 1024 * 1024
 
-# Left-over processes that are named in a message; the others are counted.
-_SHOWN = 5
+# Maximum number of leftover processes listed in a message.
+_MAX_LISTED = 5
 
 
 @dataclass(frozen=True)
 class Problem:
-    """One thing that is in the way: what it is, the variable that changes it (if one does), what to do."""
+    """A failed check: its description, its fix, and the inventory variable involved, if any."""
 
     what: str
     next: str
@@ -238,7 +238,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class Host:
-    """What of the host is looked at once and needed by several checks."""
+    """Facts about the host that several checks share."""
 
     home: str
     variables_file: str
@@ -250,7 +250,7 @@ class Host:
     left: tuple[Process, ...]
 
     def set_variable(self, name: str) -> str:
-        """Return how to change a variable, as a part of a sentence."""
+        """Return a phrase such as "set `name` in FILE"."""
         return f"set `{name}`" + (f" in {self.variables_file}" if self.variables_file else "")
 
 
@@ -264,7 +264,7 @@ def supervisor_pid(home: str) -> int:
 
 
 def check_ports(host: Host, ports: list[Mapping[str, Any]]) -> Iterator[Problem]:
-    """Yield a problem for each port that is taken, not ours to bind, or wanted twice."""
+    """Yield a problem for each port that is in use, cannot be bound, or is assigned twice."""
     table = listeners()
     taken = {
         (entry["address"], entry["port"]): next(
@@ -279,7 +279,7 @@ def check_ports(host: Host, ports: list[Mapping[str, Any]]) -> Iterator[Problem]
         place = (entry["address"], entry["port"])
         first = wanted.setdefault(place, entry["variable"])
         if first != entry["variable"]:
-            what = f"port {place[1]} on {place[0]} is wanted by both `{first}` and `{entry['variable']}`"
+            what = f"port {place[1]} on {place[0]} is assigned to both `{first}` and `{entry['variable']}`"
             yield Problem(what, f"{host.set_variable(entry['variable'])} to another port", entry["variable"])
             continue
         listener = taken[place]
@@ -288,37 +288,37 @@ def check_ports(host: Host, ports: list[Mapping[str, Any]]) -> Iterator[Problem]
         if home and home != host.home:
             other_clusters.setdefault(home, []).append(entry)
         elif not (owner and belongs_to(owner, host.home)):
-            yield from check_port(host, entry, holder(listener, owner))
+            yield from check_port(host, entry, describe_owner(listener, owner))
     for home, entries in other_clusters.items():
         places = ", ".join(f"{entry['port']} ({entry['service']})" for entry in entries)
         what = f"these ports are taken by the cluster in {home}: {places}"
         variable = host.base_variable if len(entries) > 1 else entries[0]["variable"]
-        yield Problem(what, f"{host.set_variable(variable)} to another, or stop that cluster", variable)
+        yield Problem(what, f"{host.set_variable(variable)} to another value, or stop that cluster", variable)
 
 
 def check_port(host: Host, entry: Mapping[str, Any], held: str) -> Iterator[Problem]:
-    """Yield a problem when the port of `entry` cannot be bound; `held` says by whom it is held if it is."""
+    """Yield a problem if the port of `entry` cannot be bound. `held` describes its current owner."""
     error = bind_error(entry["address"], entry["port"])
     if not error:
         return
     place = f"port {entry['port']} on {entry['address']}, for {entry['service']},"
     change = f"{host.set_variable(entry['variable'])} to a free port"
     if error.errno == errno.EADDRNOTAVAIL:
-        what = f"the address {entry['address']}, for {entry['service']}, is not one of this host's"
+        what = f"the address {entry['address']}, for {entry['service']}, does not belong to this host"
         change = f"set `{host.address_variable}` of this host to one of its addresses"
         yield Problem(what, change, host.address_variable)
     elif error.errno == errno.EADDRINUSE:
-        yield Problem(f"{place} is taken {held}", f"end that, or {change}", entry["variable"])
+        yield Problem(f"{place} is taken {held}", f"stop that process, or {change}", entry["variable"])
     else:
         yield Problem(f"{place} cannot be used: {error.strerror}", change, entry["variable"])
 
 
 def bind_error(address: str, port: int) -> OSError | None:
-    """Try to listen, as a server does, and return the error, if any. The port is free again afterwards."""
+    """Briefly listen on the port and return the error, if any."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as server:
-            # As every server here does: connections of an earlier run that are winding up do not count.
+            # The cluster's servers set this too, so connections in TIME_WAIT do not block the port.
             server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             server.bind((address, port))
             server.listen(1)
@@ -327,11 +327,11 @@ def bind_error(address: str, port: int) -> OSError | None:
     return None
 
 
-def holder(listener: Listener | None, owner: int) -> str:
-    """Say who holds a port."""
+def describe_owner(listener: Listener | None, owner: int) -> str:
+    """Return a phrase that describes the process that holds a port."""
     if owner:
         process = describe(owner)
-        return f"by process {owner} ({process.command[:80] if process else 'which has just ended'})"
+        return f"by process {owner} ({process.command[:80] if process else 'which has just exited'})"
     if listener:
         return "by a process of another user"
     return "(by a connection, or a process that this user cannot see)"
@@ -340,12 +340,12 @@ def holder(listener: Listener | None, owner: int) -> str:
 def check_leftovers(host: Host) -> Iterator[Problem]:
     """Yield a problem when processes of this cluster run without their supervisor."""
     if host.left:
-        shown = host.left[:_SHOWN]
+        shown = host.left[:_MAX_LISTED]
         names = ", ".join(f"{process.pid} ({process.command[:40]})" for process in shown)
         more = f" and {len(host.left) - len(shown)} more" if host.left != shown else ""
-        what = f"the cluster's supervisor is dead, but processes of it still run: {names}{more}"
-        way = f"run `{host.stop_command}`, which ends them" if host.stop_command else "end them"
-        yield Problem(what, way)
+        what = f"the cluster's supervisor is dead, but its processes are still running: {names}{more}"
+        advice = f"run `{host.stop_command}` to stop them" if host.stop_command else "stop them"
+        yield Problem(what, advice)
 
 
 def distribution() -> str:
@@ -356,7 +356,7 @@ def distribution() -> str:
 
 
 def os_release() -> dict[str, str]:
-    """Return /etc/os-release (os-release(5)); empty when there is none."""
+    """Return the fields of /etc/os-release, or an empty dict if it is missing."""
     try:
         text = Path("/etc/os-release").read_text(encoding="utf-8")
     except OSError:
@@ -366,29 +366,28 @@ def os_release() -> dict[str, str]:
 
 
 def run(command: list[str]) -> subprocess.CompletedProcess[bytes]:
-    """Run a command that asks nothing and takes no time."""
+    """Run a quick, non-interactive command."""
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False, timeout=30)
 
 
 def can_become_root() -> bool:
-    """Tell whether this user is root or may use sudo without a password."""
+    """Return whether this user is root or has passwordless sudo."""
     if os.geteuid() == 0:
         return True
     sudo = shutil.which("sudo")
     if not sudo:
         return False
-    done = run([sudo, "-n", "true"])
-    return done.returncode == 0
+    return run([sudo, "-n", "true"]).returncode == 0
 
 
 def missing_packages(packages: list[Mapping[str, Any]], programs: Mapping[str, str]) -> list[str]:
-    """Return the name under which the distribution has each package of which nothing is installed."""
+    """Return the distribution's name for each package that is not installed."""
     missing = [package["names"] for package in packages if not programs[package["names"][0]]]
     return [next((name for name in names if is_known(name)), names[-1]) for names in missing]
 
 
 def is_known(package: str) -> bool:
-    """Tell whether the distribution has this package, as far as its lists of packages are there."""
+    """Return whether apt's current package lists contain the package."""
     command = shutil.which("apt-cache")
     return command is not None and run([command, "show", package]).returncode == 0
 
@@ -400,53 +399,50 @@ def check_packages(missing: list[str]) -> Iterator[Problem]:
     names = " ".join(missing)
     known = {os_release().get("ID", ""), *os_release().get("ID_LIKE", "").split()} & _DISTRIBUTIONS
     if not known:
-        what = f"{names}: not installed, and the kit installs on Debian and Ubuntu, not on {distribution()}"
+        what = f"{names}: not installed. The kit installs on Debian and Ubuntu, not on {distribution()}"
         yield Problem(what, "install them with the package manager of this host, without starting them")
     elif not can_become_root():
-        what = f"{names}: not installed, and this user is neither root nor may use sudo without a password"
-        # policy-rc.d is what keeps the packages from starting their own services (invoke-rc.d(8)).
+        what = f"{names}: not installed, and this user is not root and has no passwordless sudo"
         yield Problem(what, f"as root: apt-get update && apt-get install --no-install-recommends {names}")
 
 
-def check_python(wanted: str, have: tuple[int, int]) -> Iterator[Problem]:
+def check_python(wanted: str, actual: tuple[int, int]) -> Iterator[Problem]:
     """Yield a problem when the host's Python is older than `wanted`."""
-    if have < tuple(int(part) for part in wanted.split(".")[:2]):
-        what = f"Python {have[0]}.{have[1]} ({sys.executable}) is older than {wanted}"
+    if actual < tuple(int(part) for part in wanted.split(".")[:2]):
+        what = f"Python {actual[0]}.{actual[1]} ({sys.executable}) is older than {wanted}"
         yield Problem(what, "use a host with a newer Python (Debian 12 or later has one)")
 
 
 def check_systemd() -> Iterator[Problem]:
-    """Yield a problem for what a host that runs its services under systemd lacks."""
+    """Yield a problem for each unmet requirement of the systemd back end."""
     if not Path("/run/systemd/system").is_dir():
-        what = "this host does not run systemd, and the services are to run under it"
+        what = "this host does not run systemd, but service_backend is systemd"
         yield Problem(
             what, "use a host that boots systemd, or a private cluster (service_backend: supervisor)"
         )
     if os.geteuid():
         what = f"the user with id {os.geteuid()} is not root, and sudo was not used"
-        yield Problem(
-            what, "let the user use sudo without a password, or set ansible_become in the inventory"
-        )
+        yield Problem(what, "give the user passwordless sudo, or set ansible_become in the inventory")
     release = os_release()
-    known = _HOSTS.get(release.get("ID", ""), ())
+    known = _SUPPORTED_RELEASES.get(release.get("ID", ""), ())
     if release.get("VERSION_CODENAME") not in known:
-        what = f"the kit knows Debian 12, 13 and 14 and Ubuntu 24.04, and this host is {distribution()}"
-        yield Problem(what, "use one of those")
+        what = f"the kit supports Debian 12, 13 and 14 and Ubuntu 24.04, but this host is {distribution()}"
+        yield Problem(what, "use a supported release")
 
 
 def check_firewall(host: Host) -> Iterator[Problem]:
-    """Yield a problem when the kernel cannot have the firewall's rules."""
+    """Yield a problem if the kernel does not support nftables."""
     what = kernel_problem()
     if what:
-        way = f"{host.set_variable('firewall')} to false, and guard the ports another way"
-        yield Problem(what, way, "firewall")
+        advice = f"{host.set_variable('firewall')} to false, and protect the ports another way"
+        yield Problem(what, advice, "firewall")
 
 
 def check_clock(ahead: float, tolerance: int) -> Iterator[Problem]:
-    """Yield a problem when this host's clock is not that of the machine that runs Ansible."""
+    """Yield a problem if the host's clock is more than `tolerance` seconds off the control machine's."""
     if tolerance and abs(ahead) > tolerance:
         what = f"the clock is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
-        yield Problem(what, "set it, and keep it right: apt-get install systemd-timesyncd (or chrony)")
+        yield Problem(what, "synchronize the clock: apt-get install systemd-timesyncd (or chrony)")
 
 
 def check_owner(host: Host, cluster: str) -> Iterator[Problem]:
@@ -456,13 +452,13 @@ def check_owner(host: Host, cluster: str) -> Iterator[Problem]:
     except OSError:
         return
     if owner != cluster:
-        what = f"this host belongs to the cluster {owner!r} ({host.home}), and a host can be in one only"
+        what = f"this host belongs to the cluster {owner!r} ({host.home}), and clusters cannot share a host"
         command = host.destroy_command.replace("{cluster}", owner) or "remove that cluster"
-        yield Problem(what, f"{command}, or take another host")
+        yield Problem(what, f"{command}, or use another host")
 
 
 def control_address() -> str:
-    """Return where the SSH connection this runs in comes from; sudo hides it, the processes above do not."""
+    """Return the SSH client's address. Searches ancestor processes, because sudo removes SSH_CONNECTION."""
     process = os.getpid()
     while process > 1:
         try:
@@ -478,25 +474,25 @@ def control_address() -> str:
 
 
 def nearest_directory(path: Path) -> Path:
-    """Return the deepest directory on the way to `path` that exists."""
+    """Return `path`, or its closest ancestor that is an existing directory."""
     return next(directory for directory in [path, *path.parents] if directory.is_dir())
 
 
 def check_home(host: Host, disk_free_mb: int) -> Iterator[Problem]:
-    """Yield a problem for everything that is wrong with the home's path and file system."""
+    """Yield the problems with the path, permissions and file system of the cluster's home."""
     directory = nearest_directory(Path(host.home))
     move = f"move the checkout, or {host.set_variable('home')} to another path"
     if not _PLAIN_PATH.fullmatch(host.home):
-        letters = "".join(sorted(set(_PLAIN_PATH.sub("", host.home))))
-        what = f"the path {host.home} holds {letters!r}, which breaks the start scripts of the services"
+        characters = "".join(sorted(set(_PLAIN_PATH.sub("", host.home))))
+        what = f"the path {host.home} contains {characters!r}, which breaks the start scripts of the services"
         yield Problem(what, move, "home")
     owner = directory.stat().st_uid
     if str(directory) == host.home and owner != os.geteuid():
-        what = f"{host.home} belongs to the user with id {owner}, and this one has the id {os.geteuid()}"
-        yield Problem(what, "go on as that user, or remove that directory as that user")
+        what = f"{host.home} belongs to the user with id {owner}, but the current user has id {os.geteuid()}"
+        yield Problem(what, "run the command as the owner, or remove the directory as the owner")
     elif not os.access(directory, os.W_OK | os.X_OK):
-        yield Problem(f"{directory} cannot be written to, and {host.home} has to be made there", move, "home")
-    elif os.statvfs(directory).f_bavail:  # a full disk is reported below, and has no space for this test
+        yield Problem(f"cannot create {host.home}: {directory} is not writable", move, "home")
+    elif os.statvfs(directory).f_bavail:  # this test fails on a full disk, which is reported below
         yield from check_sockets(directory, move)
     status = os.statvfs(directory)
     if status.f_flag & os.ST_NOEXEC:
@@ -506,26 +502,28 @@ def check_home(host: Host, disk_free_mb: int) -> Iterator[Problem]:
     free = status.f_bavail * status.f_frsize // _MEGABYTE
     if free < disk_free_mb:
         what = f"{free} MB are free in the file system of {directory}, {disk_free_mb} MB are needed"
-        yield Problem(what, f"make room, or {move}", "home")
+        yield Problem(what, f"free disk space, or {move}", "home")
 
 
 def check_writable(paths: list[str], user: str) -> Iterator[Problem]:
-    """Yield a problem for each directory that `user` (empty: this one) shall write to and cannot."""
+    """Yield a problem for each of `paths` that `user` (if empty, the current user) cannot write to."""
     for path in paths:
         place = nearest_directory(Path(path))
         missing = str(place) != path
         if missing and Path(path).exists():
-            yield Problem(f"{path}, which worker nodes shall write to, is no directory", "remove it")
+            yield Problem(f"worker nodes need to write to {path}, but it is not a directory", "remove it")
         elif not missing and user and not may_write(user, path):
             what = f"worker nodes run as {user}, who may not write to {path}"
-            yield Problem(what, f"as root: chown {user} {path}; or remove it, and it is made for that user")
+            yield Problem(
+                what, f"as root: chown {user} {path}; or remove it so that the deployment creates it"
+            )
         elif not user and not os.access(place, os.W_OK | os.X_OK):
-            what = f"worker nodes shall write to {path}, and this user may not write to {place}"
+            what = f"worker nodes need to write to {path}, but this user may not write to {place}"
             yield Problem(what, f'sudo install -d -o "$(id -un)" {path}')
 
 
 def may_write(user: str, path: str) -> bool:
-    """Tell whether a user may write to a directory; one that does not exist yet may what all may."""
+    """Return whether `user` can write to a directory. A user that does not exist yet is tested as nobody."""
     try:
         pwd.getpwnam(user)
     except KeyError:
@@ -534,26 +532,26 @@ def may_write(user: str, path: str) -> bool:
 
 
 def check_sockets(directory: Path, move: str) -> Iterator[Problem]:
-    """Yield a problem when unix sockets cannot be made, as on a folder shared with another machine.
+    """Yield a problem if Unix sockets cannot be created and hard-linked, as on a shared folder.
 
-    supervisord links its socket to the final name; where that fails it would try for ever.
+    supervisord links its socket to the final name, and would retry forever if that failed.
     """
     with tempfile.TemporaryDirectory(dir=directory, prefix=".preflight-") as place:
         here = Path.cwd()
         os.chdir(place)
         try:
-            # A relative name: the whole path may be longer than the address of a socket.
+            # Use a relative name: the full path may exceed the length limit for socket addresses.
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
                 server.bind("a")
                 os.link("a", "b")
         except OSError as error:
-            yield Problem(f"unix sockets cannot be made in {directory}: {error.strerror}", move, "home")
+            yield Problem(f"cannot create Unix sockets in {directory}: {error.strerror}", move, "home")
         finally:
             os.chdir(here)
 
 
 def read_number(path: str) -> int | None:
-    """Return the number in a file of /proc or /sys; None when there is none (such as `max`)."""
+    """Return the number in a /proc or /sys file, or None if it is missing or not a number (`max`)."""
     try:
         return int(Path(path).read_text(encoding="ascii"))
     except (OSError, ValueError):
@@ -561,7 +559,7 @@ def read_number(path: str) -> int | None:
 
 
 def memory_available_mb() -> int | None:
-    """Return the memory that new processes can use, in megabytes, or None when nothing says so."""
+    """Return the megabytes of memory available to new processes, or None if unknown."""
     try:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         values = {name: int(rest.split()[0]) for name, _, rest in (line.partition(":") for line in lines)}
@@ -576,13 +574,13 @@ def memory_available_mb() -> int | None:
 
 
 def check_limits(host: Host, memory_free_mb: int, processes_free: int) -> Iterator[Problem]:
-    """Yield a problem when a cluster that does not run yet would lack memory or processes."""
+    """Yield a problem if there is too little memory, or too low a process limit, to start the cluster."""
     if host.running:
         return
     available = memory_available_mb()
     if available is not None and available < memory_free_mb:
         what = f"{available} MB of memory are available, {memory_free_mb} MB are needed"
-        yield Problem(what, "end what uses it, or use a larger host")
+        yield Problem(what, "free memory, or use a larger host")
     limit, used = read_number("/sys/fs/cgroup/pids.max"), read_number("/sys/fs/cgroup/pids.current")
     if limit is not None and used is not None and limit - used < processes_free:
         what = f"{limit - used} more processes may be started, {processes_free} are needed"
@@ -609,8 +607,8 @@ def find_problems(options: Mapping[str, Any], host: Host, missing: list[str]) ->
     ]
 
 
-def numbered(problems: list[Problem]) -> str:
-    """Return the problems as the text of one failure."""
+def format_problems(problems: list[Problem]) -> str:
+    """Format the problems as one numbered failure message."""
     count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
     lines = [f"{count} found, nothing was changed:"]
     for number, problem in enumerate(problems, 1):
@@ -676,7 +674,7 @@ def main() -> None:
         "control_address": control_address(),
     }
     if problems:
-        module.fail_json(msg=numbered(problems), **result)
+        module.fail_json(msg=format_problems(problems), **result)
     module.exit_json(changed=False, packages=missing, programs=programs, **result)
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: wait for a RabbitMQ node and make its users, policies and topology as wanted."""
+"""Ansible module: wait for a RabbitMQ node, then apply users, policies and topology to it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ansible.module_utils.clusterkit_rabbitmq import (
     CONNECTION,
     Api,
     BrokerError,
-    answer_text,
+    error_text,
     path_of,
     version_of,
     wait_for_node,
@@ -29,22 +29,21 @@ DOCUMENTATION = r"""
 module: rabbitmq_definitions
 short_description: Wait for a RabbitMQ node and apply definitions to it
 description:
-  - Waits until the node listens for clients, compares what it has with the definitions, and imports only what
-    is missing or different, all through the management plugin's HTTP API.
-  - Keys of policies that the node's version does not know are left out.
-  - Users, permissions and policies that are not in the definitions are removed, the user that asks excepted.
-    Virtual hosts, exchanges, queues and bindings that are not in them stay; so does the policy that has the
-    name of such a queue, for without it messages that die there would be dropped.
-  - A binding goes that would give messages for one of the definitions' queues to another one of them as well.
-  - A queue or exchange that exists with other properties is never deleted; the module fails and names it.
+  - Waits until the node accepts clients, then imports the definitions that are missing or different, through
+    the management HTTP API. Policy keys that the node's version does not support are omitted.
+  - Removes users, permissions and policies that are not in the definitions, except for O(username).
+  - Keeps unlisted virtual hosts, exchanges, queues and bindings. Keeps the policy named after an unlisted
+    queue, because the queue would drop its dead-lettered messages without it.
+  - Removes a binding that would route the messages of one listed queue to a second listed queue.
+  - Never deletes a queue or exchange that exists with different properties. It fails and names it instead.
 extends_documentation_fragment: [rabbitmq_connection]
 options:
   definitions_file:
-    description: A file on the host, in the form that RabbitMQ exports (JSON).
+    description: Path on the host of a JSON file in RabbitMQ's export format.
     type: path
     required: true
   port:
-    description: The port on which the node listens for clients; the node is up when it does.
+    description: The node's client port. The node is ready once it listens there.
     type: int
     required: true
 attributes:
@@ -66,11 +65,11 @@ EXAMPLES = r"""
 
 RETURN = r"""
 changes:
-  description: What was, or would be, imported or removed.
+  description: The differences that were (in check mode, would be) corrected.
   type: list
   elements: str
   returned: always
-  sample: ["queue cpu in / is missing", "user guest is not wanted"]
+  sample: ["queue cpu in / is missing", "user guest is not in the definitions"]
 version:
   description: The broker's version.
   type: str
@@ -81,7 +80,7 @@ waited:
   returned: always
 """
 
-# What identifies an object in each section of a definitions file. Bindings have no properties besides.
+# The keys that identify an object in each section of a definitions file. Bindings have no other properties.
 KEYS: dict[str, tuple[str, ...]] = {
     "vhosts": ("name",),
     "users": ("name",),
@@ -95,7 +94,7 @@ KEYS: dict[str, tuple[str, ...]] = {
     "bindings": ("vhost", "source", "destination", "destination_type", "routing_key", "arguments"),
 }
 
-# Sections in which an object that is there and not wanted is removed.
+# Sections from which unlisted objects are removed.
 EXCLUSIVE = ("policies", "topic_permissions", "permissions", "users")
 
 # Sections whose objects cannot be changed once they are declared.
@@ -105,12 +104,12 @@ Definitions = Mapping[str, list[dict[str, Any]]]
 
 
 def identity(section: str, item: Mapping[str, Any]) -> str:
-    """Return what identifies `item` among those of its section, as text that can be compared."""
+    """Return a comparable key that identifies `item` within its section."""
     return json.dumps([item.get(key) for key in KEYS[section]], sort_keys=True)
 
 
 def title(section: str, item: Mapping[str, Any]) -> str:
-    """Return how `item` is called in messages."""
+    """Return a description of `item` for messages."""
     kind = "policy" if section == "policies" else section[:-1].replace("_", " ")
     if section == "bindings":
         return f"{kind} {item['source']} -> {item['destination']} with key {item['routing_key']!r}"
@@ -119,10 +118,9 @@ def title(section: str, item: Mapping[str, Any]) -> str:
 
 
 def same(wanted: object, actual: object) -> bool:
-    """Compare two values as RabbitMQ writes them.
+    """Return whether two values are equal, allowing for differences between RabbitMQ versions.
 
-    The tags of a user are a list, or (before 3.9) text. What is false may be left out (from 4.3 an exchange's
-    `internal`).
+    User tags are a string before 3.9. False values may be omitted (an exchange's `internal` from 4.3).
     """
     if wanted is False:
         return not actual
@@ -134,39 +132,39 @@ def same(wanted: object, actual: object) -> bool:
 
 
 def differing(wanted: Mapping[str, Any], actual: Mapping[str, Any]) -> list[str]:
-    """Return the names of the properties of `wanted` that are others in `actual`, which may have more."""
+    """Return the properties of `wanted` that have a different value in `actual`."""
     return [name for name, value in wanted.items() if not same(value, actual.get(name))]
 
 
 class Difference:
-    """What has to be done to make `actual` hold `wanted`."""
+    """The changes that turn the broker's `actual` definitions into the `wanted` ones."""
 
     def __init__(self, wanted: Definitions, actual: Definitions, own_name: str) -> None:
         self.missing: dict[str, list[dict[str, Any]]] = {}
-        self.surplus: list[tuple[str, dict[str, Any]]] = []
+        self.obsolete: list[tuple[str, dict[str, Any]]] = []
         self.changes: list[str] = []
         self.conflicts: list[str] = []
         for section in KEYS:
-            there = {identity(section, item): item for item in actual.get(section, [])}
+            existing = {identity(section, item): item for item in actual.get(section, [])}
             for item in wanted.get(section, []):
-                self._compare(section, item, there.get(identity(section, item)))
+                self._compare(section, item, existing.get(identity(section, item)))
         for section in EXCLUSIVE:
-            self._find_surplus(section, wanted, actual, own_name)
-        self._find_doubles(wanted, actual)
+            self._find_obsolete(section, wanted, actual, own_name)
+        self._find_duplicate_bindings(wanted, actual)
 
-    def _compare(self, section: str, item: dict[str, Any], there: Mapping[str, Any] | None) -> None:
-        if there is None:
+    def _compare(self, section: str, item: dict[str, Any], existing: Mapping[str, Any] | None) -> None:
+        if existing is None:
             self.changes.append(f"{title(section, item)} is missing")
-        elif names := differing(item, there):
+        elif names := differing(item, existing):
             if section in IMMUTABLE:
-                self.conflicts.extend(conflict(section, item, there, name) for name in names)
+                self.conflicts.extend(conflict(section, item, existing, name) for name in names)
                 return
-            self.changes.append(f"{title(section, item)} has another {', '.join(names)}")
+            self.changes.append(f"{title(section, item)} has a different {', '.join(names)}")
         else:
             return
         self.missing.setdefault(section, []).append(item)
 
-    def _find_surplus(self, section: str, wanted: Definitions, actual: Definitions, own_name: str) -> None:
+    def _find_obsolete(self, section: str, wanted: Definitions, actual: Definitions, own_name: str) -> None:
         names = {identity(section, item) for item in wanted.get(section, [])}
         users = {user["name"] for user in wanted.get("users", [])}
         old_queues = names_of("queues", actual) - names_of("queues", wanted)
@@ -174,31 +172,31 @@ class Difference:
             if section == "policies" and item["name"] in old_queues:
                 continue
             owner = item.get("user") or (item["name"] if section == "users" else "")
-            # The permissions of a user that goes go with it; the one that asks must not lock itself out.
+            # Deleting a user also deletes its permissions. The module's own user must not be locked out.
             gone = section.endswith("permissions") and owner not in users
             if identity(section, item) not in names and owner != own_name and not gone:
-                self.surplus.append((section, item))
-                self.changes.append(f"{title(section, item)} is not wanted")
+                self.obsolete.append((section, item))
+                self.changes.append(f"{title(section, item)} is not in the definitions")
 
-    def _find_doubles(self, wanted: Definitions, actual: Definitions) -> None:
-        """Find what a queue left behind whose messages went to another one, and that is wanted again."""
+    def _find_duplicate_bindings(self, wanted: Definitions, actual: Definitions) -> None:
+        """Find stale bindings that redirected a removed queue's messages, now that the queue is back."""
         names = {identity("bindings", item) for item in wanted.get("bindings", [])}
         keys = {(item["source"], item["routing_key"]) for item in wanted.get("bindings", [])}
         queues = names_of("queues", wanted)
         for item in actual.get("bindings", []):
-            double = (item["source"], item["routing_key"]) in keys and item["destination"] in queues
-            if double and item["destination_type"] == "queue" and identity("bindings", item) not in names:
-                self.surplus.append(("bindings", item))
-                self.changes.append(f"{title('bindings', item)} is not wanted")
+            duplicate = (item["source"], item["routing_key"]) in keys and item["destination"] in queues
+            if duplicate and item["destination_type"] == "queue" and identity("bindings", item) not in names:
+                self.obsolete.append(("bindings", item))
+                self.changes.append(f"{title('bindings', item)} is not in the definitions")
 
 
 def names_of(section: str, definitions: Definitions) -> set[str]:
-    """Return the names of what `definitions` has in a section."""
+    """Return the names of the objects in a section."""
     return {item["name"] for item in definitions.get(section, [])}
 
 
 def conflict(section: str, wanted: Mapping[str, Any], actual: Mapping[str, Any], name: str) -> str:
-    """Say in what an exchange or queue that exists is not the wanted one."""
+    """Describe how property `name` of an existing exchange or queue differs from the wanted value."""
     want, have = wanted[name], actual.get(name)
     if isinstance(want, dict) and isinstance(have, dict):
         parts = sorted(key for key in {*want, *have} if want.get(key) != have.get(key))
@@ -209,7 +207,7 @@ def conflict(section: str, wanted: Mapping[str, Any], actual: Mapping[str, Any],
 
 
 def remove(api: Api, section: str, item: Mapping[str, Any]) -> None:
-    """Delete a user, permission, policy or binding; that it is gone already is no error."""
+    """Delete a user, permission, policy or binding, ignoring one that no longer exists."""
     paths = {
         "users": ("users", item.get("name")),
         "permissions": ("permissions", item.get("vhost"), item.get("user")),
@@ -217,9 +215,8 @@ def remove(api: Api, section: str, item: Mapping[str, Any]) -> None:
         "policies": ("policies", item.get("vhost"), item.get("name")),
         "bindings": (
             *("bindings", item.get("vhost"), "e", item.get("source"), "q", item.get("destination")),
-            urllib.parse.quote(
-                str(item.get("routing_key")), safe=""
-            ),  # RabbitMQ's name for it is quoted, too
+            # RabbitMQ's key for a binding is itself URL-quoted.
+            urllib.parse.quote(str(item.get("routing_key")), safe=""),
         ),
     }
     try:
@@ -230,44 +227,38 @@ def remove(api: Api, section: str, item: Mapping[str, Any]) -> None:
 
 
 def reconcile(api: Api, wanted: Definitions, own_name: str, *, check_mode: bool) -> list[str]:
-    """Make the broker hold `wanted` and return what was (or in check mode would be) changed.
+    """Apply `wanted` to the broker and return the changes. In check mode, only return them.
 
     Raises:
-        BrokerError: a queue or exchange exists with other properties, or the import did not take.
+        BrokerError: A queue or exchange exists with different properties, or the import had no effect.
     """
     difference = Difference(wanted, api.request("GET", "definitions"), own_name)
     if difference.conflicts:
         lines = "\n".join(f"  - {line}" for line in difference.conflicts)
-        advice = (
-            "Change the inventory back, or drain and delete them (with all they hold) and run this again."
-        )
         raise BrokerError(
-            f"these exist on the broker with other properties, which cannot be changed:\n{lines}\n{advice}"
+            f"these queues or exchanges exist with different properties, which cannot be changed:\n{lines}\n"
+            "Revert the inventory, or drain and delete them (their messages are lost) and run this again."
         )
     if check_mode or not difference.changes:
         return difference.changes
-    for section, item in difference.surplus:
+    for section, item in difference.obsolete:
         remove(api, section, item)
-    # Looked at again: topic permissions can only be removed all at once, those of a user that are wanted too.
+    # Compare again: deleting a topic permission deletes all of that user's, including wanted ones.
     missing = Difference(wanted, api.request("GET", "definitions"), own_name).missing
     if missing:
         api.request("POST", "definitions", missing)
     left = Difference(wanted, api.request("GET", "definitions"), own_name).changes
     if left:
-        raise BrokerError(f"the broker accepted the definitions, but still: {'; '.join(left)}")
+        raise BrokerError(f"the broker accepted the definitions, but differences remain: {'; '.join(left)}")
     return difference.changes
 
 
 def read_definitions(path: str) -> dict[str, list[dict[str, Any]]]:
-    """Return the content of a definitions file.
-
-    Raises:
-        BrokerError: it cannot be read, or has a section that this module does not know.
-    """
+    """Load a definitions file. Raise BrokerError if it is unreadable or has unknown sections."""
     try:
         content = json.loads(Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        raise BrokerError(f"the definitions file {path}: {error}") from None
+        raise BrokerError(f"cannot read the definitions file {path}: {error}") from None
     unknown = sorted(set(content) - set(KEYS))
     if unknown:
         raise BrokerError(f"the definitions file {path} has unknown sections: {', '.join(unknown)}")
@@ -297,9 +288,9 @@ def main() -> None:
     except BrokerError as error:
         module.fail_json(msg=str(error))
     except urllib.error.HTTPError as error:
-        module.fail_json(msg=f"the broker refuses the definitions: {answer_text(error)}")
+        module.fail_json(msg=f"the broker rejected the definitions: {error_text(error)}")
     except (OSError, http.client.HTTPException) as error:
-        module.fail_json(msg=with_node_log(f"the broker stopped answering: {error}", options["log_file"]))
+        module.fail_json(msg=with_node_log(f"the broker stopped responding: {error}", options["log_file"]))
     module.exit_json(changed=bool(changes), changes=changes, version=version, waited=waited)
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: tell whether a RabbitMQ cluster can do without one of its nodes, or wait until it can."""
+"""Ansible module: check that a RabbitMQ node can be restarted or removed safely."""
 
 from __future__ import annotations
 
@@ -14,7 +14,13 @@ from ansible.module_utils.clusterkit_capabilities import of as capabilities_of
 from ansible.module_utils.clusterkit_quorum import BROKEN, UNKNOWN, critical_queues, members_down
 from ansible.module_utils.clusterkit_rabbitmq import BrokerError, View, version_of
 from ansible.module_utils.clusterkit_rabbitmq_member import MEMBER, remedy, run, wait_until
-from ansible.module_utils.clusterkit_rabbitmq_queues import Queues, called, fill, listed, repair
+from ansible.module_utils.clusterkit_rabbitmq_queues import (
+    Queues,
+    abbreviate,
+    add_missing_members,
+    repair_advice,
+    run_cli,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -24,30 +30,28 @@ if TYPE_CHECKING:
 DOCUMENTATION = r"""
 ---
 module: rabbitmq_gate
-short_description: Wait until a RabbitMQ cluster can do without one of its nodes
+short_description: Check that a RabbitMQ node can be restarted or removed safely
 description:
-  - For before and after a node is restarted, and before it is taken out of the cluster.
-  - Almost everything is asked of the node's own HTTP API. How far each member of a queue is, a command tells,
-    for the API's figures are seconds old.
+  - Use it before and after restarting a node, and before removing one from the cluster.
+  - Queries the node's HTTP API. Reads replication lag with C(rabbitmqctl), as API metrics are seconds old.
 extends_documentation_fragment: [rabbitmq_connection, rabbitmq_member]
 options:
   state:
     description:
-      - V(restartable) waits until the cluster can do without the node for a while, and gives each quorum
-        queue a member on every node before. All members run, none has an alarm, no queue would lose its
-        quorum, and no queue has a member on another node that is down or behind. If members on the node
-        itself are down, the restart repairs them, so it only must not cost another queue its quorum.
-      - V(synced) waits until each member of every quorum queue answers and has what the others have.
-        Members on the node that do not start are deleted and added again, if the queue's other members work.
-      - V(removable) fails when the cluster cannot do without the node O(leaving), or would lose messages.
+      - V(restartable) gives each quorum queue a member on every node, and waits until all nodes run without
+        alarms, no queue would lose its quorum, and no queue member on another node is down or lagging. If
+        members on this node are down, the restart repairs them, and must only keep other queues' quorum.
+      - V(synced) waits until all members of quorum queues respond and have caught up. Members on this node
+        that fail to start are deleted and added again, if the queue's other members are healthy.
+      - V(removable) fails if removing the node O(leaving) would lose a quorum or messages.
     type: str
     choices: [restartable, synced, removable]
     required: true
   commands:
-    description: Directory with the node's commands. Needed with V(restartable) and V(synced).
+    description: Directory of the node's CLI tools. Required with V(restartable) and V(synced).
     type: path
   leaving:
-    description: Erlang name of the node to go. Needed with V(removable).
+    description: Erlang name of the node to remove. Required with V(removable).
     type: str
 attributes:
   check_mode:
@@ -57,7 +61,7 @@ author:
 """
 
 EXAMPLES = r"""
-- name: Wait until the cluster can do without the node
+- name: Wait until the node can be restarted safely
   rabbitmq_gate:
     state: restartable
     node: rabbit-demo@h1.demo.internal
@@ -71,12 +75,12 @@ EXAMPLES = r"""
 
 RETURN = r"""
 changes:
-  description: What was repaired.
+  description: The repairs that were made.
   type: list
   elements: str
   returned: with V(restartable) and V(synced)
 version:
-  description: RabbitMQ's version, as the running node says.
+  description: RabbitMQ version of the node.
   type: str
   returned: with V(restartable)
 serves:
@@ -88,34 +92,34 @@ member:
   type: bool
   returned: with V(removable)
 queues:
-  description: Names of the quorum queues that have a member on the leaving node, whether it lives or not.
+  description: Names of the quorum queues that have a member, running or not, on the leaving node.
   type: list
   elements: str
   returned: with V(removable)
 shrink:
-  description: Whether the queues' members have to be taken off the node before the cluster forgets it.
+  description: Whether the node's queue members must be deleted before C(forget_cluster_node).
   type: bool
   returned: with V(removable)
 """
 
-# Seconds for RabbitMQ's answer, as an argument; without it the command would wait for ever.
-_EVAL = "60"
+# Value of rabbitmqctl's --timeout, in seconds. The default is to wait forever.
+_CLI_TIMEOUT = "60"
 
-# What helps against an alarm, by the last letters of what `View` says.
-_ALARMS = {
-    "mory": "let the workers empty the queues, or give the host more memory",
+# Advice for each resource in `View.alarms`.
+_ALARM_ADVICE = {
+    "memory": "let the workers empty the queues, or give the host more memory",
     "disk": "free space on the host's disk",
 }
 
 # Seconds that a restarted node's members may be down before they are rebuilt. Statistics lag by 5 s.
 _GRACE = 30
-# The fewest members of which the others are a majority, and so have every confirmed message.
-_REDUNDANT = 3
+# With at least this many members, the remaining ones are a majority and hold every confirmed message.
+_MIN_REDUNDANT_MEMBERS = 3
 
-# A member of a quorum queue is behind when its log has this many entries less than others have committed.
-# Under load each always lacks some; thousands are caught up with in less than a second.
-_IN_STEP = 1000
-# Asked of all queues at once: RabbitMQ's own command takes one at a time, and a second each.
+# Maximum number of committed log entries that a quorum queue member may lack and still count as in sync.
+# Some lag is normal under load, and a member catches up on thousands of entries in under a second.
+_MAX_LAG = 1000
+# Queries all queues at once. RabbitMQ's own command handles one queue per call and takes a second each time.
 _MEMBERS_BEHIND = """
 Get = fun(Keys, Member) ->
     hd([Value || Key <- Keys, Value <- [proplists:get_value(Key, Member)], is_integer(Value)] ++ [none]) end,
@@ -132,7 +136,7 @@ lists:append([
         [{Name, proplists:get_value(<<"Node Name">>, Member), Lag(Member, Committed)}
          || Member <- Members, Lag(Member, Committed) > IN_STEP]
     end || Queue <- rabbit_amqqueue:list_by_type(rabbit_quorum_queue)]).
-""".replace("IN_STEP", str(_IN_STEP))
+""".replace("IN_STEP", str(_MAX_LAG))
 _MEMBER = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(down|\d+)\}""")
 # The Raft state of every member, from the table on which RabbitMQ bases its check for critical queues.
 _MEMBER_STATES = """
@@ -158,149 +162,158 @@ ok = dets:delete(ra_directory_reverse, element(1, amqqueue:get_pid(Queue))).
 
 
 def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Wait until the cluster can do without this node; return what was mended for that, and its version.
+    """Wait until this node can be restarted safely. Return the repairs made and the node's version.
 
     Raises:
-        BrokerError: it cannot; says what is in the way and what helps.
+        BrokerError: A restart is still unsafe after the timeout. The message gives the reason and the fix.
     """
     deadline = time.monotonic() + options["timeout"]
     several = len(options["members"]) > 1
     if _lost_metadata(options, api):
-        _gate(options, lambda: _problems_of_others(options), deadline)
-        version = called(options, "rabbitmqctl", "version").stdout.strip()
+        _wait_until_safe(options, lambda: _problems_of_others(options), deadline)
+        version = run_cli(options, "rabbitmqctl", "version").stdout.strip()
         return {"changes": [], "version": version, "serves": False}
-    _gate(options, lambda: in_the_way(options, View.of(api)), deadline)
-    # Or queues whose members all are on this node would keep it from being restarted. 3.10 does not do it.
-    changes = fill(options, api, check_mode=False, deadline=deadline, online=False) if several else []
-    _gate(options, lambda: in_the_way(options, View.of(api)) or needed(options, api), deadline)
-    _gate(options, lambda: behind(options, but=options["node"]), deadline)
+    _wait_until_safe(options, lambda: cluster_problems(options, View.of(api)), deadline)
+    # A queue whose only member is on this node would block the restart. RabbitMQ 3.10 does not grow queues.
+    changes = (
+        add_missing_members(options, api, check_mode=False, deadline=deadline, online=False)
+        if several
+        else []
+    )
+    _wait_until_safe(
+        options, lambda: cluster_problems(options, View.of(api)) or quorum_problems(options, api), deadline
+    )
+    _wait_until_safe(options, lambda: lagging_members(options, exclude=options["node"]), deadline)
     return {"changes": changes, "version": version_of(api), "serves": True}
 
 
 def _lost_metadata(options: Mapping[str, Any], api: Api) -> bool:
-    """Return whether the node refuses the login because it knows no users, and others can stand in for it.
+    """Return whether the node rejects the login because it has no users, in a cluster of three or more.
 
     After a full disk, RabbitMQ 4.3.6 keeps running without its metadata store until it is restarted.
     """
-    if len(options["members"]) < _REDUNDANT:
+    if len(options["members"]) < _MIN_REDUNDANT_MEMBERS:
         return False
     try:
         version_of(api)
     except urllib.error.HTTPError as error:
         if error.code == http.HTTPStatus.UNAUTHORIZED:
-            users = called(options, "rabbitmqctl", "--quiet", "--timeout", _EVAL, "list_users")
+            users = run_cli(options, "rabbitmqctl", "--quiet", "--timeout", _CLI_TIMEOUT, "list_users")
             return not users.returncode and not users.stdout.strip()
     except (OSError, http.client.HTTPException):
-        pass  # the usual checks wait for a node that does not answer
+        pass  # the regular checks wait for an unresponsive node
     return False
 
 
 def _problems_of_others(options: Mapping[str, Any]) -> list[str]:
-    """Return why the other nodes cannot stand in for one that cannot describe the cluster itself."""
+    """Return the problems that make a restart unsafe, querying the other nodes instead of this one."""
     node = options["node"]
     others = [name for name in options["members"] if name != node]
 
-    def ask(name: str, *arguments: str, command: str = "rabbitmqctl") -> Any:
-        return called(options, command, "--node", name, "--quiet", "--timeout", _EVAL, *arguments)
+    def query(name: str, *arguments: str, command: str = "rabbitmqctl") -> Any:
+        return run_cli(options, command, "--node", name, "--quiet", "--timeout", _CLI_TIMEOUT, *arguments)
 
     for name in others:
-        users = ask(name, "list_users")
+        users = query(name, "list_users")
         if users.returncode or not users.stdout.strip():
             return [f"{name} is down or has lost its metadata too (stop and start the whole cluster)"]
-    if ask(others[0], "check_alarms", command="rabbitmq-diagnostics").returncode:
+    if query(others[0], "check_alarms", command="rabbitmq-diagnostics").returncode:
         return ["a disk or memory alarm is in effect"]
-    states = _STATE.findall(ask(others[0], "eval", _RAFT_STATES).stdout)
+    states = _STATE.findall(query(others[0], "eval", _RAFT_STATES).stdout)
     if not states:
-        return [f"{others[0]} does not list the queues' members"]
+        return [f"{others[0]} did not list the queue members"]
     stuck = [f"{queue} on {name}" for queue, name, state in states if name != node and state in BROKEN]
     if stuck:
-        return [f"queues have members that are down: {listed(stuck)}"]
-    return behind(options, but=node, ask=others[0])
+        return [f"queues have members that are down: {abbreviate(stuck)}"]
+    return lagging_members(options, exclude=node, via=others[0])
 
 
-def _gate(options: Mapping[str, Any], problems: Callable[[], Sequence[str]], deadline: float) -> None:
+def _wait_until_safe(
+    options: Mapping[str, Any], problems: Callable[[], Sequence[str]], deadline: float
+) -> None:
     left = wait_until(problems, deadline - time.monotonic())
     if left:
         raise BrokerError(
-            f"{options['node']} is not restarted, because the cluster cannot do without it:"
-            f" {'; '.join(left)}. This was so for {options['timeout']} s. Mend it and run the command again"
+            f"{options['node']} was not restarted, because a restart was still unsafe after"
+            f" {options['timeout']} s: {'; '.join(left)}. Fix this and run the command again"
         )
 
 
-def in_the_way(options: Mapping[str, Any], view: View) -> list[str]:
-    """Return, in words, what keeps any node of the cluster from being restarted, and what helps."""
+def cluster_problems(options: Mapping[str, Any], view: View) -> list[str]:
+    """Return the cluster-wide problems that make restarting any node unsafe, each with its fix."""
     members = frozenset(options["members"])
     away = [(name, "has not joined") for name in sorted(members - view.members)]
-    away += [(name, "does not run") for name in sorted((members & view.members) - view.running)]
+    away += [(name, "is not running") for name in sorted((members & view.members) - view.running)]
     found = [f"{name} {what} ({remedy(options, 'start', name)})" for name, what in away]
     found += [
-        f"{name} is cut off from others (it comes back when they reach each other: look at the network)"
-        for name in sorted(view.parted)
+        f"{name} is partitioned from other nodes (check the network; it rejoins when they can connect)"
+        for name in sorted(view.partitioned)
     ]
     return found + [
-        f"{alarm} alarm, publishers are held back ({_ALARMS[alarm[-4:]]})" for alarm in view.alarms
+        f"{alarm} alarm, publishers are blocked ({_ALARM_ADVICE[alarm.rpartition(' ')[2]]})"
+        for alarm in view.alarms
     ]
 
 
-def _down(options: Mapping[str, Any], api: Api) -> dict[str, list[str]]:
+def _down_members(options: Mapping[str, Any], api: Api) -> dict[str, list[str]]:
     if len(options["members"]) == 1:
         return {}
     down: dict[str, list[str]] = members_down(Queues(api).quorum, options["members"], api.query)
-    # RabbitMQ 3.10 tells only a command which member is stuck. `needed` still refuses if that fails.
+    # RabbitMQ 3.10's API does not name the stuck member. If this fails, `quorum_problems` still objects.
     if unknown := down.pop(UNKNOWN, None):
-        done = called(options, "rabbitmqctl", "--quiet", "--timeout", _EVAL, "eval", _MEMBER_STATES)
+        done = run_cli(options, "rabbitmqctl", "--quiet", "--timeout", _CLI_TIMEOUT, "eval", _MEMBER_STATES)
         for queue, node, state in _STATE.findall(done.stdout):
             if queue in unknown and state in BROKEN:
                 down.setdefault(node, []).append(queue)
     return down
 
 
-def _described(options: Mapping[str, Any], down: Mapping[str, list[str]]) -> list[str]:
+def _describe_down(options: Mapping[str, Any], down: Mapping[str, list[str]]) -> list[str]:
     return [
-        f"queues have members that are down on {node}: {listed(queues)} ({repair(options, node)})"
+        f"queues have members that are down on {node}: {abbreviate(queues)} ({repair_advice(options, node)})"
         for node, queues in down.items()
     ]
 
 
-def needed(options: Mapping[str, Any], api: Api) -> list[str]:
-    """Return, in words, why the queues cannot do without this node."""
-    down = _down(options, api)
+def quorum_problems(options: Mapping[str, Any], api: Api) -> list[str]:
+    """Return the reasons why restarting this node would put quorum queues at risk."""
+    down = _down_members(options, api)
     own = down.pop(options["node"], [])
     if not own:
-        return _described(options, down) or critical(api)
+        return _describe_down(options, down) or critical(api)
     # RabbitMQ also reports queues whose member here is down, although the restart takes nothing from them.
     at_risk = sorted(set(critical_queues(api.query)).difference(own))
     if at_risk:
-        return [f"queues would lose their quorum: {listed(at_risk)}", *_described(options, down)]
+        return [f"queues would lose their quorum: {abbreviate(at_risk)}", *_describe_down(options, down)]
     return []
 
 
 def critical(api: Api) -> list[str]:
-    """Return, in words, which queues would lose their quorum without this node."""
+    """Return the failure of RabbitMQ's quorum-critical health check, if any."""
     reason = api.problem("node-is-quorum-critical")
     return [f"queues would lose their quorum: {reason}"] if reason else []
 
 
-def behind(options: Mapping[str, Any], but: str = "", ask: str = "") -> list[str]:
-    """Return, in words, which queue members do not answer or are behind, except those on the node `but`.
+def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = "") -> list[str]:
+    """Describe the queue members that are unresponsive or lagging, ignoring those on the node `exclude`.
 
-    `ask` is the node to query instead of this one.
+    `via` is the node to query instead of this one.
     """
     if len(options["members"]) == 1:
         return []
-    at = ("--node", ask) if ask else ()
-    done = called(options, "rabbitmqctl", *at, "--quiet", "--timeout", _EVAL, "eval", _MEMBERS_BEHIND)
+    at = ("--node", via) if via else ()
+    done = run_cli(options, "rabbitmqctl", *at, "--quiet", "--timeout", _CLI_TIMEOUT, "eval", _MEMBERS_BEHIND)
     if done.returncode:
-        return [f"the queues' members cannot be asked: {(done.stdout + done.stderr).strip()}"]
-    found = [member for member in _MEMBER.findall(done.stdout) if member[1] != but]
+        return [f"cannot query the queue members: {(done.stdout + done.stderr).strip()}"]
+    found = [member for member in _MEMBER.findall(done.stdout) if member[1] != exclude]
     if not found:
         return []
     names = [
-        f"{queue} on {node} " + ("does not answer" if lag == "down" else f"is {lag} entries behind")
+        f"{queue} on {node} " + ("does not respond" if lag == "down" else f"is {lag} entries behind")
         for queue, node, lag in found
     ]
-    way_out = f"they catch up by themselves; if one does not: {repair(options, found[0][1])}"
-    return [f"queues have members that are not in step: {listed(names)} ({way_out})"]
+    advice = f"they normally catch up; if one does not: {repair_advice(options, found[0][1])}"
+    return [f"queues have members that are out of sync: {abbreviate(names)} ({advice})"]
 
 
 def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
@@ -313,10 +326,12 @@ def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
         BrokerError: RabbitMQ refused to delete or add a member.
     """
     node = options["node"]
-    broken = {queue["name"] for queue in Queues(api).quorum if len(queue["members"]) >= _REDUNDANT}
+    broken = {
+        queue["name"] for queue in Queues(api).quorum if len(queue["members"]) >= _MIN_REDUNDANT_MEMBERS
+    }
 
     def still_down() -> list[str]:
-        down = _down(options, api)
+        down = _down_members(options, api)
         broken.intersection_update(down.pop(node, ()))
         broken.difference_update(*down.values())
         return sorted(broken)
@@ -325,13 +340,13 @@ def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
     for name in names:
         steps = {
             "delete_member": ("rabbitmq-queues", "delete_member", name, node),
-            "unregister": ("rabbitmqctl", "--quiet", "--timeout", _EVAL, "eval", _UNREGISTER, name),
+            "unregister": ("rabbitmqctl", "--quiet", "--timeout", _CLI_TIMEOUT, "eval", _UNREGISTER, name),
             "add_member": ("rabbitmq-queues", "add_member", name, node),
         }
         if not capabilities_of(version_of(api)).keeps_deleted_members:
             del steps["unregister"]
         for step, command in steps.items():
-            done = called(options, *command)
+            done = run_cli(options, *command)
             if done.returncode:
                 raise BrokerError(
                     f"the member of queue {name} on {node} could not be rebuilt: {step} failed:"
@@ -341,31 +356,29 @@ def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
 
 
 def await_synced(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Wait until each member of every quorum queue has what the others have.
-
-    Raises:
-        BrokerError: one has not.
-    """
+    """Wait until all members of all quorum queues have caught up. Raise BrokerError on timeout."""
 
     def problems() -> list[str]:
-        own = {node: queues for node, queues in _down(options, api).items() if node == options["node"]}
-        return _described(options, own) or behind(options)
+        own = {
+            node: queues for node, queues in _down_members(options, api).items() if node == options["node"]
+        }
+        return _describe_down(options, own) or lagging_members(options)
 
     changes = rebuild(options, api)
     left = wait_until(problems, options["timeout"])
     if left:
         raise BrokerError(
-            f"{options['node']} is back, but after {options['timeout']} s {'; '.join(left)}. The nodes"
-            " after it are left as they are; run the command again when it has caught up"
+            f"{options['node']} restarted, but after {options['timeout']} s {'; '.join(left)}. The remaining"
+            " nodes were not changed. Run the command again when this node has caught up"
         )
     return {"changes": changes}
 
 
 def check_removable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Refuse to remove a node that the cluster needs; return whether it is a member, and of what queues.
+    """Return whether the leaving node is a cluster member, and which queues have a member on it.
 
     Raises:
-        BrokerError: says what would be lost.
+        BrokerError: Removing the node would lose a quorum or messages.
     """
     leaving = options["leaving"]
     view, queues = View.of(api), Queues(api)
@@ -374,22 +387,22 @@ def check_removable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     result = {"member": member, "queues": on_leaving, "shrink": bool(on_leaving) and not by_itself}
     if not member:
         return result
-    staying = (view.members & view.running) - view.parted - {leaving}
+    staying = (view.members & view.running) - view.partitioned - {leaving}
     if len(view.members) == 1:
-        problems = ["it is the only one"]
+        problems = ["it is the only node"]
     elif 2 * len(staying) <= len(view.members):
         problems = [
-            f"the others that run are {len(staying)} of {len(view.members)}, no majority, and would pause"
+            f"only {len(staying)} of {len(view.members)} nodes would keep running, which is not a majority"
         ]
     else:
         problems = queues.lost_with(leaving, staying)
     if problems:
-        raise BrokerError(f"{leaving} cannot be taken out of the cluster: {'; '.join(problems)}")
+        raise BrokerError(f"cannot remove {leaving} from the cluster: {'; '.join(problems)}")
     return result
 
 
 def act(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Do what the option `state` says and return the result."""
+    """Run the action for the `state` option and return its result."""
     actions: dict[str, Callable[[Mapping[str, Any], Api], dict[str, Any]]] = {
         "restartable": await_restartable,
         "synced": await_synced,

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: one node of a RabbitMQ cluster, looked at before and after it starts."""
+"""Ansible module: check a RabbitMQ node before and after it starts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ansible.module_utils.clusterkit_rabbitmq import (
     BrokerError,
     NotUpError,
     View,
-    left_flags,
+    disabled_flags,
     version_of,
     wait_for_node,
 )
@@ -29,40 +29,38 @@ if TYPE_CHECKING:
 DOCUMENTATION = r"""
 ---
 module: rabbitmq_node
-short_description: Look at a RabbitMQ node's data, and wait for it to join its cluster
+short_description: Inspect a RabbitMQ node's data, and wait for the node to join its cluster
 description:
-  - Everything is asked of the node's own HTTP API, because each of RabbitMQ's commands costs a second.
-  - Nothing here resets a node or removes its data. A node that is not where it belongs is an error that says
-    what helps (O(remedies)).
+  - Uses only the node's HTTP API, because each RabbitMQ CLI call takes a second.
+  - Never resets a node or deletes its data. A node in the wrong cluster fails with advice from O(remedies).
 extends_documentation_fragment: [rabbitmq_connection, rabbitmq_member]
 options:
   state:
     description:
-      - V(inspected) looks at the node's data and asks the node, which need not run; it fails for nothing.
-      - V(startable) fails when starting the node would make it part of another cluster than O(members), or of
-        none. It compares what was found on the hosts (O(found)).
-      - V(joined) waits until the node accepts clients and the cluster is O(members), all of them running.
-      - V(described) tells the versions that the node runs, and the feature flags that are left.
+      - V(inspected) reads the node's data directory and queries the node if it is running. It never fails.
+      - V(startable) fails if, judging by O(found), the node would not join O(members) when started.
+      - V(joined) waits until the node accepts clients and the cluster is exactly O(members), all running.
+      - V(described) returns the node's versions and disabled feature flags.
     type: str
     choices: [inspected, startable, joined, described]
     default: inspected
   port:
-    description: The port on which the node listens for clients; the node is up when it does.
+    description: The node's client port. The node is ready once it listens there.
     type: int
     default: 5672
   directory:
     description: The node's directory, with its cookie and C(data). Needed with V(inspected) and V(startable).
     type: path
   cookie:
-    description: The Erlang cookie the node shall have, for V(inspected).
+    description: The expected Erlang cookie, for V(inspected).
     type: str
     default: ""
   program:
-    description: The server's program, which has to be there for V(startable).
+    description: Path of the server executable, which V(startable) requires to exist.
     type: path
     default: ""
   found:
-    description: What V(inspected) found on all hosts, for V(startable).
+    description: The results of V(inspected) from all hosts, for V(startable).
     type: list
     elements: dict
     default: []
@@ -97,8 +95,8 @@ data:
   returned: with V(inspected)
 known:
   description:
-    - The members of the cluster that the node's data tells of, which may be older than the cluster. Empty
-      with RabbitMQ 4.3, whose data cannot be read without it.
+    - Cluster members according to the node's data directory, which may be out of date. Empty with
+      RabbitMQ 4.3, whose data only RabbitMQ can read.
   type: list
   elements: str
   returned: with V(inspected)
@@ -108,47 +106,46 @@ strangers:
   elements: str
   returned: with V(inspected)
 cookie_differs:
-  description: Whether the host has another cookie.
+  description: Whether the cookie on the host differs from O(cookie).
   type: bool
   returned: with V(inspected)
 listed:
-  description: The members of the cluster that the running node tells of; empty when it does not run.
+  description: Cluster members according to the running node. Empty if it is not running.
   type: list
   elements: str
   returned: with V(inspected)
 ready:
-  description: Whether the node accepts clients and its cluster is whole.
+  description: Whether the node accepts clients and all cluster members are running.
   type: bool
   returned: with V(inspected)
 version:
-  description: RabbitMQ's version, as the running node says.
+  description: RabbitMQ version of the node.
   type: str
   returned: with V(joined) and V(described)
 erlang:
-  description: Erlang's version, as the running node says.
+  description: Erlang version of the node.
   type: str
   returned: with V(described)
 flags:
-  description: Feature flags that are not enabled, but those that are never.
+  description: Disabled feature flags, except those that the kit never enables.
   type: list
   elements: str
   returned: with V(described)
 """
 
 _NODE = re.compile(r"[\w.-]+@[\w.-]+")
-# What tells that a node belongs to a cluster: with Mnesia the list of the members. With Khepri there is none,
-# but a node counts its starts once it has joined. One that was ended before has data that never starts.
+# Files that show that a node has joined a cluster: Mnesia's member list or, with Khepri, the start counter,
+# which is written after joining. A node killed before that leaves data from which it can never start.
 _MEMBERS, _STARTS = "cluster_nodes.config", "rabbit_serial"
-# Where to look when nodes do not find each other.
-_LOOK = (
-    "Nodes find each other by their names, through the ports epmd and distribution: look at the name"
-    " resolution and the firewall of the hosts, and at the nodes' logs"
+_DISCOVERY_ADVICE = (
+    "Nodes connect to each other by name, on the epmd and distribution ports. Check the hosts' name"
+    " resolution and firewall, and the nodes' logs"
 )
 
 
 @dataclass(frozen=True)
-class Found:
-    """What was found of one host's node: on its disk, and by asking it."""
+class NodeState:
+    """The state of one host's node, from its data directory and its API. See RETURN for the fields."""
 
     node: str
     data: bool = False
@@ -159,8 +156,8 @@ class Found:
     ready: bool = False
 
     @classmethod
-    def of(cls, result: Mapping[str, Any]) -> Found:
-        """Take what the module returned on a host."""
+    def of(cls, result: Mapping[str, Any]) -> NodeState:
+        """Build an instance from the module's result for one host."""
         return cls(
             result["node"],
             result["data"],
@@ -172,7 +169,7 @@ class Found:
         )
 
     def result(self) -> dict[str, Any]:
-        """Return what the module returns."""
+        """Return the fields as the module's result."""
         return {
             "node": self.node,
             "data": self.data,
@@ -185,17 +182,19 @@ class Found:
 
 
 def inspect(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Look at the node's files, and ask the node if it runs; return what was found."""
+    """Return the node's state, from its files and, if it is running, its API."""
     node, directory = options["node"], Path(options["directory"])
-    there = {path.parent.name for mark in (_MEMBERS, _STARTS) for path in directory.glob(f"data/*@*/{mark}")}
+    with_data = {
+        path.parent.name for mark in (_MEMBERS, _STARTS) for path in directory.glob(f"data/*@*/{mark}")
+    }
     known = frozenset(_NODE.findall(text_of(directory / "data" / node / _MEMBERS)))
     cookie = text_of(directory / ".erlang.cookie")
-    listed, ready = ask(options, api)
-    return Found(
+    listed, ready = query_membership(options, api)
+    return NodeState(
         node,
-        data=node in there,
+        data=node in with_data,
         known=known,
-        strangers=tuple(sorted(there - {node})),
+        strangers=tuple(sorted(with_data - {node})),
         cookie_differs=bool(cookie) and cookie != options["cookie"],
         listed=listed,
         ready=ready,
@@ -203,40 +202,38 @@ def inspect(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
 
 
 def text_of(path: Path) -> str:
-    """Return what the file holds, nothing when it is not there."""
+    """Return the file's content, or an empty string if it does not exist."""
     try:
         return path.read_text(encoding="utf-8")
     except FileNotFoundError:
         return ""
 
 
-def ask(options: Mapping[str, Any], api: Api) -> tuple[frozenset[str], bool]:
-    """Return the members that the node tells of, and whether it and the cluster are as they shall be."""
+def query_membership(options: Mapping[str, Any], api: Api) -> tuple[frozenset[str], bool]:
+    """Return the members that the node lists, and whether it accepts clients in a complete cluster."""
     wanted = frozenset(options["members"])
     try:
         view = View.of(api)
     except (OSError, http.client.HTTPException):
         return frozenset(), False
-    whole = view.members == wanted and not view.lacks(wanted)
-    serving = whole and not (api.problem(f"port-listener/{options['port']}") or api.problem("virtual-hosts"))
+    complete = view.members == wanted and not view.lacks(wanted)
+    serving = complete and not (
+        api.problem(f"port-listener/{options['port']}") or api.problem("virtual-hosts")
+    )
     return view.members, serving
 
 
 def check_startable(options: Mapping[str, Any], _: Api) -> dict[str, Any]:
-    """Refuse a node that is not where it belongs.
-
-    Raises:
-        BrokerError: says what is wrong and what to do.
-    """
-    Start(options).check()
+    """Raise BrokerError if the node would not join the wanted cluster when started."""
+    StartCheck(options).check()
     return {}
 
 
-class Start:
-    """Whether a node can be started without ending up in another cluster than the wanted one."""
+class StartCheck:
+    """Checks that a node would join the wanted cluster when started."""
 
     def __init__(self, options: Mapping[str, Any]) -> None:
-        hosts = {found.node: found for found in map(Found.of, options["found"])}
+        hosts = {found.node: found for found in map(NodeState.of, options["found"])}
         self._own = hosts[options["node"]]
         self._others = [found for node, found in hosts.items() if node != options["node"]]
         self._wanted = frozenset(options["members"])
@@ -245,30 +242,26 @@ class Start:
         self._options = options
 
     def check(self) -> None:
-        """Refuse a node that is not where it belongs.
-
-        Raises:
-            BrokerError: says what is wrong and what to do.
-        """
+        """Raise BrokerError with the first problem found and its fix."""
         for check in (self._check_program, self._check_files, self._check_members, self._check_own_view):
             check()
 
     def _check_program(self) -> None:
         if self._program and not Path(self._program).exists():
-            raise BrokerError(f"{self._program} is not there: the package rabbitmq-server is missing")
+            raise BrokerError(f"{self._program} does not exist. Install the package rabbitmq-server")
 
     def _check_files(self) -> None:
         if self._own.strangers:
             names = ", ".join(self._own.strangers)
             raise BrokerError(
-                f"{self._directory}/data is not this node's: it has the data of {names}. If nobody needs "
-                f"that any more, move it away; else bring that cluster up with its own inventory"
+                f"{self._directory}/data contains the data of other nodes: {names}. Move it away if it is no "
+                "longer needed, or start that cluster with its own inventory"
             )
         if self._own.cookie_differs and self._own.data and len(self._wanted) > 1:
             raise BrokerError(
-                f"the node in {self._directory} has data and another Erlang cookie than this cluster's: it "
-                "belongs to another cluster, or this one's secrets were lost. Bring the cluster's state "
-                "directory with its secrets back, or move the node's directory away if nobody needs its data"
+                f"the node in {self._directory} has data and a different Erlang cookie. Either it belongs to "
+                "another cluster, or this cluster's secrets were lost. Restore the cluster's state directory "
+                "with its secrets, or move the node's directory away if its data is no longer needed"
             )
 
     def _check_members(self) -> None:
@@ -281,9 +274,9 @@ class Start:
             )
 
     def _check_own_view(self) -> None:
-        """Compare with the others' view: that of the running ones if there are any, else that on disk.
+        """Check the other nodes' member lists: from running nodes if there are any, otherwise from disk.
 
-        With Khepri a stopped cluster tells nothing; a node that comes up apart from it is found afterwards.
+        A stopped Khepri cluster has no readable list. A node that starts on its own is then detected later.
         """
         own = self._own.node
         views = [found.listed for found in self._others if found.listed]
@@ -292,32 +285,32 @@ class Start:
         replace = remedy(self._options, "replace", own)
         if not self._own.data and listed:
             raise BrokerError(
-                f"the host has no data, but the cluster has {own} as a member: it would come up apart from "
-                f"the others. Let the cluster forget the lost node: {replace}"
+                f"{own} is a cluster member, but its host has no data, so it would start as a separate "
+                f"cluster. Replace the lost node: {replace}"
             )
         if self._own.data and views and not listed:
             raise BrokerError(
-                f"{own} has data and is not a member of the cluster of the other hosts. If nobody needs its "
-                f"data: {replace}"
+                f"{own} has data but is not a member of the other hosts' cluster. If its data is no longer "
+                f"needed: {replace}"
             )
 
 
 def await_joined(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Wait until the node accepts clients and all members are there; return its version.
+    """Wait until the node accepts clients and all members are running. Return its version.
 
     Raises:
-        NotUpError: the node does not accept clients.
-        BrokerError: it is alone, or with others than it should be.
+        NotUpError: The node does not accept clients.
+        BrokerError: The cluster has missing or unexpected members.
     """
-    begin = time.monotonic()
+    started = time.monotonic()
     wanted = frozenset(options["members"])
     try:
         wait_for_node(api, options["port"], options["timeout"])
     except NotUpError as error:
         if len(wanted) == 1:
             raise
-        # A new one looks for the others before it serves.
-        raise NotUpError(f"{error}. {_LOOK}") from error
+        # A new node does not accept clients until peer discovery has finished.
+        raise NotUpError(f"{error}. {_DISCOVERY_ADVICE}") from error
 
     def problems() -> list[str]:
         view = View.of(api)
@@ -330,27 +323,27 @@ def await_joined(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
         lacks: list[str] = view.lacks(wanted)
         return lacks
 
-    left = wait_until(problems, options["timeout"] - (time.monotonic() - begin))
+    left = wait_until(problems, options["timeout"] - (time.monotonic() - started))
     if left:
         raise BrokerError(
-            f"the cluster of {options['node']} is not whole after {options['timeout']} s: {'; '.join(left)}."
-            f" {_LOOK}"
+            f"the cluster of {options['node']} is incomplete after {options['timeout']} s: {'; '.join(left)}."
+            f" {_DISCOVERY_ADVICE}"
         )
     return {"version": version_of(api)}
 
 
 def describe(_: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Return the versions that the node runs, and the feature flags that are left."""
+    """Return the node's RabbitMQ and Erlang versions and its disabled feature flags."""
     overview = api.request("GET", "overview?columns=rabbitmq_version,erlang_version")
     return {
         "version": overview["rabbitmq_version"],
         "erlang": overview["erlang_version"],
-        "flags": left_flags(api),
+        "flags": disabled_flags(api),
     }
 
 
 def act(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Do what the option `state` says and return the result."""
+    """Run the action for the `state` option and return its result."""
     actions: dict[str, Callable[[Mapping[str, Any], Api], dict[str, Any]]] = {
         "inspected": inspect,
         "startable": check_startable,

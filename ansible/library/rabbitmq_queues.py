@@ -7,9 +7,9 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.clusterkit_rabbitmq import left_flags, path_of
+from ansible.module_utils.clusterkit_rabbitmq import disabled_flags, path_of
 from ansible.module_utils.clusterkit_rabbitmq_member import MEMBER, run, wait_until
-from ansible.module_utils.clusterkit_rabbitmq_queues import Queues, fill
+from ansible.module_utils.clusterkit_rabbitmq_queues import Queues, add_missing_members
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -21,12 +21,12 @@ DOCUMENTATION = r"""
 module: rabbitmq_queues
 short_description: Give each quorum queue a member on every node, and spread the leaders
 description:
-  - For one node of a cluster all of whose members run. Before anything else it enables what feature flags are
-    left. The leaders are spread only when they are not.
+  - Run it on one node while all nodes are running. It first enables any disabled feature flags.
+  - Leaders are rebalanced only if they are unevenly distributed.
 extends_documentation_fragment: [rabbitmq_connection, rabbitmq_member]
 options:
   commands:
-    description: Directory with the node's commands.
+    description: Directory of the node's CLI tools.
     type: path
     required: true
 attributes:
@@ -50,32 +50,32 @@ EXAMPLES = r"""
 
 RETURN = r"""
 changes:
-  description: What was, or would be, mended.
+  description: The changes that were (in check mode, would be) made.
   type: list
   elements: str
   returned: always
 """
 
-# Seconds the leaders get to move; they go one queue after the other.
-_MOVING = 20.0
+# Seconds to wait for a rebalance, which moves one leader at a time.
+_REBALANCE_TIMEOUT = 20.0
 
 
 def enable_flags(api: Api, *, check_mode: bool) -> list[str]:
-    """Enable the feature flags that are not; return what was changed."""
-    left = left_flags(api)
+    """Enable the disabled feature flags and return the changes."""
+    left = disabled_flags(api)
     for name in left if not check_mode else ():
         api.request("PUT", path_of("feature-flags", name, "enable"), {"name": name})
     return [f"feature flag {name} enabled" for name in left]
 
 
-def spread(api: Api, nodes: list[str], *, check_mode: bool) -> list[str]:
-    """Have every node lead its share of the queues; return what was changed."""
+def rebalance_leaders(api: Api, nodes: list[str], *, check_mode: bool) -> list[str]:
+    """Rebalance the queue leaders if they are unevenly distributed, and return the changes."""
     if not Queues(api).skewed(nodes):
         return []
     if not check_mode:
         api.request("POST", "rebalance/queues", {})
-        # Whatever is left then is left: a queue whose other members are behind keeps its leader.
-        wait_until(lambda: ["skewed"] * Queues(api).skewed(nodes), _MOVING)
+        # Remaining skew is not an error: a queue whose followers lag keeps its leader.
+        wait_until(lambda: ["skewed"] * Queues(api).skewed(nodes), _REBALANCE_TIMEOUT)
     return ["leaders of quorum queues are spread over the nodes"]
 
 
@@ -88,8 +88,8 @@ def main() -> None:
     def settle(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
         changes = enable_flags(api, check_mode=check_mode)
         deadline = time.monotonic() + options["timeout"]
-        changes += fill(options, api, check_mode=check_mode, deadline=deadline)
-        changes += spread(api, sorted(options["members"]), check_mode=check_mode)
+        changes += add_missing_members(options, api, check_mode=check_mode, deadline=deadline)
+        changes += rebalance_leaders(api, sorted(options["members"]), check_mode=check_mode)
         return {"changes": changes}
 
     run(module, settle)

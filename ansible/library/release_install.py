@@ -25,12 +25,12 @@ DOCUMENTATION = r"""
 module: release_install
 short_description: Install a release and import its app
 description:
-  - Installs the release's dependencies into C(environments/DIGEST) in O(directory), unless they are there.
-    The release gets a virtual environment with hard links to those files, and with the app's own wheel.
-  - Imports the app, unless it was imported with the same options before. Then removes old releases, and the
-    environments that no release and no process uses.
-  - The action of the same name reads the archive on the control machine, sets O(wheels), O(app_wheels) and
-    O(upload) or O(inline), and uploads only the wheels that the host lacks.
+  - Installs the release's dependencies into C(environments/DIGEST) in O(directory), unless they exist. The
+    release gets a virtual environment with hard links to those files, plus the app's own wheel.
+  - Imports the app, unless it was already imported with the same options. Then removes old releases and
+    unused environments.
+  - The action plugin of the same name reads the archive on the control machine, sets O(wheels), O(app_wheels)
+    and O(upload) or O(inline), and uploads only the wheels that the host lacks.
 options:
   directory:
     description: Directory with one directory per release.
@@ -41,15 +41,15 @@ options:
     type: str
     required: true
   archive:
-    description: The release's archive on the control machine. With another name it is installed again.
+    description: The release's archive on the control machine. A new file name triggers a reinstallation.
     type: str
     required: true
   app:
-    description: The Celery app, as after C(celery -A).
+    description: The Celery app, as passed to C(celery -A).
     type: str
     required: true
   cluster_file:
-    description: Content of the cluster file with which the app is imported. Everybody can read it.
+    description: Content of the cluster file used for the import. It is written world-readable.
     type: str
     required: true
   app_environment:
@@ -57,11 +57,11 @@ options:
     type: str
     default: ""
   outbox:
-    description: Where the app's outbox is; empty for none.
+    description: Location of the app's outbox, if it has one.
     type: str
     default: ""
   user:
-    description: User who imports the app; the user of the module when empty.
+    description: User who imports the app. If empty, the user who runs the module.
     type: str
     default: ""
   keep:
@@ -73,7 +73,7 @@ options:
     type: dict
     default: {}
   app_wheels:
-    description: File names of the O(wheels) that are the app itself, and no part of the environment.
+    description: File names of the O(wheels) that contain the app itself rather than a dependency.
     type: list
     elements: str
     default: []
@@ -104,12 +104,12 @@ EXAMPLES = r"""
 
 RETURN = r"""
 missing:
-  description: File names of all wheels that O(upload) has to have. Nothing was changed.
+  description: File names of the wheels that O(upload) must contain. Nothing was changed.
   type: list
   elements: str
   returned: when the host lacks wheels
 manifest:
-  description: What C(clusterkit.runtime.manifest) printed, such as the names of the tasks.
+  description: Output of C(clusterkit.runtime.manifest), such as the task names.
   type: dict
   returned: success
 current:
@@ -123,9 +123,9 @@ import_failed:
 """
 
 _ENVIRONMENTS = "environments"
-# The link from a release to its environment. A release that an earlier version of the kit installed has none.
+# Symlink from a release to its environment. Releases installed by earlier kit versions lack it.
 _LINK = "environment"
-# What services are started with (role service), and nothing of the operator's shell.
+# The environment that the `service` role gives services. Nothing is inherited from the operator's shell.
 _VARIABLES = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8")
 
 
@@ -134,19 +134,19 @@ def _digest(value: object) -> str:
 
 
 class Release:
-    """A release on this host, as the module's options describe it."""
+    """A release directory on this host."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self._options = options
         self._releases = Path(options["directory"])
         self._path: Path = self._releases / options["id"]
-        # Written after the import: a release without it is installed again. It is named after the archive,
-        # because a virtual environment is of no use once the host has another Python.
+        # Written after the import, so a release without it is reinstalled. Named after the archive, which is
+        # specific to a Python version, so that a Python upgrade also triggers a reinstallation.
         self.manifest = self._path / f"{Path(options['archive']).stem}.json"
         self._inputs = self._path / "import.sha256"
 
     def install(self) -> list[str]:
-        """Install the environment and the release; or return the wheels that have to be uploaded first."""
+        """Install the environment and the release, or return the wheels that must be uploaded first."""
         wheels, own = self._options["wheels"], self._options["app_wheels"]
         shared = {name: digest for name, digest in sorted(wheels.items()) if name not in own}
         python = self.manifest.stem.removeprefix(self._options["id"])
@@ -155,17 +155,17 @@ class Release:
         current = Venv(self._releases / _ENVIRONMENTS / (self._releases / "current" / _LINK).resolve().name)
         if current.path == environment.path:  # so that its files are checked only once
             current = environment
-        lacking = [name for name, digest in shared.items() if digest not in environment.intact]
-        missing = [*own, *(name for name in lacking if shared[name] not in current.intact)]
+        uninstalled = [name for name, digest in shared.items() if digest not in environment.intact]
+        missing = [*own, *(name for name in uninstalled if shared[name] not in current.intact)]
         folder = self._path / "wheels"
         with _uploaded(self._options) as tar:
             if not set(missing) <= set(tar.getnames()):
                 return missing
             folder.mkdir(parents=True, exist_ok=True)
             _extract(tar, missing, folder)
-        if lacking:
+        if uninstalled:
             environment.install(shared, current, folder)
-        for stale in (self._path / _LINK, *self._path.glob("*.json")):  # as for the host's previous Python
+        for stale in (self._path / _LINK, *self._path.glob("*.json")):  # e.g. from a previous Python
             stale.unlink(missing_ok=True)
         (self._path / _LINK).symlink_to(".." / place)
         release = Venv(self._path)
@@ -175,7 +175,7 @@ class Release:
         return []
 
     def _wanted_inputs(self) -> bytes:
-        """Return a digest of everything besides the release that the result of the import depends on."""
+        """Return a digest of the options that affect the result of the import."""
         names = ("app", "cluster_file", "app_environment", "outbox")
         return _digest([self._options[name] for name in names]).encode()
 
@@ -184,11 +184,7 @@ class Release:
         return self.manifest.exists() and bool(read(self._inputs) == self._wanted_inputs())
 
     def import_app(self) -> None:
-        """Import the app, and write its manifest.
-
-        Raises:
-            subprocess.CalledProcessError: it cannot be imported.
-        """
+        """Import the app and write its manifest. Raise CalledProcessError if the import fails."""
         options, python = self._options, "venv/bin/python"
         replace(self._path / "cluster-file", options["cluster_file"].encode(), 0o644)
         command = [
@@ -203,9 +199,9 @@ class Release:
             *(python, "-m", "clusterkit.runtime.manifest", options["app"]),
             *([options["outbox"]] if options["outbox"] else []),
         ]
-        # The app's variables go through the standard input: everybody on the host can read command lines.
-        given = options["app_environment"].encode()
-        done = subprocess.run(command, cwd=self._path, input=given, capture_output=True, check=True)
+        # Pass the app's variables on stdin, because any user on the host can read command lines.
+        stdin = options["app_environment"].encode()
+        done = subprocess.run(command, cwd=self._path, input=stdin, capture_output=True, check=True)
         replace(self.manifest, json.dumps(json.loads(done.stdout), indent=1).encode(), 0o644)
         replace(self._inputs, self._wanted_inputs(), 0o600)  # the app's secrets are among the inputs
 
@@ -214,12 +210,12 @@ class Release:
         return self._path.resolve() == (self._releases / "current").resolve()
 
     def prune(self) -> None:
-        """Remove the oldest releases, then the environments of no release; nothing that a process runs."""
-        spared = {self._path.name, (self._releases / "current").resolve().name, _ENVIRONMENTS}
+        """Remove the oldest releases and unreferenced environments, except those that a process is using."""
+        protected = {self._path.name, (self._releases / "current").resolve().name, _ENVIRONMENTS}
         others = [
             path
             for path in self._releases.iterdir()
-            if path.is_dir() and not path.is_symlink() and path.name not in spared
+            if path.is_dir() and not path.is_symlink() and path.name not in protected
         ]
         others.sort(key=lambda path: path.stat().st_mtime, reverse=True)
         _remove_unused(others[max(self._options["keep"] - 2, 0) :])
@@ -245,14 +241,14 @@ def _extract(tar: tarfile.TarFile, names: list[str], folder: Path) -> None:
 
 
 def _remove_unused(directories: list[Path]) -> None:
-    """Remove the `directories` whose virtual environment no process was started from."""
+    """Remove the `directories` whose virtual environment no running process uses."""
     commands = []
     for path in Path("/proc").glob("[0-9]*/cmdline") if directories else ():
         with contextlib.suppress(OSError):  # the process has exited
             commands.append(path.read_bytes())
     for directory in directories:
         if not any(command.startswith(os.fsencode(f"{directory}/venv/")) for command in commands):
-            # First what marks it as complete, in case this is interrupted.
+            # Remove the completion markers first, in case the removal is interrupted.
             for mark in (*directory.glob("*.json"), *directory.glob("wheels.index")):
                 mark.unlink()
             shutil.rmtree(directory, ignore_errors=True)
@@ -288,7 +284,7 @@ def main() -> None:
             "inline": {"type": "str", "default": "", "no_log": True},  # too long for a log
         }
     )
-    umask = os.umask(0o022)  # every service's user reads a release
+    umask = os.umask(0o022)  # all service users must be able to read the release
     try:
         result = _apply(Release(module.params))
     except subprocess.CalledProcessError as error:

@@ -26,7 +26,7 @@ DOCUMENTATION = r"""
 module: service_control
 short_description: List, stop, restart, hand over or remove the kit's services
 description:
-  - Knows the kit's services by what M(services) wrote down of them.
+  - Manages the services that M(services) has installed.
 extends_documentation_fragment:
   - clusterkit.control
 attributes:
@@ -53,7 +53,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 services:
-  description: Every service there is, as it is at the end.
+  description: The final state of every service.
   type: list
   elements: dict
   returned: always
@@ -68,7 +68,7 @@ services:
       error: ""
       log: journalctl --unit=clusterkit-worker-cpu.service
 logged:
-  description: For each service that was discarded and is in O(log_starts), what it had logged since, as text.
+  description: For each discarded service in O(log_starts), its log output since that position.
   type: list
   elements: str
   returned: always
@@ -81,7 +81,7 @@ affected:
 
 
 def listed(backend: Backend) -> list[dict[str, Any]]:
-    """Return the services as the module reports them."""
+    """Return the state of all services for the module's result."""
     installed = backend.installed()
     states = backend.states(installed)
     return [
@@ -97,28 +97,28 @@ def listed(backend: Backend) -> list[dict[str, Any]]:
             "log": one.log,
         }
         for one in sorted(installed.values(), key=lambda one: one.set_name)
-        # Of one that was retired and has ended only files are left, until the next run of its set.
-        if one.mark != RETIRED or states[one.name].there
+        # A retired service that has exited is only a file, which the next run of its set removes.
+        if one.mark != RETIRED or states[one.name].alive
     ]
 
 
 def selected(installed: Mapping[str, Installed], options: Mapping[str, Any]) -> list[str]:
-    """Return the services that are meant, in the order in which they start; all when nothing is said.
+    """Return the services that the options select (by default all), in start order.
 
     Raises:
-        ValueError: a name that does not exist, with those that do.
+        ValueError: A service does not exist.
     """
-    # Who promotes one slot must not promote those that it takes over from.
+    # Promoting one slot must not also promote the slots that it replaces.
     exact = options["state"] in {"promoted", "discarded"}
     marks = {name: one.mark for name, one in installed.items()}
-    # Who names none means those that are ending, too.
+    # The default selection includes retired services.
     names = named(options["services"], marks, exact=exact) if options["services"] else list(installed)
     names = [name for name in names if options["set"] in {"", installed[name].set_name}]
     return sorted(names, key=lambda name: (installed[name].priority, name))
 
 
 class Run:
-    """One run of the module. Each state has its method, which returns the services that it affected."""
+    """One run of the module. Each `state` has a method of that name, which returns the affected services."""
 
     def __init__(self, backend: Backend, options: Mapping[str, Any], *, check_mode: bool) -> None:
         self.backend = backend
@@ -127,10 +127,10 @@ class Run:
         self.installed = backend.installed()
         self.names = selected(self.installed, options)
         self.everything = not options["services"] and not options["set"]
-        # Whether anything but the services is other than before.
+        # Whether anything besides the affected services changed.
         self.changed = False
         self.log_starts = options["log_starts"]
-        # What services that are discarded had logged.
+        # Log output of the discarded services.
         self.logged: list[str] = []
 
     def started(self) -> list[str]:
@@ -143,7 +143,7 @@ class Run:
     def stopped(self) -> list[str]:
         """Stop the services."""
         states = self.backend.states(self.names)
-        running = [name for name in self.names if states[name].there]
+        running = [name for name in self.names if states[name].alive]
         if running and not self.check_mode:
             self.backend.stop(running)
         if self.everything:
@@ -151,14 +151,14 @@ class Run:
         return running
 
     def restarted(self) -> list[str]:
-        """Restart the services, one after the other: the worker nodes that are left go on meanwhile."""
+        """Restart the services one at a time, so that the other worker nodes keep running."""
         names = [name for name in self.names if self.installed[name].mark != RETIRED]
         for name in names if not self.check_mode else ():
             self.backend.start([name], {name}, self.timeout)
         return names
 
     def removed(self) -> list[str]:
-        """Stop the services and remove what the back end knows them by."""
+        """Stop the services and remove their definitions."""
         self.stopped()
         if not self.check_mode:
             self.backend.forget(self.names)
@@ -167,7 +167,7 @@ class Run:
         return self.names
 
     def promoted(self) -> list[str]:
-        """Have the services take over, and ask those to end that they take over from."""
+        """Mark the services as active and retire the slots that they replace."""
         services = {base(name) for name in self.names}
         old = [
             name
@@ -175,14 +175,14 @@ class Run:
             if name not in self.names and one.mark != RETIRED and base(name) in services
         ]
         if not self.check_mode:
-            # In this order: interrupted in between, both serve, and the next run retires the old one.
+            # Promote first. If the run is interrupted here, both serve and the next run retires the old one.
             self.backend.promote(self.names)
             self.backend.retire(old)
         self.changed = True
         return old
 
     def discarded(self) -> list[str]:
-        """End the services that have not taken over."""
+        """Stop the new slots that have not been promoted."""
         new = [name for name in self.names if self.installed[name].mark == NEW]
         for name in new:
             if name in self.log_starts:
@@ -207,7 +207,7 @@ def main() -> None:
     except ServiceFailedError as error:
         module.fail_json(msg=str(error), service=error.service)
     except (ServiceManagerError, ValueError, OSError) as error:
-        module.fail_json(msg=f"the services of this host: {error}")
+        module.fail_json(msg=f"cannot manage the services on this host: {error}")
     module.exit_json(changed=changed, affected=sorted(affected), logged=logged, services=services)
 
 

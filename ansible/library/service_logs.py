@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: read what the kit's services on a host have logged."""
+"""Ansible module: read the logs of the kit's services on a host."""
 
 from __future__ import annotations
 
@@ -20,34 +20,32 @@ from ansible.module_utils.clusterkit_systemd import (
 DOCUMENTATION = r"""
 ---
 module: service_logs
-short_description: Read what services have logged
+short_description: Read service logs
 description:
-  - Returns the last lines of each service, and on request those that came after an earlier call, in order and
-    without a gap.
-  - Under systemd the lines are the journal's, with what systemd itself says of the service. Under a private
-    supervisord they are the log file's.
+  - Returns the last lines of each service's log or, given a cursor, the lines that follow it, without gaps.
+  - Reads the journal under systemd, including systemd's own messages, and log files under supervisord.
 options:
   backend:
-    description: What runs the services.
+    description: The service manager.
     type: str
     choices: [supervisor, systemd]
     required: true
   services:
-    description: Names of services; all when empty. Those that this host does not have are left out. One
-      that runs in slots may be named without its slot; all of its slots are meant.
+    description: Service names, or empty for all. Names that this host does not have are ignored. A name
+      without a slot suffix selects all slots of that service.
     type: list
     elements: str
     default: []
   lines:
-    description: At most so many lines per service. The last ones, or, with a cursor, the first after it.
+    description: Maximum lines per service. The last lines or, with a cursor, the first lines after it.
     type: int
     default: 50
   cursors:
-    description: Service -> the RV(logs[].cursor) up to which its log was read already.
+    description: The RV(logs[].cursor) of an earlier call, by service name.
     type: dict
     default: {}
   task_id:
-    description: Return the entries about the task with this id instead, from all that is kept of the log.
+    description: Search the whole retained log and return only the entries that mention this task ID.
     type: str
     default: ""
   log_directory:
@@ -68,12 +66,12 @@ EXAMPLES = r"""
     services: [worker-cpu]
     lines: 100
 
-- name: Read what became of a task
+- name: Read the entries of one task
   service_logs:
     backend: systemd
     task_id: 849ee2fc-1a95-4140-8d6a-596abcd32a19
 
-- name: Read what came since
+- name: Read the lines logged since the last call
   service_logs:
     backend: systemd
     services: [worker-cpu]
@@ -83,10 +81,8 @@ EXAMPLES = r"""
 RETURN = r"""
 logs:
   description:
-    - For each service its lines, and a cursor to go on from. As many lines as were asked for mean that there
-      may be more already.
-    - With O(task_id), for each service C(entries) instead, each with C(time), in seconds since the epoch,
-      and C(lines).
+    - The lines of each service and a cursor to continue from. If the limit was reached, more may follow.
+    - With O(task_id), C(entries) instead, each with C(time) in seconds since the epoch and C(lines).
   type: list
   elements: dict
   returned: always
@@ -95,7 +91,7 @@ logs:
       lines: ["[2026-01-01 00:00:00,000: INFO/MainProcess] cpu@h4 ready."]
       cursor: s=0b6a;i=8d2;b=11b3;m=1f00;t=62a1;x=7c9e
 services:
-  description: Names of all services that have a log here, whatever was asked for.
+  description: Names of all services that have a log on this host, regardless of O(services).
   type: list
   elements: str
   returned: always
@@ -126,12 +122,12 @@ def main() -> None:
             try:
                 logs.append({"service": service, **_read(service, files.get(service), options)})
             except (ServiceManagerError, OSError, ValueError) as error:
-                module.fail_json(msg=f"the log of {service}: {error}")
+                module.fail_json(msg=f"cannot read the log of {service}: {error}")
     module.exit_json(changed=False, logs=logs, services=known)
 
 
 def _read(service: str, file: FileLog | None, options: dict[str, Any]) -> dict[str, Any]:
-    """Return what was asked for of a service's log, which is the journal's without a `file`."""
+    """Return the requested part of a service's log, from `file` or else from the journal."""
     count, cursor = options["lines"], options["cursors"].get(service, "")
     if options["task_id"]:
         everything = file.lines() if file else journal_lines(service)

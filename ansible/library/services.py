@@ -16,21 +16,21 @@ DOCUMENTATION = r"""
 module: services
 short_description: Run a set of services
 description:
-  - Writes the files that the services read and what the back end knows them by, and has exactly the set run.
-    Only services that are new, other or gone are touched.
-  - Every service of the set runs at the end and has stayed up for its O(services[].start_seconds), or the
-    module fails with what it logged. With O(wait=false) the services are only started.
-  - With systemd the services' users are made, and units are held in tightly. A service writes its own
-    directories alone, gains no rights, and sees no devices and no people's homes. A run that changes nothing
-    costs one call of C(systemctl).
-  - With supervisor the cluster's supervisord is started when none answers. Everything belongs to the user
-    that runs the module; nothing needs root.
+  - Writes the services' files and definitions, and ensures that exactly this set is running. Only new,
+    changed and removed services are touched.
+  - Fails with a service's log unless it stays up for its O(services[].start_seconds). With O(wait=false) the
+    services are only started.
+  - With systemd, creates the users and sandboxes the units. A service can write only its own directories,
+    cannot gain privileges, and sees no devices or home directories. A run without changes calls C(systemctl)
+    once.
+  - With supervisor, starts the cluster's supervisord if needed. Everything belongs to the user who runs the
+    module, and root is not required.
 extends_documentation_fragment:
   - clusterkit.services
 attributes:
   check_mode:
     support: full
-    description: Tells which services would be started, restarted and removed.
+    description: Reports which services would be started, restarted and removed.
 author:
   - clusterkit
 """
@@ -53,7 +53,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 changed_paths:
-  description: Directories and files that were made, written or given another mode or owner.
+  description: Directories and files that were created or written, or whose mode or owner changed.
   type: list
   elements: str
   returned: always
@@ -73,13 +73,13 @@ removed:
   elements: str
   returned: always
 pending:
-  description: Names of the services that run on as they were started, although they have changed since.
+  description: Names of the services that have changed but still run with their old definition.
   type: list
   elements: str
   returned: always
 joining:
-  description: The services that run beside the one that they shall replace, as C(name) and C(replaces).
-    They have to be promoted or discarded. With O(keep_serving), C(replaces) is empty for a new service.
+  description: New slots that run next to the slot they will replace, as C(name) and C(replaces). Each must
+    be promoted or discarded. With O(keep_serving), C(replaces) is empty for a new service.
   type: list
   elements: dict
   returned: always
@@ -93,11 +93,11 @@ pids:
   type: dict
   returned: always
 log_starts:
-  description: How far the log of each service in RV(joining) had come before it was started, by its name.
+  description: The log position of each service in RV(joining) before it was started, by its name.
   type: dict
   returned: always
 retired:
-  description: Names of the services that were asked to end, and are not waited for.
+  description: Names of the services that were signalled to stop, without waiting for them to exit.
   type: list
   elements: str
   returned: always
@@ -113,7 +113,7 @@ def main() -> None:
     except ServiceFailedError as error:
         module.fail_json(msg=str(error), service=error.service)
     except (ServiceManagerError, FileSetError, ValueError, OSError, subprocess.SubprocessError) as error:
-        module.fail_json(msg=f"the services of the set {module.params['set']}: {error}")
+        module.fail_json(msg=f"cannot apply the service set {module.params['set']}: {error}")
     module.exit_json(**result)
 
 

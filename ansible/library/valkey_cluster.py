@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: ask a Valkey or Redis server and its Sentinel how they are, and bring them up to date."""
+"""Ansible module: query and reconfigure a running Valkey or Redis server and its Sentinel."""
 
 from __future__ import annotations
 
@@ -22,16 +22,15 @@ if TYPE_CHECKING:
 DOCUMENTATION = r"""
 ---
 module: valkey_cluster
-short_description: Ask a Valkey or Redis server and its Sentinel, and bring them up to date
+short_description: Query and reconfigure a running Valkey or Redis server and its Sentinel
 description:
-  - With O(state=asked), finds out who is the master, from the Sentinels of all hosts, or else from the
-    file of this host's Sentinel. Changes nothing.
-  - With O(state=ready), waits until the server of this host takes part, as master or as a replica that has
-    all data, and its Sentinel knows all others. Users, certificates and the Sentinels' majority are brought
-    up to date in the running processes.
-  - With O(state=renewed), has this host's server take its certificate over from the files, also when the one
-    that it shows has ended, and tells whether the Sentinel's has.
-  - With O(state=replica), makes another server the master when this host's is.
+  - O(state=asked) finds the master by querying all Sentinels, or else from the local Sentinel's
+    configuration file. It changes nothing.
+  - O(state=ready) waits until the local server is the master or a synchronized replica, and its Sentinel
+    knows all the others. It updates users, certificates and the Sentinel quorum without a restart.
+  - O(state=renewed) reloads the server's certificate, even if the old one has expired, and reports whether
+    the Sentinel's certificate has expired.
+  - O(state=replica) fails over to another server if the local one is the master.
 options:
   state:
     description: What to do.
@@ -47,7 +46,7 @@ options:
     type: int
     required: true
   sentinel_port:
-    description: Port of the Sentinels; 0 when there is one server alone, without any.
+    description: Port of the Sentinels, or 0 for a single server without Sentinel.
     type: int
     default: 0
   addresses:
@@ -56,7 +55,7 @@ options:
     elements: str
     required: true
   master_name:
-    description: What the Sentinels call the master.
+    description: Name under which the Sentinels monitor the master.
     type: str
     default: results
   password:
@@ -64,7 +63,7 @@ options:
     type: str
     required: true
   ca:
-    description: Certificate authority of the servers, in PEM; empty without TLS.
+    description: CA certificate of the servers (PEM). Empty without TLS.
     type: str
     default: ""
   directory:
@@ -72,7 +71,7 @@ options:
     type: path
     required: true
   log_directory:
-    description: Directory of the logs on the host, of which the end is shown when there is no answer.
+    description: Log directory on the host. The last lines of the logs are shown after a timeout.
     type: path
     required: true
   timeout:
@@ -99,28 +98,28 @@ EXAMPLES = r"""
 
 RETURN = r"""
 address:
-  description: The argument.
+  description: The value of O(address).
   type: str
   returned: always
 master:
-  description: Address of the master; empty when nobody knows one.
+  description: Address of the master. Empty if it is unknown.
   type: str
   returned: always
 epoch:
-  description: How often the Sentinels have chosen a master; with O(state=asked).
+  description: The Sentinels' configuration epoch, which grows with each failover; with O(state=asked).
   type: int
   returned: always
 data:
-  description: Whether this host has data of a server; with O(state=asked).
+  description: Whether this host has persisted data; with O(state=asked).
   type: bool
   returned: always
 files:
-  description: Those of the files which the servers write themselves that are there; with O(state=asked).
+  description: The existing configuration files that the server and Sentinel rewrite; with O(state=asked).
   type: list
   elements: str
   returned: always
 ended:
-  description: Whether the Sentinel shows a certificate that has ended; with O(state=renewed).
+  description: Whether the Sentinel's certificate has expired; with O(state=renewed).
   type: bool
   returned: always
 version:
@@ -132,17 +131,17 @@ waited:
   type: float
   returned: always
 updated:
-  description: What was brought up to date in the running processes.
+  description: The settings that were updated in the running processes.
   type: list
   elements: str
   returned: always
 """
 
 _POLL = 0.2
-# Seconds a server may need for an answer.
-_ANSWER = 3.0
-# Milliseconds for which a master holds writes back, at most, while another one is chosen.
-_PAUSE = "10000"
+# Seconds to wait for a reply.
+_REPLY_TIMEOUT = 3.0
+# Maximum milliseconds for which the master pauses writes during a failover.
+_WRITE_PAUSE_MS = "10000"
 # X509_V_FLAG_NO_CHECK_TIME of OpenSSL (x509_vfy.h), which Python has no name for.
 _NO_CHECK_TIME = 0x200000
 # X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL.
@@ -150,19 +149,19 @@ _HAS_EXPIRED = 10
 
 
 class ReplyError(Exception):
-    """The server answered with an error, such as that it still loads its data."""
+    """The server replied with an error, for example because it is still loading its data."""
 
 
 class NotReadyError(Exception):
-    """It answers, and is not yet as it should be."""
+    """The server responds but has not reached the wanted state yet."""
 
 
 class WrongServerError(Exception):
-    """Another server answers there, or this one with another password: waiting does not help."""
+    """The server is not the expected one or rejects the password. Retrying does not help."""
 
 
 def command(*words: str) -> bytes:
-    """Return a command in the server's protocol (RESP)."""
+    """Encode a command in the Redis protocol (RESP)."""
     parts = [f"*{len(words)}\r\n".encode()]
     for word in words:
         data = word.encode()
@@ -171,11 +170,11 @@ def command(*words: str) -> bytes:
 
 
 def reply(stream: BinaryIO) -> Any:
-    """Read one answer: a text, or a list of answers.
+    """Read one RESP reply: a string, or a list of replies.
 
     Raises:
-        ReplyError: it is an error.
-        ConnectionError: the connection ended.
+        ReplyError: The reply is an error.
+        ConnectionError: The connection was closed.
     """
     line = stream.readline()
     if not line.endswith(b"\r\n"):
@@ -191,47 +190,48 @@ def reply(stream: BinaryIO) -> Any:
 
 
 def pairs(values: list[str]) -> dict[str, str]:
-    """Return the mapping that a flat list of names and values stands for."""
+    """Convert a flat list of names and values to a dict."""
     return dict(zip(values[::2], values[1::2], strict=True))
 
 
 def fields(text: str) -> dict[str, str]:
-    """Return what INFO answers as a mapping."""
+    """Parse the reply to INFO."""
     return dict(line.partition(":")[::2] for line in text.splitlines() if ":" in line)
 
 
 @dataclass
 class Server:
-    """Where a server or a Sentinel is, and how to log in."""
+    """The address and credentials of a server or Sentinel."""
 
     address: str
     port: int
     password: str
     tls: ssl.SSLContext | None
 
-    def ask(self, *questions: tuple[str, ...]) -> list[Any]:
-        """Log in, ask, and return the answers.
+    def execute(self, *commands: tuple[str, ...]) -> list[Any]:
+        """Connect, authenticate, send the commands and return their replies.
 
         Raises:
-            WrongServerError, ReplyError, OSError: there is no answer, or not the right one.
+            WrongServerError: The password was rejected.
+            ReplyError, OSError: A command or the connection failed.
         """
-        with socket.create_connection((self.address, self.port), timeout=_ANSWER) as plain:
+        with socket.create_connection((self.address, self.port), timeout=_REPLY_TIMEOUT) as plain:
             connection = self.tls.wrap_socket(plain, server_hostname=self.address) if self.tls else plain
             with connection, connection.makefile("rb") as stream:
                 connection.sendall(command("AUTH", "operator", self.password))
                 try:
                     reply(stream)
                 except ReplyError as error:
-                    raise WrongServerError(f"it refuses the operator's password ({error})") from None
-                answers = []
-                for question in questions:
-                    connection.sendall(command(*question))
-                    answers.append(reply(stream))
-                return answers
+                    raise WrongServerError(f"it rejected the operator's password ({error})") from None
+                replies = []
+                for arguments in commands:
+                    connection.sendall(command(*arguments))
+                    replies.append(reply(stream))
+                return replies
 
 
 class Cluster:
-    """This host's server and Sentinel among those of the other hosts."""
+    """This host's server and Sentinel. Each `state` of the module has a method of that name."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self.options = options
@@ -242,16 +242,16 @@ class Cluster:
         self.others = sorted(set(options["addresses"]) - {self.address})
         self.tls = ssl.create_default_context(cadata=options["ca"]) if options["ca"] else None
         self.server = self._server(self.address, options["port"])
-        # This host's own server, also when its certificate has ended: it is asked to take the new one.
-        self.late = replace(self.server, tls=self._without_time())
+        # Accepts an expired certificate, so that the server can still be made to load the new one.
+        self.expired_server = replace(self.server, tls=self._context_ignoring_expiry())
         self.sentinel = self._server(self.address, options["sentinel_port"])
         self.updated: list[str] = []
 
     def _server(self, address: str, port: int) -> Server:
         return Server(address, port, self.options["password"], self.tls)
 
-    def _without_time(self) -> ssl.SSLContext | None:
-        """Return what verifies certificates as ever, but not that they are still good."""
+    def _context_ignoring_expiry(self) -> ssl.SSLContext | None:
+        """Return a TLS context that verifies everything except the certificate's validity period."""
         if not self.options["ca"]:
             return None
         context = ssl.create_default_context(cadata=self.options["ca"])
@@ -259,34 +259,34 @@ class Cluster:
         return context
 
     def asked(self) -> dict[str, Any]:
-        """Return who is the master, and what of a server this host has."""
-        there = [str(path) for path in self.files if path.exists()]
-        epoch, master = max(self._told(), default=(-1, ""))
-        if master == self.address and str(self.files[0]) not in there:
-            # This host was the master, and was replaced by a blank one: as a master without data it would
-            # make the others throw theirs away. They choose another one in a moment.
-            raise NotReadyError(f"{master} is still the master for the Sentinels, and is blank")
+        """Return the current master, and which server files and data this host has."""
+        existing = [str(path) for path in self.files if path.exists()]
+        epoch, master = max(self._reported_masters(), default=(-1, ""))
+        if master == self.address and str(self.files[0]) not in existing:
+            # This host was the master and has been replaced by an empty one. Starting it as master would make
+            # the replicas discard their data, so wait for the Sentinels to fail over.
+            raise NotReadyError(f"the Sentinels still list {master} as the master, but it has no data")
         return {
             "master": master,
             "epoch": epoch,
             "data": (self.directory / "appendonlydir").exists(),
-            "files": there,
+            "files": existing,
         }
 
-    def _told(self) -> list[tuple[int, str]]:
-        """Return (epoch, master) of each Sentinel that runs; when none does, of this host's own file."""
+    def _reported_masters(self) -> list[tuple[int, str]]:
+        """Return (epoch, master) from each running Sentinel, or else from the local sentinel.conf."""
         found = []
         for address in [self.address, *self.others]:
             sentinel = self._server(address, self.options["sentinel_port"])
             try:
-                [answer] = sentinel.ask(("SENTINEL", "MASTER", self.name))
+                [response] = sentinel.execute(("SENTINEL", "MASTER", self.name))
             except (ReplyError, WrongServerError, OSError):
                 continue
-            state = pairs(answer)
+            state = pairs(response)
             found.append((int(state["config-epoch"]), state["ip"]))
-        return found or self._noted()
+        return found or self._saved_master()
 
-    def _noted(self) -> list[tuple[int, str]]:
+    def _saved_master(self) -> list[tuple[int, str]]:
         try:
             text = self.files[1].read_text()
         except OSError:
@@ -296,17 +296,19 @@ class Cluster:
         return [(int(epoch[1]) if epoch else 0, master[1])] if master else []
 
     def ready(self) -> dict[str, Any]:
-        """Bring the running processes up to date, and return the version and the master.
+        """Update the running processes, and return the server's version and the master.
 
         Raises:
-            WrongServerError: another server answers there.
-            NotReadyError, ReplyError, OSError: it does not take part yet.
+            WrongServerError: A different server listens on the port.
+            NotReadyError, ReplyError, OSError: The server is not ready yet.
         """
-        [text] = self.late.ask(("INFO",))
+        [text] = self.expired_server.execute(("INFO",))
         info = fields(text)
         configured = info.get("config_file", "")
         if os.path.realpath(configured) != os.path.realpath(self.files[0]):
-            raise WrongServerError(f"it was started with another file, {configured or 'none'}")
+            raise WrongServerError(
+                f"it was started with a different configuration file: {configured or 'none'}"
+            )
         if self.tls:
             self._reload_certificate()
         self._update_users(self.server, self.directory / "users.acl")
@@ -316,8 +318,8 @@ class Cluster:
             master = self._joined(info)
         elif info["role"] != "master":
             raise WrongServerError(
-                f"it is a replica of {info.get('master_host')}, which the cluster no longer has;"
-                " `valkey-cli REPLICAOF NO ONE` makes it the master"
+                f"it is a replica of {info.get('master_host')}, which is no longer in the cluster."
+                " Run `valkey-cli REPLICAOF NO ONE` to make it the master"
             )
         return {
             "version": info.get("valkey_version") or info.get("redis_version", ""),
@@ -325,12 +327,8 @@ class Cluster:
         }
 
     def _joined(self, info: dict[str, str]) -> str:
-        """Return the master, when server and Sentinel agree about it and know everybody.
-
-        Raises:
-            NotReadyError: they do not.
-        """
-        state, replicas, sentinels = self.sentinel.ask(
+        """Return the master. Raise NotReadyError until server and Sentinel agree on it and see all hosts."""
+        state, replicas, sentinels = self.sentinel.execute(
             ("SENTINEL", "MASTER", self.name),
             ("SENTINEL", "REPLICAS", self.name),
             ("SENTINEL", "SENTINELS", self.name),
@@ -338,77 +336,73 @@ class Cluster:
         state = pairs(state)
         master = self.address if info["role"] == "master" else info["master_host"]
         if "failover_in_progress" in state["flags"]:
-            raise NotReadyError("the Sentinels are choosing a master")
+            raise NotReadyError("a failover is in progress")
         if state["ip"] != master:
             raise NotReadyError(f"its master is {master}, and Sentinel's is {state['ip']}")
         if info["role"] != "master" and info["master_link_status"] != "up":
-            raise NotReadyError(f"it does not have the data of its master {master} yet")
+            raise NotReadyError(f"it has not synchronized with its master {master} yet")
         known = self._known("a Sentinel", sentinels, self.others)
         known |= self._known("a replica", replicas, set(self.options["addresses"]) - {master})
         if known - set(self.options["addresses"]):
-            # They would count for majorities. What is forgotten too much is found again in seconds.
-            self._tell(f"forgot {known}", self.sentinel, "SENTINEL", "RESET", self.name)
-            raise NotReadyError("its Sentinel has just forgotten hosts that are gone")
+            # Removed hosts would count towards majorities. Current hosts are rediscovered within seconds.
+            self._apply(f"forgot {known}", self.sentinel, "SENTINEL", "RESET", self.name)
+            raise NotReadyError("its Sentinel was just reset to forget removed hosts")
         quorum = str(len(self.options["addresses"]) // 2 + 1)
         if state["quorum"] != quorum:
-            self._tell("quorum", self.sentinel, "SENTINEL", "SET", self.name, "quorum", quorum)
+            self._apply("quorum", self.sentinel, "SENTINEL", "SET", self.name, "quorum", quorum)
         return master
 
-    def _known(self, what: str, answers: Iterable[list[str]], wanted: Iterable[str]) -> set[str]:
-        """Return the addresses in the Sentinel's answers.
-
-        Raises:
-            NotReadyError: one that is wanted is not among them, or is down.
-        """
-        states = [pairs(answer) for answer in answers]
+    def _known(self, what: str, replies: Iterable[list[str]], wanted: Iterable[str]) -> set[str]:
+        """Return the addresses in a Sentinel's replies. Raise NotReadyError if one of `wanted` is not up."""
+        states = [pairs(response) for response in replies]
         for address in wanted:
             flags = {flag for state in states if state["ip"] == address for flag in state["flags"].split(",")}
             if not flags:
                 raise NotReadyError(f"its Sentinel does not know {what} at {address} yet")
             if flags & {"s_down", "o_down", "disconnected"}:
-                raise NotReadyError(f"its Sentinel does not reach {what} at {address}")
+                raise NotReadyError(f"its Sentinel cannot reach {what} at {address}")
         return {state["ip"] for state in states}
 
-    def _tell(self, what: str, server: Server, *words: str) -> None:
-        server.ask(words)
+    def _apply(self, what: str, server: Server, *words: str) -> None:
+        server.execute(words)
         if what not in self.updated:
             self.updated.append(what)
 
     def _update_users(self, server: Server, file: Path) -> None:
-        """Make the running process's users those of the file, without ending anybody's connection."""
+        """Apply an ACL file to the running process without closing client connections."""
         wanted = [line.split()[1:] for line in file.read_text().splitlines() if line.startswith("user ")]
-        [before] = server.ask(("ACL", "LIST"))
+        [before] = server.execute(("ACL", "LIST"))
         names = {line.split()[1] for line in before} - {name for name, *_ in wanted}
-        commands = [("ACL", "SETUSER", name, "reset", *in_groups(rules)) for name, *rules in wanted]
+        commands = [("ACL", "SETUSER", name, "reset", *join_selectors(rules)) for name, *rules in wanted]
         commands += [("ACL", "DELUSER", name) for name in sorted(names)]
-        *_, after = server.ask(*commands, ("ACL", "LIST"))
+        *_, after = server.execute(*commands, ("ACL", "LIST"))
         if after != before:
             self.updated.append(f"users at port {server.port}")
 
     def _reload_certificate(self) -> None:
-        """Make the server read its certificate anew when the files have changed since it last did."""
+        """Reload the server's certificate if the files have changed since the last reload."""
         names = {"tls-cert-file": "cert.pem", "tls-key-file": "key.pem", "tls-ca-cert-file": "ca.pem"}
         paths = {option: self.directory / "tls" / name for option, name in names.items()}
         present = hashlib.sha256(b"".join(path.read_bytes() for path in paths.values())).hexdigest()
-        note = self.directory / "tls" / "loaded"
-        if note.exists() and note.read_text() == present:
+        record = self.directory / "tls" / "loaded"
+        if record.exists() and record.read_text() == present:
             return
-        first = not note.exists()
+        first = not record.exists()
         words = [word for option, path in paths.items() for word in (option, str(path))]
-        self.late.ask(("CONFIG", "SET", *words))
-        note.write_text(present)
+        self.expired_server.execute(("CONFIG", "SET", *words))
+        record.write_text(present)
         if not first:
             self.updated.append("certificate")
 
     def renewed(self) -> dict[str, Any]:
-        """Have the server take its certificate over; return whether the Sentinel's has ended.
+        """Reload the server's certificate, and return whether the Sentinel's has expired.
 
-        A Sentinel whose certificate has ended is of no use to anybody: it need not wait for its turn.
+        A Sentinel with an expired certificate is unusable, so it need not wait for a rolling restart.
         """
-        self.late.ask(("PING",))
+        self.expired_server.execute(("PING",))
         self._reload_certificate()
         try:
-            self.sentinel.ask(("PING",))
+            self.sentinel.execute(("PING",))
         except ssl.SSLCertVerificationError as error:
             return {"ended": error.verify_code == _HAS_EXPIRED}
         except (WrongServerError, OSError):
@@ -416,18 +410,17 @@ class Cluster:
         return {"ended": False}
 
     def replica(self) -> dict[str, Any]:
-        """Return the master, when it is another host's server, and this one its replica.
+        """Fail over if this host is the master, and return the new master once this host replicates it.
 
-        Nothing that a client was told to be stored is lost on the way: writes are held back, the replicas
-        catch up, and only then the Sentinels choose one of them. They would not wait for that.
+        No acknowledged write is lost: writes are paused until the replicas have caught up, which Sentinel
+        alone would not wait for.
 
         Raises:
-            NotReadyError: it is not done.
-            ReplyError: the Sentinels cannot, yet.
+            NotReadyError, ReplyError: The failover has not finished or cannot start yet. Call again.
         """
         if self._master() == self.address:
-            self.server.ask(("CLIENT", "PAUSE", _PAUSE, "WRITE"))
-            replication = fields(self.server.ask(("INFO", "replication"))[0])
+            self.server.execute(("CLIENT", "PAUSE", _WRITE_PAUSE_MS, "WRITE"))
+            replication = fields(self.server.execute(("INFO", "replication"))[0])
             behind = [
                 value
                 for name, value in replication.items()
@@ -437,19 +430,19 @@ class Cluster:
             if behind:
                 raise NotReadyError(f"replicas have not caught up: {', '.join(behind)}")
             try:
-                self._tell("master", self.sentinel, "SENTINEL", "FAILOVER", self.name)
+                self._apply("master", self.sentinel, "SENTINEL", "FAILOVER", self.name)
             except ReplyError as error:
                 if not str(error).startswith("INPROG"):
                     raise
             raise NotReadyError("it is still the master")
         master = self._master()
-        [role] = self._server(master, self.options["port"]).ask(("ROLE",))
+        [role] = self._server(master, self.options["port"]).execute(("ROLE",))
         if role[0] != "master":
             raise NotReadyError(f"{master} is not the master yet")
-        [own] = self.server.ask(("ROLE",))
+        [own] = self.server.execute(("ROLE",))
         if own[0] == "master":
-            # As the Sentinels do, after ten seconds; connections end so that clients ask for the master.
-            self.server.ask(
+            # Sentinel would do this after ten seconds. Closing connections makes clients find the new master.
+            self.server.execute(
                 ("REPLICAOF", master, str(self.options["port"])),
                 ("CONFIG", "REWRITE"),
                 ("CLIENT", "UNPAUSE"),
@@ -458,16 +451,16 @@ class Cluster:
             )
             raise NotReadyError("it has just become a replica")
         if own[3] != "connected":
-            raise NotReadyError(f"it does not have the data of its master {master} yet")
+            raise NotReadyError(f"it has not synchronized with its master {master} yet")
         return {"master": master}
 
     def _master(self) -> str:
-        [(master, _)] = self.sentinel.ask(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name))
+        [(master, _)] = self.sentinel.execute(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name))
         return str(master)
 
 
-def in_groups(rules: list[str]) -> list[str]:
-    """Return the rules as they are arguments: a selector, from one parenthesis to the other, is one."""
+def join_selectors(rules: list[str]) -> list[str]:
+    """Join the words of each parenthesized ACL selector into a single argument."""
     found: list[str] = []
     for rule in rules:
         if found and found[-1].startswith("(") and not found[-1].endswith(")"):
@@ -477,12 +470,12 @@ def in_groups(rules: list[str]) -> list[str]:
     return found
 
 
-def logged(module: AnsibleModule, name: str) -> list[str]:
-    """Return the last lines that the service has logged, wherever it does."""
+def recent_log(module: AnsibleModule, name: str) -> list[str]:
+    """Return the last lines of a service's log file or journal."""
     path = Path(module.params["log_directory"], f"{name}.log")
     if path.exists():
-        kept: list[str] = last_lines(path)
-        return kept
+        lines: list[str] = last_lines(path)
+        return lines
     if not module.get_bin_path("journalctl"):  # running it would fail the module, and hide the real error
         return []
     _, output, _ = module.run_command(
@@ -491,14 +484,14 @@ def logged(module: AnsibleModule, name: str) -> list[str]:
     return str(output).splitlines()
 
 
-def until(timeout: float, attempt: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Return what ``attempt`` returns, as soon as it does; after ``timeout`` seconds raise what it raised."""
+def retry(timeout: float, attempt: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Retry `attempt` until it returns. After `timeout` seconds, re-raise its last error."""
     deadline = time.monotonic() + timeout
     while True:
         try:
             return attempt()
         except (NotReadyError, ReplyError, OSError, KeyError) as error:
-            # A certificate that is not right stays so.
+            # Retrying does not fix an invalid certificate.
             if time.monotonic() > deadline or isinstance(error, ssl.SSLCertVerificationError):
                 raise
         time.sleep(_POLL)
@@ -524,23 +517,23 @@ def main() -> None:
     )
     options = module.params
     where = f"the result store at {options['address']}:{options['port']}"
-    begin = time.monotonic()
+    started = time.monotonic()
     cluster = Cluster(options)
     try:
-        result = until(options["timeout"], getattr(cluster, options["state"]))
+        result = retry(options["timeout"], getattr(cluster, options["state"]))
     except (WrongServerError, ssl.SSLCertVerificationError) as error:
-        module.fail_json(msg=f"{where} is not the right one: {error}")
+        module.fail_json(msg=f"{where} is not the expected server: {error}")
     except (NotReadyError, ReplyError, OSError, KeyError) as error:
-        lines = logged(module, "valkey") + (
-            logged(module, "valkey-sentinel") if options["sentinel_port"] else []
+        lines = recent_log(module, "valkey") + (
+            recent_log(module, "valkey-sentinel") if options["sentinel_port"] else []
         )
-        message = f"{where} does not take part after {options['timeout']} s: {error}"
-        module.fail_json(msg=with_lines(message, "their logs", lines))
+        message = f"{where} is not ready after {options['timeout']} s: {error}"
+        module.fail_json(msg=with_lines(message, "the result store's logs", lines))
     module.exit_json(
         changed=bool(cluster.updated),
         updated=cluster.updated,
         address=options["address"],
-        waited=round(time.monotonic() - begin, 1),
+        waited=round(time.monotonic() - started, 1),
         **{"master": "", "epoch": -1, "data": False, "files": [], "version": "", "ended": False, **result},
     )
 

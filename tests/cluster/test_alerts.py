@@ -125,7 +125,7 @@ def test_a_collector_gets_what_is_logged_also_while_it_was_away(
     result = app.send_task(TASK, (1,), queue="cpu")
     client.wait(result, timeout=PATIENCE)
     eventually(
-        lambda: "takes no logs" in str(watched.status()["remarks"]),
+        lambda: "is not accepting logs" in str(watched.status()["remarks"]),
         what="the status says that the collector takes none",
         cluster=watched,
         every=2,

@@ -73,13 +73,13 @@ def test_no_broker_is_restarted_while_another_is_down_or_in_an_alarm(cluster: La
     finally:
         cluster.on("h3", f"{ctl} 0.4")
     eventually(lambda: not cluster.in_an_alarm(), what="the alarm is over", cluster=cluster)
-    assert re.search(r"rabbit-\S+@h3\S+: memory alarm, publishers are held back", alarmed.stderr)
+    assert re.search(r"rabbit-\S+@h3\S+: memory alarm, publishers are blocked", alarmed.stderr)
     cluster.on("h2", "systemctl stop clusterkit-rabbitmq")
     try:
         refused = cluster.make("broker-restart", "TIMEOUT=1", code=5)
     finally:
         cluster.on("h2", "systemctl start clusterkit-rabbitmq")
-    assert re.search(r"rabbit-\S+@h2\S+ does not run \(make cluster-up", refused.stderr)
+    assert re.search(r"rabbit-\S+@h2\S+ is not running \(make cluster-up", refused.stderr)
     cluster.healthy()
     after = brokers_processes(cluster)
     assert {host for host in before if before[host] != after[host]} == {"h2"}
@@ -97,7 +97,7 @@ def test_a_broker_node_that_the_others_lost_sight_of_comes_back_by_itself(cluste
     )
     cluster.healthy()
     log = cluster.on("h3", "journalctl --no-pager --quiet --boot --unit clusterkit-rabbitmq-heal")
-    assert "a partition is left of rabbit-" in log
+    assert "still partitioned from rabbit-" in log
     after = brokers_processes(cluster)
     assert {host for host in before if before[host] != after[host]} == {"h3"}
 

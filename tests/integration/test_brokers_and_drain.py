@@ -54,7 +54,7 @@ def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCl
     finally:
         subprocess.run([rabbitmqctl, "set_vm_memory_high_watermark", "0.4"], check=True, capture_output=True)
     for done in (refused, same_way):
-        assert "memory alarm, publishers are held back (let the workers empty the queues" in done.stderr
+        assert "memory alarm, publishers are blocked (let the workers empty the queues" in done.stderr
     assert "nothing was changed; a broker alarm is blocking publishers:" in up.stderr
     assert re.search(
         r"@localhost: memory alarm: [\d,]+ MB are used, and the limit is \d+ MB\s+let the workers", up.stderr

@@ -1,4 +1,4 @@
-"""Ansible action: run the module of this name, and upload the wheels of the release that the host lacks."""
+"""Ansible action: run the `release_install` module and upload the wheels that the host lacks."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from typing import IO, Any
 
 from ansible.plugins.action import ActionBase
 
-# The member of an archive that names the app's own wheel. Archives of earlier versions of the kit have none.
+# The archive member that names the app's own wheel. Archives from earlier kit versions lack it.
 _APP = "app.txt"
-# Bytes up to which the app's wheel is sent with the first call. Usually no second call is needed.
-_SMALL = 2_000_000
+# App wheels up to this many bytes are sent with the first call, which usually avoids a second one.
+_MAX_INLINE_BYTES = 2_000_000
 
 
 def describe(archive: tarfile.TarFile) -> dict[str, Any]:
     """Return the module's options `wheels` and `app_wheels` for a release's archive.
 
-    A digest covers the wheel's contents, not the file: a wheel that is built again has other timestamps.
+    A digest covers the wheel's contents rather than its bytes, because rebuilding changes the timestamps.
     """
     wheels, own = {}, []
     for member in archive:
@@ -43,7 +43,9 @@ class ActionModule(ActionBase):
         result: dict[str, Any] = super().run(tmp, task_vars)
         with tarfile.open(self._task.args["archive"]) as archive:
             arguments = {**self._task.args, **describe(archive)}
-            small = [name for name in arguments["app_wheels"] if archive.getmember(name).size <= _SMALL]
+            small = [
+                name for name in arguments["app_wheels"] if archive.getmember(name).size <= _MAX_INLINE_BYTES
+            ]
             inline = io.BytesIO()
             _pack(archive, small, inline)
             encoded = base64.b64encode(inline.getvalue()).decode()

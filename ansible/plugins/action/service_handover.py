@@ -1,8 +1,7 @@
-"""Ansible action: run a command on the control machine that waits for new services, while these run.
+"""Ansible action: run a readiness command on the control machine while watching new services on the host.
 
-Unlike a task delegated to localhost it becomes nobody else there: who deploys to hosts as root need not be
-root at home. A command that fails fails the task, with what it said as the message; so does a service that
-ends, which the command could only wait for.
+Unlike a task delegated to localhost, it never uses `become`, so deploying as root does not need local root.
+The task fails with the command's stderr if the command fails, or early if one of the services exits.
 """
 
 from __future__ import annotations
@@ -15,21 +14,21 @@ from ansible.errors import AnsibleConnectionFailure
 
 from ansible.plugins.action import ActionBase
 
-# Seconds between two looks at the services. Each starts a module on the host, which then has less for them.
-_PAUSE = 10.0
-# Seconds until the first look: most services serve by then, and most that cannot start have exited.
-_FIRST_PAUSE = 4.0
+# Seconds between checks of the services. Each check runs a module, which competes with them for CPU.
+_CHECK_INTERVAL = 10.0
+# Seconds before the first check. By then most services are ready, or have exited if they cannot start.
+_FIRST_CHECK_DELAY = 4.0
 
 
 class ActionModule(ActionBase):
-    """Runs the command `argv`, a list, for the services in `pids` as the module `services` returned it.
+    """Runs the command `argv` (a list) and watches `pids`, as returned by the `services` module.
 
-    `backend` and `home` are those of the module `service_control`. Nothing is changed on the host. The
-    command prints the services that do not serve. Most fail for one reason: `service` is the first of them.
+    `backend` and `home` are passed to `service_control`. The command must print the services that are not
+    ready. They usually fail for the same reason, so the result's `service` names only the first.
     """
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Run it and return why the services do not take over, if they do not."""
+        """Return a failed result if the new services do not become ready. Changes nothing on the host."""
         result: dict[str, Any] = super().run(tmp, task_vars)
         failure, services = self._wait(task_vars)
         if failure:
@@ -37,7 +36,7 @@ class ActionModule(ActionBase):
         return {**result, "changed": False}
 
     def _wait(self, task_vars: dict[str, Any] | None) -> tuple[str, list[str]]:
-        """Return what is wrong, and with which services."""
+        """Return the failure message (empty on success) and the names of the failed services."""
         with subprocess.Popen(
             [str(word) for word in self._task.args["argv"]],
             stdin=subprocess.DEVNULL,
@@ -45,29 +44,29 @@ class ActionModule(ActionBase):
             stderr=subprocess.PIPE,
             text=True,
         ) as command:
-            pause = _FIRST_PAUSE
+            pause = _FIRST_CHECK_DELAY
             while True:
                 try:
-                    output, said = command.communicate(timeout=pause)
+                    output, errors = command.communicate(timeout=pause)
                 except subprocess.TimeoutExpired:
-                    pause = _PAUSE
-                    if ended := self._ended(task_vars):
+                    pause = _CHECK_INTERVAL
+                    if exited := self._exited(task_vars):
                         command.kill()
                         return (
-                            f"{', '.join(ended)} exited during start-up; no running node was stopped",
-                            ended,
+                            f"{', '.join(exited)} exited during start-up; no running node was stopped",
+                            exited,
                         )
                 else:
-                    failure = said.strip() or f"exit status {command.returncode}"
+                    failure = errors.strip() or f"exit status {command.returncode}"
                     return (failure if command.returncode else ""), output.split()
 
-    def _ended(self, task_vars: dict[str, Any] | None) -> list[str]:
-        """Return the services whose process is another one by now, or none; those of a host that answers."""
+    def _exited(self, task_vars: dict[str, Any] | None) -> list[str]:
+        """Return the services whose main process has exited or changed. Ignores connection failures."""
         found: dict[str, Any] = {}
         with contextlib.suppress(AnsibleConnectionFailure):
             arguments = {name: self._task.args[name] for name in ("backend", "home")}
             found = self._execute_module("service_control", module_args=arguments, task_vars=task_vars)
-        there = {service["name"]: service["pid"] for service in found.get("services", ())}
+        current = {service["name"]: service["pid"] for service in found.get("services", ())}
         return [
-            name for name, pid in self._task.args["pids"].items() if not pid or there.get(name, pid) != pid
+            name for name, pid in self._task.args["pids"].items() if not pid or current.get(name, pid) != pid
         ]

@@ -1,6 +1,6 @@
-"""Ansible callback: end the run when a host is unreachable in a play with `any_errors_fatal`.
+"""Ansible callback: abort the run when a host is unreachable in a play with `any_errors_fatal`.
 
-Ansible ends only that play's batch, then goes on with the next batch and the next play
+Ansible aborts only that play's current batch, then continues with the next batch and the next play
 (findings/ansible-goes-on-after-an-unreachable-host-despite-any-errors-fatal.sh). A rolling release would
 switch the schedulers to a release that one worker host does not have.
 """

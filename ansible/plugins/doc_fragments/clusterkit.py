@@ -1,4 +1,4 @@
-"""The documentation of options, made from the tables that the modules take them by."""
+"""Generates option documentation from the modules' argument specifications."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ import yaml
 _UTILS = Path(__file__).parents[1] / "module_utils"
 _SERVICES = runpy.run_path(str(_UTILS / "clusterkit_service_options.py"))
 _FILES = runpy.run_path(str(_UTILS / "clusterkit_files.py"))
-# What an option's documentation says of it.
-_KEYS = ("description", "type", "elements", "required", "default", "choices")
+_DOCUMENTED_KEYS = ("description", "type", "elements", "required", "default", "choices")
 
 
 def _documented(options: dict[str, Any]) -> dict[str, Any]:
     return {
         name: {
-            **{key: option[key] for key in _KEYS if key in option},
+            **{key: option[key] for key in _DOCUMENTED_KEYS if key in option},
             **({"suboptions": _documented(option["options"])} if "options" in option else {}),
         }
         for name, option in options.items()
@@ -30,7 +29,7 @@ def _fragment(options: dict[str, Any]) -> str:
 
 
 class ModuleDocFragment:
-    """Read by Ansible: ``extends_documentation_fragment: clusterkit.files`` is FILES here."""
+    """Ansible resolves ``extends_documentation_fragment: clusterkit.files`` to FILES, and so on."""
 
     FILES = _fragment({"directories": _FILES["DIRECTORIES"], "files": _FILES["FILES"]})
     SERVICES = _fragment(

@@ -1,4 +1,4 @@
-"""The options by which a module reaches a node of RabbitMQ."""
+"""Documentation of the options for connecting to a RabbitMQ node."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ options:
     type: str
     required: true
   password:
-    description: Its password.
+    description: The user's password.
     type: str
     required: true
   ca:
-    description: PEM text of the certificate authority of an C(https) address.
+    description: CA certificate (PEM) for an C(https) address.
     type: str
     default: ""
   timeout:
@@ -29,8 +29,8 @@ options:
     type: int
     default: 120
   log_file:
-    description: The node's log on the host, of which the end is shown when the node does not answer. When
-      there is no such file the journal's is.
+    description: The node's log file. Its last lines (or the journal's, if the file does not exist) are shown
+      when the node does not respond.
     type: path
     default: ""
 """

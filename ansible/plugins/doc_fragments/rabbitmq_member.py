@@ -1,4 +1,4 @@
-"""What the modules about one node of a RabbitMQ cluster are told, besides the connection."""
+"""Documentation of the options that identify a RabbitMQ node and its cluster."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ options:
     type: str
     required: true
   members:
-    description: Erlang names of all nodes that the cluster shall have.
+    description: Erlang names of all nodes that should be in the cluster.
     type: list
     elements: str
     required: true
   remedies:
     description:
-      - What messages advise against a problem of a node, such as the command that the caller has for it.
-        C({node}) stands for the node's Erlang name, C({host}) for the first part of its host's.
+      - Advice to include in error messages, such as a command to run. C({node}) is replaced by the node's
+        Erlang name and C({host}) by its short host name.
     type: dict
     default: {}
     suboptions:
       start:
-        description: Brings a node back that does not run or has not joined.
+        description: How to start a node that is stopped or has not joined.
         type: str
         default: start the node on {host}
       restart:
-        description: Restarts a node on which members of quorum queues are down.
+        description: How to restart a node whose quorum queue members are down.
         type: str
         default: restart the node on {host}
       remove:
-        description: Has the cluster forget a node whose host left it.
+        description: How to remove a node whose host has left the cluster.
         type: str
         default: rabbitmqctl forget_cluster_node {node}
       replace:
-        description: Has the cluster forget a node, which then joins again without data.
+        description: How to remove a node and rejoin it without data.
         type: str
         default: rabbitmqctl forget_cluster_node {node}, then start it without data
 """

@@ -1,4 +1,4 @@
-"""Directories and files that are written only when they are not yet as wanted."""
+"""Creates directories and writes files idempotently."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MODE = {"type": "str", "description": "Mode, in octal digits."}
 _OWNER = {
     "type": "str",
     "default": "",
-    "description": "User who owns it, and its group; the user of the whole set when empty.",
+    "description": "Owner; the group is this user's primary group. If empty, the module's default owner.",
 }
 
 # The options `directories` and `files` of the modules that write files.
@@ -27,7 +27,7 @@ DIRECTORIES: dict[str, Any] = {
     "type": "list",
     "elements": "dict",
     "default": [],
-    "description": "Directories to make first, parents before their children.",
+    "description": "Directories to create before the files. List parents before their children.",
     "options": {
         "path": {"type": "path", "required": True, "description": "Absolute path."},
         "mode": {**_MODE, "default": "0700"},
@@ -35,7 +35,7 @@ DIRECTORIES: dict[str, Any] = {
         "keep": {
             "type": "bool",
             "default": False,
-            "description": "Whether one that is there keeps its mode and its owner.",
+            "description": "Whether an existing directory keeps its mode and owner.",
         },
     },
 }
@@ -50,27 +50,27 @@ FILES: dict[str, Any] = {
             "required": True,
             "description": "Absolute path, in a directory that exists.",
         },
-        "content": {"type": "str", "required": True, "no_log": True, "description": "What the file holds."},
+        "content": {"type": "str", "required": True, "no_log": True, "description": "Content of the file."},
         "mode": {**_MODE, "default": "0600"},
         "owner": _OWNER,
         "validate": {
             "type": "str",
             "default": "",
-            "description": "A command that fails when the file cannot be used; C(%s) is the new file.",
+            "description": "Command that validates the file before it is installed. C(%s) is the new file.",
         },
     },
 }
 
-# What os.chown leaves as it is.
+# Makes os.chown keep the current ID.
 _UNCHANGED = -1
 
 
 class FileSetError(Exception):
-    """A file cannot be written as wanted."""
+    """A file or directory cannot be written as specified."""
 
 
 def read(path: Path) -> bytes | None:
-    """Return the content of the file, or None when there is none."""
+    """Return the file's content, or None if it does not exist."""
     try:
         return path.read_bytes()
     except FileNotFoundError:
@@ -84,8 +84,8 @@ def replace(
     check: Any = None,
     owner: tuple[int, int] = (_UNCHANGED, _UNCHANGED),
 ) -> None:
-    """Write the file as a whole or not at all; `check` is called with the new file before it is put there."""
-    # Next to its target, on the same file system: the rename is then one step. mkstemp makes it 0600.
+    """Replace a file atomically. `check`, if given, is first called with the path of the temporary file."""
+    # A rename is atomic only within one file system. mkstemp creates the file with mode 0600.
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=".new-")
     temporary = Path(name)
     try:
@@ -94,7 +94,7 @@ def replace(
             file.flush()
             if check:
                 check(temporary)
-            # By its handle: the directory may belong to a service's user, who could put a link there.
+            # By descriptor, unlike atomic_move: a service user who owns the directory could plant a symlink.
             os.fchown(file.fileno(), *owner)
             os.fchmod(file.fileno(), mode)
         temporary.replace(path)
@@ -103,10 +103,9 @@ def replace(
 
 
 class FileSet:
-    """Writes the directories and files of one module call; `changed` holds the paths that it touched.
+    """Writes the directories and files of one module call, and records the modified paths in `changed`.
 
-    `owner` owns what does not name an owner itself, and so does the group that is the owner's own; ""
-    leaves a path to whom it belongs.
+    `owner` is the default owner, with that user's primary group. If empty, ownership is not changed.
     """
 
     def __init__(self, module: AnsibleModule, owner: str = "") -> None:
@@ -115,12 +114,11 @@ class FileSet:
         self.changed: list[str] = []
 
     def write_all(self, directories: list[Mapping[str, Any]], files: list[Mapping[str, Any]]) -> None:
-        """Make the directories, in their order, and then the files.
+        """Create the directories in order, then write the files.
 
         Raises:
-            FileSetError: the command that checks a file refuses it, an owner does not exist, or a link is
-                where a directory should be.
-            OSError: a path cannot be written.
+            FileSetError: Validation failed, an owner does not exist, or a directory is an untrusted symlink.
+            OSError: A path cannot be written.
         """
         for wanted in directories:
             self._directory(Path(wanted["path"]), wanted)
@@ -159,23 +157,21 @@ class FileSet:
         arguments = [part.replace("%s", str(new)) for part in shlex.split(command)]
         code, out, err = self._module.run_command(arguments)
         if code:
-            raise FileSetError(f"{path} is not valid, and was left as it was: {(err or out).strip()}")
+            raise FileSetError(
+                f"the new content of {path} is not valid; the file is unchanged: {(err or out).strip()}"
+            )
 
     def _attributes(self, path: Path, wanted: Mapping[str, Any], flags: int) -> None:
-        """Give `path` its mode and owner; note when they were others.
-
-        Raises:
-            FileSetError: it is a link that somebody else could have put there.
-        """
+        """Set the mode and owner of `path`. Raise FileSetError for a symlink in another user's directory."""
         mode, (user, group) = int(wanted["mode"], 8), self._ids(wanted)
-        # What is in a directory of root's or our own is trusted: a home may be a link to a large disk.
+        # Follow symlinks in directories of root or the current user: the home may link to a larger disk.
         trusted = path.parent.stat().st_uid in {0, os.geteuid()}
         try:
             handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | flags | (0 if trusted else os.O_NOFOLLOW))
         except OSError:
             if path.is_symlink():
                 raise FileSetError(
-                    f"{path} is a symbolic link in somebody else's directory; remove it"
+                    f"{path} is a symbolic link in another user's directory; remove it"
                 ) from None
             raise
         try:
@@ -191,7 +187,7 @@ class FileSet:
             self.changed.append(str(path))
 
     def _ids(self, wanted: Mapping[str, Any]) -> tuple[int, int]:
-        """Return the ids of the user and the group that `wanted` shall belong to."""
+        """Return the user and group IDs of the wanted owner."""
         name = wanted.get("owner") or self._owner
         if not name:
             return _UNCHANGED, _UNCHANGED
@@ -199,9 +195,7 @@ class FileSet:
             account = pwd.getpwnam(name)
         except KeyError:
             if self._module.check_mode:
-                # Would have been made.
+                # A real run would have created the user.
                 return _UNCHANGED, _UNCHANGED
-            raise FileSetError(
-                f"{wanted['path']} shall belong to {name}, and there is no such user"
-            ) from None
+            raise FileSetError(f"cannot set the owner of {wanted['path']} to {name}: no such user") from None
         return account.pw_uid, account.pw_gid

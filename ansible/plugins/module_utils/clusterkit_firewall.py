@@ -1,4 +1,4 @@
-"""A cluster's own table of nftables rules on a host."""
+"""Generates the nftables table that protects a cluster's ports on a host."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def table(cluster: str) -> str:
 
 
 def networks(sources: Iterable[str]) -> list[Network]:
-    """Return the address ranges in order, without those that lie in another: nft refuses overlaps."""
-    # The address of a link has its interface after a %.
+    """Return the sorted address ranges, without those contained in another: nft rejects overlaps."""
+    # A link-local address has a %interface suffix.
     wanted = {ipaddress.ip_network(source.partition("%")[0]) for source in sources}
-    alone = [
+    outermost = [
         one
         for one in wanted
         if not any(
@@ -38,14 +38,13 @@ def networks(sources: Iterable[str]) -> list[Network]:
             for other in wanted
         )
     ]
-    return sorted(alone, key=lambda one: (one.version, one))
+    return sorted(outermost, key=lambda one: (one.version, one))
 
 
 def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], control_address: str = "") -> str:
-    """Return the file for nft that replaces the cluster's table in one step and touches no other.
+    """Return an nft script that atomically replaces the cluster's table and no other.
 
-    Each of `openings` has a `port`, the `sources` that may connect to it, and whether `control_address`
-    may too (`control`).
+    Each opening has a `port`, the allowed `sources`, and `control`, which also allows `control_address`.
     """
     name = table(cluster)
     openings = list(openings)
@@ -53,14 +52,14 @@ def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], control_address
     ports = ", ".join(str(port) for port in sorted({opening["port"] for opening in openings}))
     lines = [
         "# Written by the role `host`; changes are lost at the next run.",
-        # Deleting a table that is not there is an error, making one that is there is none.
+        # Declare the table first: deleting a missing table is an error, but declaring an existing one is not.
         f"table inet {name}",
         f"delete table inet {name}",
         f"table inet {name} {{",
         "\tchain input {",
         "\t\ttype filter hook input priority filter; policy accept;",
         '\t\tiif "lo" accept',
-        # New connections are judged, so answers to the host's own, whatever port they come to, pass.
+        # Filter only new connections, so that replies to outgoing connections pass on any port.
         "\t\ttcp flags & (fin | syn | rst | ack) != syn accept",
         *(f"\t\t{rule}" for rule in rules),
         f"\t\ttcp dport {{ {ports} }} counter drop",
@@ -85,19 +84,19 @@ def _short(network: Network) -> str:
 
 
 def kernel_problem() -> str:
-    """Return why nf_tables cannot be used here, or an empty text; asks the kernel as root.
+    """Return why nf_tables is unusable on this host, or an empty string. Requires root.
 
-    Without the program nft: it is asked before any package is installed.
+    Queries the kernel directly, because this runs before the nftables package is installed.
     """
     request = _HEADER.pack(_HEADER.size + 4, _GET_GENERATION, _NLM_F_REQUEST, 1, 0) + bytes(4)
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as connection:
             connection.settimeout(5)
             connection.send(request)
-            answer = connection.recv(4096)
+            response = connection.recv(4096)
     except OSError as error:
         return f"the kernel has no netfilter: {error.strerror or error}"
-    if _HEADER.unpack_from(answer)[1] != _NLMSG_ERROR:
+    if _HEADER.unpack_from(response)[1] != _NLMSG_ERROR:
         return ""
-    (number,) = struct.unpack_from("=i", answer, _HEADER.size)
+    (number,) = struct.unpack_from("=i", response, _HEADER.size)
     return f"the kernel's nf_tables cannot be used: {os.strerror(-number)}"

@@ -1,4 +1,4 @@
-"""The block of a cluster's names in /etc/hosts."""
+"""Maintains a cluster's block of host names in /etc/hosts."""
 
 from __future__ import annotations
 
@@ -10,51 +10,47 @@ if TYPE_CHECKING:
 
 
 class HostsFileError(Exception):
-    """The file is not as the kit left it, or the host does not use it."""
+    """The cluster's block in /etc/hosts is damaged, or the host's resolver ignores it."""
 
 
-def begin(cluster: str) -> str:
-    """Return the line with which the cluster's block begins."""
+def begin_marker(cluster: str) -> str:
+    """Return the first line of the cluster's block."""
     return f"# BEGIN clusterkit {cluster}"
 
 
-def end(cluster: str) -> str:
-    """Return the line with which the cluster's block ends."""
+def end_marker(cluster: str) -> str:
+    """Return the last line of the cluster's block."""
     return f"# END clusterkit {cluster}"
 
 
 def block(cluster: str, entries: Iterable[Mapping[str, str]]) -> str:
-    """Return the block with one line per address and name; an empty text without any."""
+    """Return the block, with one line per entry, or an empty string if there are no entries."""
     lines = [f"{entry['address']} {entry['name']}\n" for entry in entries]
-    return "".join([f"{begin(cluster)}\n", *lines, f"{end(cluster)}\n"]) if lines else ""
+    return "".join([f"{begin_marker(cluster)}\n", *lines, f"{end_marker(cluster)}\n"]) if lines else ""
 
 
 def with_block(text: str, cluster: str, wanted: str) -> str:
-    """Return the file `text` with the cluster's block replaced by `wanted`, or with it at the end.
+    """Return `text` with the cluster's block replaced by `wanted`, or with `wanted` appended.
 
     Raises:
-        HostsFileError: the block's beginning or end is missing, or there twice.
+        HostsFileError: A marker line is missing, duplicated or out of order.
     """
     lines = text.splitlines(keepends=True)
-    starts = [number for number, line in enumerate(lines) if line.strip() == begin(cluster)]
-    ends = [number for number, line in enumerate(lines) if line.strip() == end(cluster)]
+    starts = [number for number, line in enumerate(lines) if line.strip() == begin_marker(cluster)]
+    ends = [number for number, line in enumerate(lines) if line.strip() == end_marker(cluster)]
     if not starts and not ends:
         gap = "" if not text or text.endswith("\n") or not wanted else "\n"
         return text + gap + wanted
     if len(starts) != 1 or len(ends) != 1 or ends[0] < starts[0]:
         raise HostsFileError(
-            f"it must have the lines {begin(cluster)!r} and {end(cluster)!r} once each, in this order;"
-            " remove what is left of that block"
+            f"expected the lines {begin_marker(cluster)!r} and {end_marker(cluster)!r} once each,"
+            " in this order. Remove the damaged block"
         )
     return "".join(lines[: starts[0]]) + wanted + "".join(lines[ends[0] + 1 :])
 
 
 def check_names(entries: Iterable[Mapping[str, str]]) -> None:
-    """Check that the host finds each name at its address.
-
-    Raises:
-        HostsFileError: it looks for names elsewhere first.
-    """
+    """Raise HostsFileError unless each name resolves to its address on this host."""
     for entry in entries:
         try:
             found = {
@@ -64,6 +60,6 @@ def check_names(entries: Iterable[Mapping[str, str]]) -> None:
             found = {str(error.strerror or error)}
         if entry["address"] not in found:
             raise HostsFileError(
-                f"{entry['name']} is at {entry['address']}, but the host finds: {', '.join(sorted(found))};"
-                " `hosts:` in /etc/nsswitch.conf has to begin with `files`"
+                f"{entry['name']} should resolve to {entry['address']}, but got: {', '.join(sorted(found))}."
+                " Put `files` first in the `hosts:` line of /etc/nsswitch.conf"
             )

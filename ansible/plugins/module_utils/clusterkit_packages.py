@@ -1,4 +1,4 @@
-"""Which of the distribution's packages a host has."""
+"""Detects which distribution packages are installed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# One of the option `packages`.
+# Argument specification for one item of the `packages` option.
 PACKAGE: dict[str, Any] = {
     "names": {"type": "list", "elements": "str", "required": True},
     "provides": {"type": "list", "elements": "path", "default": []},
@@ -19,9 +19,9 @@ _LIST = ["dpkg-query", "--show", "--showformat=${db:Status-Status}\t${Package}\t
 
 
 def found(packages: list[Mapping[str, Any]]) -> dict[str, str]:
-    """Return what is there of each package, by its first name; empty when it is missing.
+    """Map each package's first name to evidence that it is installed, or to an empty string.
 
-    That is the path of what it provides, or where none is named the installed package.
+    The evidence is the first existing path in `provides` or, if that is empty, the installed package's name.
     """
     by_name = {} if all(package["provides"] for package in packages) else _installed()
     return {
@@ -36,13 +36,13 @@ def found(packages: list[Mapping[str, Any]]) -> dict[str, str]:
 
 
 def _installed() -> dict[str, str]:
-    """Return name -> installed package, also for the other names that one provides.
+    """Map package names, including virtual ones (Provides), to the installed package.
 
     Debian 13 has `libmagic1t64` where Debian 12 had `libmagic1`, and installs it under both names.
     """
     try:
         listed = subprocess.run(_LIST, capture_output=True, text=True, check=False).stdout
-    except FileNotFoundError:  # another distribution
+    except FileNotFoundError:  # not a dpkg-based distribution
         return {}
     names: dict[str, str] = {}
     for line in listed.splitlines():

@@ -1,8 +1,7 @@
-"""Which processes belong to a cluster, and who listens on which port: read from /proc alone.
+"""Finds a cluster's processes and the owners of listening ports, using only /proc.
 
-A process of a private cluster carries ``CLUSTERKIT_HOME=<home>`` in its environment: supervisord is
-started with it and every child inherits it. Must run on Python 3.9, because preflight looks at hosts whose
-Python is too old, to say so.
+Every process of a cluster inherits ``CLUSTERKIT_HOME=<home>`` from supervisord. This module must run on
+Python 3.9, so that the preflight check can report that a host's Python is too old.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class Listener:
 
 
 def _read(path: str) -> bytes:
-    """Return the content of `path`, or nothing when it went away or may not be read."""
+    """Return the content of `path`, or empty bytes if it is missing or unreadable."""
     try:
         return Path(path).read_bytes()
     except OSError:
@@ -50,7 +49,7 @@ def _read(path: str) -> bytes:
 
 
 def environment(pid: int) -> dict[str, str]:
-    """Return the environment `pid` was started with; empty when it is gone or another user's."""
+    """Return the initial environment of `pid`. It is empty if the process has exited or is another user's."""
     pairs = (item.partition(b"=") for item in _read(f"/proc/{pid}/environ").split(b"\0"))
     return {os.fsdecode(name): os.fsdecode(value) for name, sign, value in pairs if sign}
 
@@ -62,10 +61,10 @@ def home_of(pid: int) -> str | None:
 
 
 def belongs_to(pid: int, home: str) -> bool:
-    """Tell whether `pid` is a process of the cluster in `home` (an absolute path).
+    """Return whether `pid` belongs to the cluster in `home` (an absolute path).
 
-    A program that sets its title (setproctitle does) writes over its environment: such a process, recognised
-    by an environment without a single variable, belongs when it works inside the home.
+    setproctitle overwrites a process's environment, so a process without any variables belongs to the cluster
+    if its working directory is inside `home`.
     """
     variables = environment(pid)
     if variables:
@@ -78,7 +77,7 @@ def belongs_to(pid: int, home: str) -> bool:
 
 
 def describe(pid: int) -> Process | None:
-    """Return what is known of `pid`, or None when it is gone or a zombie."""
+    """Return the process `pid`, or None if it has exited or is a zombie."""
     status = _read(f"/proc/{pid}/stat").decode(errors="replace")
     if not status:
         return None
@@ -92,15 +91,15 @@ def describe(pid: int) -> Process | None:
 
 
 def all_pids() -> list[int]:
-    """Return the ids of all processes that can be seen."""
+    """Return the IDs of all visible processes."""
     return sorted(int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit())
 
 
 def cluster_processes(home: str) -> list[Process]:
-    """Return the processes of the cluster in `home`, without this one and its ancestors."""
+    """Return the processes of the cluster in `home`, except the current process and its ancestors."""
     home = os.path.realpath(home)
-    kin = set(ancestors(os.getpid()))
-    found = (describe(pid) for pid in all_pids() if pid not in kin and belongs_to(pid, home))
+    excluded = set(ancestors(os.getpid()))
+    found = (describe(pid) for pid in all_pids() if pid not in excluded and belongs_to(pid, home))
     return [process for process in found if process]
 
 
@@ -113,7 +112,7 @@ def ancestors(pid: int) -> Iterator[int]:
 
 
 def _address(hexadecimal: str) -> str:
-    """Turn the address of a line in /proc/net/tcp or tcp6 (words in the host's byte order) into text."""
+    """Decode an address from /proc/net/tcp or tcp6, which is stored as 32-bit words in host byte order."""
     words = [int(hexadecimal[i : i + 8], 16) for i in range(0, len(hexadecimal), 8)]
     packed = struct.pack(f"={len(words)}I", *words)
     return socket.inet_ntop(socket.AF_INET if len(words) == 1 else socket.AF_INET6, packed)
@@ -132,29 +131,28 @@ def listeners() -> list[Listener]:
 
 
 def overlaps(listener: Listener, address: str) -> bool:
-    """Tell whether `listener` keeps others from listening on `address` at its port.
+    """Return whether `listener` may prevent binding its port on `address`.
 
-    The wildcards hold every address; ``::`` the IPv4 ones too, unless IPV6_V6ONLY is set, which /proc does
-    not show: the caller tries to bind before it complains.
+    ``::`` also covers IPv4 unless IPV6_V6ONLY is set, which /proc does not show, so confirm by binding.
     """
     wildcards = {"0.0.0.0", "::"}  # noqa: S104
     return listener.address == address or listener.address in wildcards or address in wildcards
 
 
 def socket_owners(inodes: Iterable[int]) -> dict[int, int]:
-    """Return inode -> process id for the sockets `inodes`, as far as their owners may be looked at."""
+    """Map socket `inodes` to the IDs of their processes, where permissions allow."""
     wanted = {f"socket:[{inode}]": inode for inode in inodes}
     owners: dict[int, int] = {}
     for pid in all_pids() if wanted else []:
         for target in _open_files(pid):
             if target in wanted:
-                # The oldest owner is the one to name: children inherit the socket.
+                # Prefer the oldest owner, because children inherit the socket.
                 owners.setdefault(wanted[target], pid)
     return owners
 
 
 def _open_files(pid: int) -> Iterator[str]:
-    """Yield what the file descriptors of `pid` are, such as ``socket:[1234]``, if that may be seen."""
+    """Yield the targets of the readable file descriptors of `pid`, such as ``socket:[1234]``."""
     try:
         links = list(Path(f"/proc/{pid}/fd").iterdir())
     except OSError:

@@ -1,4 +1,4 @@
-"""What a cluster's private supervisord reads: where its files are, and their text."""
+"""Paths and contents of the configuration files of a cluster's private supervisord."""
 
 from __future__ import annotations
 
@@ -21,21 +21,20 @@ if TYPE_CHECKING:
 # "<path>.<pid>", and a pid has seven digits at most (PID_MAX_LIMIT, 4194304).
 _LONGEST_SOCKET_PATH = 107 - len(".4194304")
 
-# The option with the mark of a program's slot; supervisord does not read it.
+# The option that stores the state of a program's slot. supervisord ignores it.
 MARK = "clusterkit_slot"
 
-# When a log is rotated, and how many rotated ones are kept.
 _LOG_BYTES, _LOG_BACKUPS = 20_000_000, 3
 
-# What a value in a file of supervisor cannot hold: the file's parser cuts a line at a blank and one of ; and
-# #, and %(here)s is replaced even where % is doubled (supervisor.options.UnhosedConfigParser.expand_here).
+# Text that supervisord's configuration cannot represent: its parser treats whitespace followed by ; or # as a
+# comment, and expands %(here)s even if % is doubled (supervisor.options.UnhosedConfigParser.expand_here).
 _UNWRITABLE = re.compile(r"[\r\n\0]|\s[;#]|%\(here\)s")
-_UNWRITABLE_TEXT = "a line break, a blank before ; or #, or %(here)s"
+_UNWRITABLE_TEXT = "a line break, a space before ; or #, or %(here)s"
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where the supervisor's files of one cluster are; `home` is absolute and without symbolic links."""
+    """The paths of one cluster's supervisord files. `home` is absolute, with symlinks resolved."""
 
     home: Path
 
@@ -61,15 +60,15 @@ class Layout:
 
     @property
     def socket(self) -> Path:
-        """The unix socket; in a directory of its own under /tmp when the home's path is too long for one.
+        """The Unix socket, which is under /tmp if the home's path is too long for a socket address.
 
-        Not under $XDG_RUNTIME_DIR: that one is removed when the user logs out, under the running cluster.
+        $XDG_RUNTIME_DIR is unsuitable: it is removed at logout, while the cluster keeps running.
         """
         path = self.directory / "supervisor.sock"
         if len(os.fsencode(path)) <= _LONGEST_SOCKET_PATH:
             return path
         digest = hashlib.sha256(os.fsencode(self.home)).hexdigest()[:16]
-        # Anybody may write there, so check_private() looks at the directory before it is used.
+        # /tmp is world-writable, so check_private() verifies the directory before use.
         return Path(f"/tmp/clusterkit-{os.geteuid()}-{digest}/supervisor.sock")  # noqa: S108
 
     def set_file(self, name: str) -> Path:
@@ -77,11 +76,11 @@ class Layout:
         return self.sets / f"{name}.conf"
 
     def set_names(self) -> list[str]:
-        """Return the names of the sets there are, in order."""
+        """Return the sorted names of the existing sets."""
         return sorted(path.stem for path in self.sets.glob("*.conf"))
 
     def programs(self, set_name: str) -> dict[str, dict[str, str]]:
-        """Return program name -> its options, for the programs of a set; empty when there is no such set."""
+        """Return the options of a set's programs by name, or an empty dict if the set does not exist."""
         parser = configparser.RawConfigParser()
         parser.read(self.set_file(set_name), encoding="utf-8")
         return {
@@ -91,7 +90,7 @@ class Layout:
         }
 
     def write(self, set_name: str, programs: Mapping[str, Mapping[str, str]]) -> None:
-        """Write the file of a set, program name -> its options, or remove it when there is none."""
+        """Write a set's file from the options of each program, or remove it if `programs` is empty."""
         if programs:
             replace(self.set_file(set_name), set_text(programs).encode())
         else:
@@ -99,11 +98,11 @@ class Layout:
 
 
 def check_private(directory: Path) -> None:
-    """Make `directory` (0700), or check that it is ours alone.
+    """Create `directory` with mode 0700, or check that only the current user can access it.
 
     Raises:
-        ServiceManagerError: it is a link, or belongs to or is open to somebody else. Under /tmp anybody could
-            have made it first, and would then own the socket through which programs are started.
+        ServiceManagerError: It is a symlink, or another user owns it or has access. Anyone could create it
+            first under /tmp, and would then control the socket that starts programs.
     """
     try:
         directory.mkdir(mode=0o700)
@@ -115,25 +114,22 @@ def check_private(directory: Path) -> None:
 
 
 def quote(value: str) -> str:
-    """Return `value` in quotes for supervisor's ``environment`` option.
+    """Quote `value` for supervisord's ``environment`` option, or raise ValueError if that is impossible.
 
-    Its parser (supervisor.datatypes.dict_of_key_value_pairs) knows no escape inside of quotes and strips
-    quotes from both ends; ``%`` starts an expansion.
-
-    Raises:
-        ValueError: the value cannot be written down.
+    The parser (supervisor.datatypes.dict_of_key_value_pairs) has no escapes inside quotes, strips quotes from
+    both ends, and expands ``%``.
     """
     if _UNWRITABLE.search(value):
-        raise ValueError(f"holds {_UNWRITABLE_TEXT}")
+        raise ValueError(f"contains {_UNWRITABLE_TEXT}")
     if value[:1] in {'"', "'"} or value[-1:] in {'"', "'"} or ('"' in value and "'" in value):
-        raise ValueError("begins or ends with a quote, or holds both kinds")
+        raise ValueError("starts or ends with a quote, or contains both kinds of quote")
     mark = "'" if '"' in value else '"'
     return mark + value.replace("%", "%%") + mark
 
 
 def main_configuration(layout: Layout, log_directory: str) -> str:
     """Return the text of supervisord's own configuration."""
-    # Said by root alone: without it supervisord warns at each start that it runs as root.
+    # Without this line, supervisord warns at every start that it runs as root.
     user = "user = root\n" if os.geteuid() == 0 else ""
 
     def literal(path: Path | str) -> str:
@@ -169,7 +165,7 @@ files = {literal(layout.sets)}/*.conf
 
 
 def set_text(programs: Mapping[str, Mapping[str, str]]) -> str:
-    """Return the file of a set's programs, program name -> its options."""
+    """Render a set's configuration file from the options of each program."""
     return "\n".join(
         f"[program:{name}]\n" + "".join(f"{option} = {value}\n" for option, value in options.items())
         for name, options in programs.items()
@@ -177,28 +173,24 @@ def set_text(programs: Mapping[str, Mapping[str, str]]) -> str:
 
 
 def program(service: Mapping[str, Any], log_directory: str) -> dict[str, str]:
-    """Return the options of a service's program.
-
-    Raises:
-        ValueError: the command or a variable cannot be written down.
-    """
+    """Return a service's [program] options. Raise ValueError if supervisord cannot represent a value."""
     if _UNWRITABLE.search(service["command"]):
-        raise ValueError(f"{service['name']}: the command holds {_UNWRITABLE_TEXT}")
+        raise ValueError(f"{service['name']}: the command contains {_UNWRITABLE_TEXT}")
     options = {
         "command": service["command"],
         "directory": service["working_directory"],
         "environment": _environment(service),
         "priority": service["priority"],
-        # Started by the role, in order, and never all at once by a supervisord that comes up.
+        # The role starts programs in order. supervisord would start them all at once.
         "autostart": "false",
         "autorestart": "true",
         "startsecs": service["start_seconds"],
-        # Never given up: the pause between two attempts grows by a second each time.
+        # Effectively unlimited: the delay between attempts grows by one second each time.
         "startretries": 1000,
         "stopsignal": service["stop_signal"],
         "stopwaitsecs": service["stop_timeout"],
-        # Only the main process is asked to stop (a worker's children then finish their tasks); after
-        # the time-out the whole group is killed.
+        # Signal only the main process, so that a worker's children finish their tasks. Kill the whole group
+        # after the timeout.
         "stopasgroup": "false",
         "killasgroup": "true",
         "redirect_stderr": "true",
@@ -215,7 +207,7 @@ def program(service: Mapping[str, Any], log_directory: str) -> dict[str, str]:
 
 
 def _environment(service: Mapping[str, Any]) -> str:
-    # A part of the configuration that supervisord compares: another fingerprint means a restart.
+    # supervisord compares the environment, so a changed fingerprint causes a restart.
     variables = {**service["environment"], "CLUSTERKIT_FINGERPRINT": service["fingerprint"]}
     pairs = []
     for name, value in sorted(variables.items()):

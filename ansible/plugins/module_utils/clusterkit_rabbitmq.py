@@ -1,4 +1,4 @@
-"""RabbitMQ's HTTP API at one node, and what it tells of the cluster that the node is in."""
+"""A client for the management HTTP API of one RabbitMQ node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ansible.module_utils.clusterkit_systemd import logged_since
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-# The options by which a module reaches a node, described in the fragment `rabbitmq_connection`.
+# Connection options, documented in the fragment `rabbitmq_connection`.
 CONNECTION: dict[str, Any] = {
     "url": {"type": "str", "required": True},
     "username": {"type": "str", "required": True},
@@ -33,68 +33,64 @@ CONNECTION: dict[str, Any] = {
     "log_file": {"type": "path", "default": ""},
 }
 
-# What the role `service` calls the node.
+# The node's name in the `service` role.
 SERVICE = "rabbitmq"
 
-# Seconds for one answer: an import declares some dozens of quorum queues.
-_ANSWER = 60.0
-# Seconds of the journal, and lines, that are shown of a node that did not come up.
+# Seconds to wait for a response. An import declares dozens of quorum queues.
+_REQUEST_TIMEOUT = 60.0
+# How much of the log to show for a node that failed to start.
 _LOGGED_SECONDS = 300.0
 _LOGGED_LINES = 30
 POLL = 0.2
 
-# A flag that is never enabled: with it a 4.0 node that holds an exclusive bound queue does not start again.
+# With this feature flag, a 4.0 node that holds an exclusive bound queue fails to restart.
 _NEVER_ENABLED = "khepri_db"
 
 
 class BrokerError(Exception):
-    """The broker does not answer, or not as wanted."""
+    """The broker is unreachable, or is not in the required state."""
 
 
 class NotUpError(BrokerError):
-    """The node does not come up; its log says why."""
+    """The node failed to start. The reason is in its log."""
 
 
 class Api:
-    """The HTTP API of one node's management plugin; `ca` is the PEM text of who signed its certificate."""
+    """The management HTTP API of one node. `ca` is the CA certificate as PEM text."""
 
     def __init__(self, url: str, username: str, password: str, ca: str = "") -> None:
         self._url = url.rstrip("/")
         credentials = base64.b64encode(f"{username}:{password}".encode()).decode()
         self._headers = {"Authorization": f"Basic {credentials}", "Content-Type": "application/json"}
-        # No proxy of the environment may come between.
+        # Ignore proxy environment variables.
         handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
         if ca:
             handlers.append(urllib.request.HTTPSHandler(context=ssl.create_default_context(cadata=ca)))
         self._opener = urllib.request.build_opener(*handlers)
 
-    def request(self, method: str, path: str, body: object = None, timeout: float = _ANSWER) -> Any:
-        """Return the decoded answer, None when it is empty.
+    def request(self, method: str, path: str, body: object = None, timeout: float = _REQUEST_TIMEOUT) -> Any:
+        """Send a request and return the decoded JSON response, or None if the body is empty.
 
         Raises:
-            urllib.error.HTTPError: the answer is an error.
-            OSError, http.client.HTTPException: there is no answer.
+            urllib.error.HTTPError: The response has an error status.
+            OSError, http.client.HTTPException: The node did not respond.
         """
         data = None if body is None else json.dumps(body).encode()
         address = f"{self._url}/api/{path}"
         request = urllib.request.Request(address, data, self._headers, method=method)  # noqa: S310
-        with self._opener.open(request, timeout=timeout) as answer:
-            text = answer.read()
+        with self._opener.open(request, timeout=timeout) as response:
+            text = response.read()
         return json.loads(text) if text else None
 
     def query(self, path: str) -> Any:
-        """Return the JSON body of `path`, also of a health check that fails; None for another HTTP error.
-
-        Raises:
-            OSError, http.client.HTTPException: there is no answer.
-        """
+        """Return the JSON body of `path`, even for a failing health check, or None for other HTTP errors."""
         try:
             return self.request("GET", path)
         except urllib.error.HTTPError as error:
             return json.loads(error.read()) if error.code == http.HTTPStatus.SERVICE_UNAVAILABLE else None
 
     def listens(self, port: int) -> bool:
-        """Whether the node accepts connections on another `port` of the same address."""
+        """Return whether the node's host accepts connections on `port`."""
         address = urllib.parse.urlsplit(self._url).hostname
         try:
             socket.create_connection((address, port), timeout=5).close()
@@ -103,12 +99,9 @@ class Api:
         return True
 
     def alarms(self) -> tuple[str, ...]:
-        """Return the alarms that are in effect now, as "node: memory" or "node: disk".
+        """Return the active alarms, as "node: memory" or "node: disk".
 
-        The list of nodes has them too, 5 s late: long enough to restart a broker meanwhile.
-
-        Raises:
-            urllib.error.HTTPError, OSError, http.client.HTTPException: as of `request`.
+        The node list has alarms too, but 5 s late, which is long enough to restart a broker by mistake.
         """
         try:
             self.request("GET", "health/checks/alarms", timeout=10)
@@ -120,11 +113,11 @@ class Api:
         return ()
 
     def problem(self, path: str) -> str:
-        """Return why the health check `path` fails; empty when it passes."""
+        """Return the failure reason of the health check `path`, or an empty string if it passes."""
         try:
             self.request("GET", f"health/checks/{path}", timeout=10)
         except urllib.error.HTTPError as error:
-            return answer_text(error)
+            return error_text(error)
         except (OSError, http.client.HTTPException) as error:
             return str(error)
         return ""
@@ -132,22 +125,18 @@ class Api:
 
 @dataclass(frozen=True)
 class View:
-    """The cluster as one of its nodes sees it; everything is names of nodes."""
+    """The cluster as seen by one node. The sets contain node names."""
 
     members: frozenset[str]
     running: frozenset[str]
-    # Those that at least one running node has lost sight of.
-    parted: frozenset[str]
+    # Nodes that at least one running node reports as partitioned.
+    partitioned: frozenset[str]
     # "node: memory" or "node: disk".
     alarms: tuple[str, ...]
 
     @classmethod
     def of(cls, api: Api) -> View:
-        """Ask the node.
-
-        Raises:
-            urllib.error.HTTPError, OSError, http.client.HTTPException: as of `Api.request`.
-        """
+        """Query the node. Raises the same errors as `Api.request`."""
         nodes = api.request("GET", "nodes?columns=name,running,partitions", timeout=10)
         return cls(
             frozenset(node["name"] for node in nodes),
@@ -157,10 +146,10 @@ class View:
         )
 
     def lacks(self, wanted: frozenset[str]) -> list[str]:
-        """Return, in words, what keeps the cluster from being `wanted`, whole and running."""
+        """Describe the `wanted` nodes that are missing or stopped, and any partitioned nodes."""
         found = [f"{name} has not joined" for name in sorted(wanted - self.members)]
-        found += [f"{name} does not run" for name in sorted((wanted & self.members) - self.running)]
-        found += [f"{name} is cut off from others" for name in sorted(self.parted)]
+        found += [f"{name} is not running" for name in sorted((wanted & self.members) - self.running)]
+        found += [f"{name} is partitioned from other nodes" for name in sorted(self.partitioned)]
         return found
 
 
@@ -170,8 +159,8 @@ def version_of(api: Api) -> str:
     return version
 
 
-def left_flags(api: Api) -> list[str]:
-    """Return the feature flags that are not enabled; those are what a later version takes for granted."""
+def disabled_flags(api: Api) -> list[str]:
+    """Return the disabled, non-experimental feature flags. Later RabbitMQ versions require them."""
     return [
         flag["name"]
         for flag in api.request("GET", "feature-flags")
@@ -182,55 +171,54 @@ def left_flags(api: Api) -> list[str]:
 
 
 def path_of(*parts: str) -> str:
-    """Join the parts of an API path, each of them quoted."""
+    """URL-quote and join the parts of an API path."""
     return "/".join(urllib.parse.quote(part, safe="") for part in parts)
 
 
 def wait_for_node(api: Api, port: int, timeout: float) -> float:
-    """Wait until the node accepts clients on `port`; return the seconds that took.
+    """Wait until the node accepts clients on `port`, and return the elapsed seconds.
 
-    The management plugin answers some time before the node has its users, and listens for clients after that:
-    only then a refusal is one.
+    The API responds before the node has loaded its users, so a 401 counts only once `port` is open.
 
     Raises:
-        NotUpError: the deadline passed, or the user is refused.
+        NotUpError: The timeout expired, or the node rejected the credentials.
     """
-    begin = time.monotonic()
+    started = time.monotonic()
     has_users = False
     while True:
         try:
             api.request("GET", f"health/checks/port-listener/{port}", timeout=5)
             api.request("GET", "health/checks/virtual-hosts", timeout=5)
-            return round(time.monotonic() - begin, 1)
+            return round(time.monotonic() - started, 1)
         except urllib.error.HTTPError as error:
-            reason = answer_text(error)
+            reason = error_text(error)
             if error.code == http.HTTPStatus.UNAUTHORIZED:
                 if has_users:
-                    message = "the broker refuses this user and password; it takes over the ones in the"
-                    raise NotUpError(f"{message} definitions file when it is restarted ({reason})") from error
+                    message = f"the broker rejected the user name or password ({reason}). Restart the broker"
+                    raise NotUpError(f"{message} to load the users from its definitions file") from error
                 has_users = api.listens(port)
         except (OSError, http.client.HTTPException) as error:
             reason = str(error)
-        if time.monotonic() - begin > timeout:
+        if time.monotonic() - started > timeout:
             raise NotUpError(f"the broker is not up after {timeout:.0f} s: {reason}")
         time.sleep(POLL)
 
 
-def answer_text(error: urllib.error.HTTPError) -> str:
-    """Return what an error answer says."""
+def error_text(error: urllib.error.HTTPError) -> str:
+    """Return the status code and reason of an error response."""
     text = error.read().decode(errors="replace")
     try:
-        answer = json.loads(text)
+        response = json.loads(text)
     except ValueError:
         return f"{error.code} {error.reason}"
-    return f"{error.code} {answer.get('reason') or answer.get('error')}"
+    return f"{error.code} {response.get('reason') or response.get('error')}"
 
 
 def with_node_log(message: str, log_file: str) -> str:
-    """Return `message`, followed by what the node logged of late: in `log_file`, or else in the journal."""
+    """Return `message` followed by the node's recent log, from `log_file` or else from the journal."""
     if not log_file:
         return message
-    # Without a journal either the file that is not there is what is told.
+    # If there is no journal either, report the missing file.
     if Path(log_file).exists() or not shutil.which("journalctl"):
         source, lines = log_file, lines_since(log_file, 0)
     else:
@@ -240,9 +228,9 @@ def with_node_log(message: str, log_file: str) -> str:
 
 
 def without_progress(lines: list[str]) -> Iterator[str]:
-    """Yield the lines of a node's log without Erlang's reports of started processes.
+    """Yield the lines of a node's log, without Erlang's progress reports.
 
-    RabbitMQ 4.0 logs a hundred lines of them each time that it looks for the other nodes of its cluster.
+    RabbitMQ 4.0 logs a hundred lines of them on each peer discovery attempt.
     """
     progress = False
     for line in lines:

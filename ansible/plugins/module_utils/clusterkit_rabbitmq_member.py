@@ -1,4 +1,4 @@
-"""What the modules about one node of a RabbitMQ cluster share: options, waiting, and how they fail."""
+"""Options, polling and error handling shared by the RabbitMQ node modules."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ansible.module_utils.clusterkit_rabbitmq import (
     Api,
     BrokerError,
     NotUpError,
-    answer_text,
+    error_text,
     with_node_log,
 )
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.basic import AnsibleModule
 
-# The options of these modules, described in the fragment `rabbitmq_member`.
+# Documented in the fragment `rabbitmq_member`.
 MEMBER: dict[str, Any] = {
     **CONNECTION,
     "node": {"type": "str", "required": True},
@@ -44,7 +44,7 @@ MEMBER: dict[str, Any] = {
 
 
 def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str, Any]]) -> None:
-    """End `module` with what `act` returns for its options, or with why that cannot be done."""
+    """Call `act`, then exit `module` with its result or with a failure message."""
     options = module.params
     node, log_file = options["node"], options["log_file"]
     api = Api(options["url"], options["username"], options["password"], options["ca"])
@@ -55,31 +55,31 @@ def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str,
     except BrokerError as error:
         module.fail_json(msg=str(error))
     except urllib.error.HTTPError as error:
-        module.fail_json(msg=f"{node} refuses: {answer_text(error)}")
+        module.fail_json(msg=f"{node} rejected the request: {error_text(error)}")
     except (OSError, http.client.HTTPException) as error:
-        module.fail_json(msg=with_node_log(f"{node} does not answer: {error}", log_file))
+        module.fail_json(msg=with_node_log(f"{node} does not respond: {error}", log_file))
     module.exit_json(changed=bool(result.get("changes")), **result)
 
 
 def remedy(options: Mapping[str, Any], name: str, node: str) -> str:
-    """Return what the caller says helps: `start`, `restart`, `remove` or `replace`, for `node`."""
+    """Return the advice `name` (start, restart, remove or replace) from `remedies`, filled in for `node`."""
     text: str = options["remedies"][name]
     return text.replace("{host}", host_of(node)).replace("{node}", node)
 
 
 def host_of(node: str) -> str:
-    """Return the inventory's name of the node's host, as nodes are named here."""
+    """Return the inventory host name in a node name: h1 for rabbit-demo@h1.demo.internal."""
     return node.partition("@")[2].partition(".")[0]
 
 
 def wait_until(problems: Callable[[], Sequence[str]], timeout: float) -> Sequence[str]:
-    """Ask until there are no problems, or `timeout` seconds are over; return those of the last time."""
+    """Poll `problems` until it returns none or `timeout` seconds have passed. Return its last result."""
     deadline = time.monotonic() + timeout
     while True:
         try:
             found = problems()
         except (OSError, http.client.HTTPException) as error:
-            found = [f"the node does not answer: {error}"]
+            found = [f"the node does not respond: {error}"]
         if not found or time.monotonic() > deadline:
             return found
         time.sleep(POLL)

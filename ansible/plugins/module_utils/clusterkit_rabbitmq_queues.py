@@ -1,4 +1,4 @@
-"""The queues of a RabbitMQ cluster: where quorum queues have members, and giving them what they lack."""
+"""Inspects the members of quorum queues and adds missing ones."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.clusterkit_rabbitmq import Api
 
-# Seconds a command of RabbitMQ may take; growing copies what the queues hold.
+# Timeout of a RabbitMQ CLI call in seconds. Growing a queue copies all its messages.
 _TIMEOUT = 600
-# Queues that are named in a message; the others are counted.
-_SHOWN = 3
+# Maximum number of queues listed in a message.
+_MAX_LISTED = 3
 
 
 class Queues:
-    """The quorum queues, and others that hold messages, as the node's API lists them."""
+    """A snapshot of the cluster's queues from the management API."""
 
     def __init__(self, api: Api) -> None:
         columns = "name,vhost,type,durable,node,leader,members,online,messages"
@@ -33,8 +33,8 @@ class Queues:
         """Return which of `nodes` are not members of every quorum queue."""
         return [node for node in nodes if any(node not in queue["members"] for queue in self.quorum)]
 
-    def silent(self) -> list[tuple[str, str]]:
-        """Return queue and node of each member that does not answer."""
+    def offline(self) -> list[tuple[str, str]]:
+        """Return (queue, node) for each member that is not online."""
         return [
             (queue["name"], node)
             for queue in self.quorum
@@ -42,38 +42,40 @@ class Queues:
         ]
 
     def on(self, node: str) -> list[str]:
-        """Return the names of the quorum queues that have a member on `node`, whether it lives or not."""
+        """Return the names of the quorum queues that have a member, running or not, on `node`."""
         return [queue["name"] for queue in self.quorum if node in queue["members"]]
 
     def skewed(self, nodes: Sequence[str]) -> bool:
-        """Tell whether a node leads clearly more queues than an equal share."""
+        """Return whether any node leads clearly more than its share of the queues."""
         leaders = Counter(queue.get("leader") for queue in self.quorum)
-        # RabbitMQ itself is content with one more than the share, rounded down.
+        # RabbitMQ's own rebalancing accepts one more than the share, rounded down.
         return any(leaders[node] > len(self.quorum) // len(nodes) + 2 for node in nodes)
 
     def lost_with(self, leaving: str, staying: frozenset[str]) -> list[str]:
-        """Return, in words, what would be lost without the node `leaving`."""
+        """Describe the quorums and messages that would be lost by removing the node `leaving`."""
         without = [
             queue["name"]
             for queue in self.quorum
             if leaving in queue["members"]
             and 2 * len(staying.intersection(queue["members"], queue["online"])) <= len(queue["members"])
         ]
-        found = [f"queues would lose their quorum: {listed(without)}"] if without else []
+        found = [f"queues would lose their quorum: {abbreviate(without)}"] if without else []
         for queue in self._all:
             held = queue.get("messages", 0) if queue.get("durable") else 0
             if queue["type"] != "quorum" and queue.get("node") == leaving and held:
-                found.append(f"the {queue['type']} queue {queue['name']} has {held} messages there alone")
+                found.append(
+                    f"the {queue['type']} queue {queue['name']} has {held} messages only on that node"
+                )
         return found
 
 
-def listed(names: Sequence[str]) -> str:
-    """Return the first of the names, and how many more there are."""
-    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-    return ", ".join(names[:_SHOWN]) + more
+def abbreviate(names: Sequence[str]) -> str:
+    """Join the first few names, followed by "and N more"."""
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(names[:_MAX_LISTED]) + more
 
 
-def repair(options: Mapping[str, Any], node: str) -> str:
+def repair_advice(options: Mapping[str, Any], node: str) -> str:
     """Return how to repair the queue members on `node`."""
     otherwise = (
         remedy(options, "replace", node)
@@ -83,8 +85,8 @@ def repair(options: Mapping[str, Any], node: str) -> str:
     return f"{remedy(options, 'restart', node)}; if that does not help: {otherwise}"
 
 
-def called(options: Mapping[str, Any], command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run one of the node's commands and return how it ended."""
+def run_cli(options: Mapping[str, Any], command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run one of the node's CLI tools and return the completed process."""
     return subprocess.run(
         [f"{options['commands']}/{command}", *arguments],
         stdin=subprocess.DEVNULL,
@@ -95,15 +97,15 @@ def called(options: Mapping[str, Any], command: str, *arguments: str) -> subproc
     )
 
 
-def fill(
+def add_missing_members(
     options: Mapping[str, Any], api: Api, *, check_mode: bool, deadline: float, online: bool = True
 ) -> list[str]:
-    """Give each quorum queue a member on every node; return what was changed.
+    """Give each quorum queue a member on every node and return the changes.
 
-    With `online`, also wait until every member answers.
+    With `online`, also wait until every member responds.
 
     Raises:
-        BrokerError: a queue lacks a member still, or has one that does not answer.
+        BrokerError: A member is still missing or unresponsive at the deadline.
     """
     nodes = sorted(options["members"])
     lacking = Queues(api).lacking(nodes)
@@ -117,18 +119,18 @@ def fill(
 def _grow(options: Mapping[str, Any], node: str, deadline: float) -> None:
     """Give every quorum queue a member on `node`.
 
-    One that has just got a member refuses the next until that one has caught up, and the command succeeds. A
-    member that is started already, as after a command that was interrupted, joins by itself.
+    A queue rejects a new member until the previous one has caught up, yet the command exits with 0. A member
+    that is already started, for example by an interrupted command, joins by itself.
     """
 
     def refusals() -> list[str]:
-        done = called(options, "rabbitmq-queues", "grow", node, "all")
+        done = run_cli(options, "rabbitmq-queues", "grow", node, "all")
         if done.returncode:
             raise BrokerError(f"{problem}\n{(done.stdout + done.stderr).strip()}")
         lines = done.stdout.splitlines()
         return [line for line in lines if "error: " in line and "already_started" not in line]
 
-    problem = f"the queues cannot be given a member on {node}:"
+    problem = f"cannot add quorum queue members on {node}:"
     left = wait_until(refusals, deadline - time.monotonic())
     if left:
         raise BrokerError("\n".join([problem, *left]))
@@ -137,18 +139,18 @@ def _grow(options: Mapping[str, Any], node: str, deadline: float) -> None:
 def _await_members(
     options: Mapping[str, Any], api: Api, nodes: Sequence[str], deadline: float, *, online: bool
 ) -> None:
-    """Wait until every quorum queue has a member on each of `nodes`; with `online`, one that answers."""
+    """Wait until every quorum queue has a member on each of `nodes`; with `online`, a responsive one."""
     without: list[tuple[str, str]] = []
 
     def problems() -> list[str]:
-        without.clear()  # when the node does not answer, no member is known to be missing
+        without.clear()  # if the query fails, no member is known to be missing
         queues = Queues(api)
-        silent = queues.silent() if online else []
-        without.extend([("some", node) for node in queues.lacking(nodes)] or silent)
+        offline = queues.offline() if online else []
+        without.extend([("some", node) for node in queues.lacking(nodes)] or offline)
         return [f"{queue} on {node}" for queue, node in without]
 
-    # The figures are up to some seconds old.
+    # The API's metrics can be several seconds old.
     left = wait_until(problems, deadline - time.monotonic())
     if left:
-        way_out = f" Next: {repair(options, without[0][1])}" if without else ""
-        raise BrokerError(f"there are quorum queues without a member that answers: {listed(left)}.{way_out}")
+        advice = f" Next: {repair_advice(options, without[0][1])}" if without else ""
+        raise BrokerError(f"quorum queues have missing or unresponsive members: {abbreviate(left)}.{advice}")

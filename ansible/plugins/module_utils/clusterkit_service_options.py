@@ -1,7 +1,6 @@
-"""The options of the modules `services` and `service_control`: types, defaults and descriptions.
+"""Argument specifications of the `services` and `service_control` modules.
 
-Their documentation is made from these tables (plugins/doc_fragments/clusterkit.py). This file imports nothing
-of the kit, so that it can be read there.
+plugins/doc_fragments/clusterkit.py generates documentation from this file, so it must not import the kit.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from typing import Any
 
 
 def _default(value: object, description: str | list[str], **more: Any) -> dict[str, Any]:
-    """Return an option that need not be given; its type is that of its default."""
+    """Return the specification of an optional argument, whose type is that of its default."""
     return {"type": type(value).__name__, "default": value, "description": description, **more}
 
 
@@ -18,7 +17,7 @@ def _required(kind: str, description: str, **more: Any) -> dict[str, Any]:
     return {"type": kind, "required": True, "description": description, **more}
 
 
-# A service. A value that systemd gets as it is given has the name of that option of [Service]: `unit_option`.
+# The options of one service. `unit_option` names the [Service] option that receives the value unchanged.
 SERVICE: dict[str, dict[str, Any]] = {
     "name": _required(
         "str", "Name, unique in the cluster; a letter first, then letters, digits, C(-) and C(_)."
@@ -26,89 +25,84 @@ SERVICE: dict[str, dict[str, Any]] = {
     "command": _required(
         "str", "Command line with the absolute path of a program; not run by a shell. No secrets."
     ),
-    "environment": _default({}, "Environment variables. They may show up in messages."),
+    "environment": _default({}, "Environment variables. They may appear in messages."),
     "secret_environment": _default({}, "Environment variables whose values are never shown.", no_log=True),
-    "working_directory": _default("", "Directory in which it starts; the cluster's home when empty."),
-    "user": _default(
-        "", "User it runs as; the set's when empty. Made when there is none. Only with systemd."
-    ),
+    "working_directory": _default("", "Working directory. If empty, the cluster's home."),
+    "user": _default("", "User to run as, created if missing. If empty, O(user). Only with systemd."),
     "stop_signal": _default(
         "TERM",
-        "Signal that asks the main process, and only that one, to end.",
+        "Signal that stops the service, sent only to its main process.",
         choices=["TERM", "INT", "QUIT", "HUP", "USR1", "USR2"],
     ),
-    "stop_timeout": _default(10, "Seconds it may take to end before all of its processes are killed."),
+    "stop_timeout": _default(10, "Seconds to wait after the stop signal before killing all its processes."),
     "watchdog": _default(
         0,
-        "Seconds after which its main process, which says that it is alive (sd_notify), counts as standing"
-        " still and is ended; 0 when it says nothing. Then O(services[].stop_timeout) is the service's own"
-        " to keep. Only with systemd.",
+        "Seconds without an sd_notify keep-alive after which the main process is killed as hung, or 0 for no"
+        " watchdog. The service must then enforce O(services[].stop_timeout) itself. Only with systemd.",
     ),
-    "start_seconds": _default(1, "Seconds it has to stay up to count as started."),
-    "priority": _default(500, "Services start in ascending order of this, and stop in descending order."),
+    "start_seconds": _default(1, "Seconds the service must stay up to count as started."),
+    "priority": _default(500, "Services start in ascending and stop in descending order of priority."),
     "fingerprint": _default(
-        "", "Any text that changes when a file which the service reads has changed. It is then restarted."
+        "", "Any text, such as a hash of the service's files. A change restarts the service."
     ),
     "after": _default(
         [],
-        "Services, also of other sets, that it starts after when the host boots. Only with systemd.",
+        "Services, from any set, that must start first at boot. Only with systemd.",
         elements="str",
     ),
     "writable": _default(
         [],
-        "Paths that exist and that it may write, besides those of O(directories) that are its user's. Only"
-        " with systemd; the rest of the system it can only read.",
+        "Existing paths that the service may write to, besides the O(directories) that its user owns. All"
+        " other paths are read-only. Only with systemd.",
         elements="path",
     ),
     "capabilities": _default(
-        [], "Capabilities it has, such as C(CAP_NET_BIND_SERVICE). Only with systemd.", elements="str"
+        [], "Linux capabilities, such as C(CAP_NET_BIND_SERVICE). Only with systemd.", elements="str"
     ),
     "groups": _default(
         "",
-        "Groups it is in besides its user's, such as C(systemd-journal). Only with systemd.",
+        "Supplementary groups, such as C(systemd-journal). Only with systemd.",
         unit_option="SupplementaryGroups",
     ),
     "own_journal": _default(
-        False,  # noqa: FBT003 - the default is what it says
-        "Whether its log is kept apart from the host's, in the journal's namespace C(clusterkit), as it may"
-        " log any amount. Only with systemd.",
+        value=False,
+        description="Whether to log to the separate journal namespace C(clusterkit), for a service with"
+        " unbounded log volume. Only with systemd.",
     ),
     "cpu_quota": _default(
         "",
-        "Share of processor time it may use; V(200%) are two cores. Only with systemd.",
+        "CPU time limit. V(200%) is two cores. Only with systemd.",
         unit_option="CPUQuota",
     ),
     "cpu_affinity": _default(
-        "", "Processor cores it may use, such as V(0-3). Only with systemd.", unit_option="CPUAffinity"
+        "", "Allowed CPU cores, such as V(0-3). Only with systemd.", unit_option="CPUAffinity"
     ),
     "memory_high": _default(
         "",
-        "Memory above which it is slowed down and its memory reclaimed, such as V(1G). Only with systemd.",
+        "Memory use above which the service is throttled, such as V(1G). Only with systemd.",
         unit_option="MemoryHigh",
     ),
     "memory_max": _default(
         "",
-        "Memory above which the kernel ends one of its processes, such as V(2G). Only with systemd.",
+        "Memory use above which the kernel kills one of its processes, such as V(2G). Only with systemd.",
         unit_option="MemoryMax",
     ),
     "handover": _default(
-        False,  # noqa: FBT003 - the default is what it says
-        "Whether it is replaced by handing over instead of by a restart. What is new then runs in another"
-        " slot, under a name such as V(worker-cpu.b), beside what is old, until it is promoted or discarded."
-        " C({slot}) stands for the slot in the command and the environment.",
+        value=False,
+        description="Whether to replace the service by a handover instead of a restart. The new version runs"
+        " next to the old one in another slot, such as V(worker-cpu.b), until it is promoted or discarded."
+        " C({slot}) in the command and the environment is replaced by the slot suffix.",
     ),
 }
 
-# What both modules need to know.
+# Options of both modules.
 _COMMON: dict[str, dict[str, Any]] = {
-    "backend": _required("str", "What runs the services.", choices=["supervisor", "systemd"]),
+    "backend": _required("str", "The service manager.", choices=["supervisor", "systemd"]),
     "home": _required(
         "path",
-        "Absolute path of the cluster's home. Every process has it in its variable C(CLUSTERKIT_HOME).",
+        "Absolute path of the cluster's home, passed to every process as C(CLUSTERKIT_HOME).",
     ),
-    "timeout": _default(
-        30, "Seconds a service may need to come up, in addition to the time it has to stay up."
-    ),
+    "timeout": _default(30, "Seconds a service may take to start, in addition to its C(start_seconds)."),
 }
 
 # The module `services`; its `directories` and `files` are those of clusterkit_files.
@@ -121,57 +115,49 @@ SERVICES: dict[str, dict[str, Any]] = {
     "environment": _default({}, "Environment variables of all services; those of a service win."),
     "user": _default(
         "",
-        "User who runs the services that name none, and who owns the directories and files that name no"
-        " owner. Made when there is none. Only with systemd; else all is the user's who runs the module.",
+        "Default user of the services and default owner of the directories and files, created if missing."
+        " Only with systemd. With supervisor, everything belongs to the user who runs the module.",
     ),
     "restart": _default(
-        True,  # noqa: FBT003 - the default is what it says
-        "Whether services that run and have changed are restarted. If not, they are returned as"
-        " RV(pending), also by later runs, until something restarts them.",
+        value=True,
+        description="Whether to restart running services that have changed. If false, this and later runs"
+        " return them in RV(pending) until they are restarted.",
     ),
     "keep_serving": _default(
-        False,  # noqa: FBT003 - the default is what it says
-        "Whether services with O(services[].handover) that run and are no longer listed keep running, as"
-        " RV(leaving), until a run without this option. A service that was not in the set is then returned in"
-        " RV(joining), too. If a service replaces another, none is waited for: the caller checks"
-        " that they serve.",
+        value=False,
+        description="Whether unlisted services with O(services[].handover) keep running, as RV(leaving),"
+        " until a run without this option. New services are then also returned in RV(joining). If any"
+        " service replaces another, the module does not wait, and the caller must check that they are ready.",
     ),
     "wait": _default(
-        True,  # noqa: FBT003 - the default is what it says
-        "Whether to wait until the services have stayed up. If not, check them later with the state"
-        " C(started) of M(service_control).",
+        value=True,
+        description="Whether to wait until the services have stayed up. If false, check them later with the"
+        " state C(started) of M(service_control).",
     ),
     "supervisor_bin": _default(
         "",
-        "Directory that holds the C(supervisord) command, of an environment that has the kit. Needed with"
-        " supervisor.",
+        "Directory of C(supervisord), in an environment that has the kit. Required with supervisor.",
         type="path",
     ),
     "log_directory": _default(
         "",
-        "Directory of the logs, one C(<service>.log) each. Needed with supervisor; systemd has its journal.",
+        "Directory for the C(<service>.log) files. Required with supervisor. systemd uses the journal.",
         type="path",
     ),
 }
 
-# What `service_control` can be asked for, and what it then does.
+# The states of `service_control` and their descriptions.
 _STATES = {
     "listed": "changes nothing.",
     "started": "waits until services that were started with C(wait=false) have stayed up.",
     "stopped": (
-        "stops services, those of the highest priority number first. When everything is stopped, nothing"
-        " comes back when the host boots either, until the services are run again."
+        "stops services in descending order of priority. If all are stopped, they also stay stopped after a"
+        " reboot, until they are started again."
     ),
-    "restarted": (
-        "restarts services one after the other in the order of their priorities, each as it is described by"
-        " now, and waits until each is up."
-    ),
-    "removed": "stops services and removes what the back end knows them by.",
-    "promoted": (
-        "makes services that run beside others take over from them. The others are asked to end, which is"
-        " not waited for, and never come back."
-    ),
-    "discarded": "ends services that run beside others, which go on.",
+    "restarted": "restarts services one at a time, by priority, with their current definitions, and waits.",
+    "removed": "stops services and removes their definitions.",
+    "promoted": "makes new slots active, and stops the slots they replace for good, without waiting.",
+    "discarded": "stops new slots. The slots they would have replaced keep running.",
 }
 
 # The module `service_control`.
@@ -182,13 +168,12 @@ CONTROL: dict[str, dict[str, Any]] = {
     ),
     "services": _default(
         [],
-        "Names of services; one that runs in slots may be named without its slot. With an empty O(set) too,"
-        " all are meant.",
+        "Service names. The slot suffix is optional. If both this and O(set) are empty, all services.",
         elements="str",
     ),
-    "set": _default("", "Name of a set; all of its services."),
+    "set": _default("", "Select the services of this set."),
     "log_starts": _default(
         {},
-        "C(log_starts) as M(services) returned it. For V(discarded): what was logged since is wanted.",
+        "C(log_starts) from M(services). V(discarded) returns the log output since those positions.",
     ),
 }

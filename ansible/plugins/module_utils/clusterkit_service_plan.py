@@ -1,4 +1,4 @@
-"""What has to be done so that exactly the services of a set run, and doing it, whatever runs them."""
+"""Plans and applies the changes to a set of services, independently of the service manager."""
 
 from __future__ import annotations
 
@@ -16,31 +16,27 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.clusterkit_services import Backend, Installed, State
 
-# Names that need no quoting in any file, and that supervisor does not take for a group.
+# Names that need no quoting in any file, and that supervisord does not mistake for a group.
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]*")
 
 
 @dataclass
 class Changes:
-    """What was, or would be, done to services, by their names."""
+    """The names of the services that a run changes. See RETURN of the `services` module for the fields."""
 
     started: set[str] = field(default_factory=set)
     restarted: set[str] = field(default_factory=set)
     removed: set[str] = field(default_factory=set)
-    # These run on as they were started, although they changed since.
     pending: set[str] = field(default_factory=set)
-    # These run beside the one that they shall replace: new name -> old name, empty if there is none.
+    # New slot -> the slot it replaces, or an empty string.
     joining: dict[str, str] = field(default_factory=dict)
-    # Of these: new name -> its process, and how far its log had come before.
     pids: dict[str, int] = field(default_factory=dict)
     log_starts: dict[str, float] = field(default_factory=dict)
-    # These were asked to end, and are not waited for.
     retired: set[str] = field(default_factory=set)
-    # These are no longer listed, and keep running until the listed ones serve.
     leaving: set[str] = field(default_factory=set)
 
     def result(self) -> dict[str, Any]:
-        """Return what the module returns of it."""
+        """Return the changes as the module's result."""
         names = ("started", "restarted", "removed", "pending", "retired", "leaving")
         return {
             **{name: sorted(getattr(self, name)) for name in names},
@@ -52,31 +48,31 @@ class Changes:
 
 
 def check(set_name: str, services: Iterable[Mapping[str, Any]], installed: Mapping[str, Installed]) -> None:
-    """Refuse a service that cannot be run, and a name that is there twice.
-
-    Raises:
-        ValueError: naming the service, what is wrong with it, and the other set.
-    """
+    """Raise ValueError for an invalid name or command, or a name that is already in use in any set."""
     seen: set[str] = set()
     for service in services:
         name = service["name"]
         if not _NAME.fullmatch(name):
-            raise ValueError(f"the name {name!r} is not a letter and then letters, digits, - and _")
+            raise ValueError(
+                f"the service name {name!r} must be a letter followed by letters, digits, - or _"
+            )
         if not service["command"].startswith("/"):
-            raise ValueError(f"the command of {name} does not begin with an absolute path")
+            raise ValueError(f"the command of {name} must start with an absolute path")
         if name in seen:
             raise ValueError(f"the service {name} is listed twice in the set {set_name}")
         if name in installed and installed[name].set_name != set_name:
-            raise ValueError(f"the service {name} of the set {set_name} is in {installed[name].set_name} too")
+            raise ValueError(
+                f"the service {name} of the set {set_name} is already in the set {installed[name].set_name}"
+            )
         seen.add(name)
 
 
-def described(
-    service: Mapping[str, Any], options: Mapping[str, Any], home: str, where: str = "", mark: str = ACTIVE
+def full_definition(
+    service: Mapping[str, Any], options: Mapping[str, Any], home: str, suffix: str = "", mark: str = ACTIVE
 ) -> dict[str, Any]:
-    """Return one of the module's `services` with all that it gets from its set, for the slot `where`."""
+    """Return the full definition of a service in the slot `suffix`, with its set's defaults applied."""
     if service["handover"]:
-        service = in_slot(service, where)
+        service = in_slot(service, suffix)
     user = service["user"] or options["user"]
     variables = {**options["environment"], **service["environment"], **service["secret_environment"]}
     return {
@@ -85,7 +81,7 @@ def described(
         "mark": mark if service["handover"] else "",
         "user": user,
         "working_directory": service["working_directory"] or home,
-        # The last one tells whose process it is.
+        # MARKER identifies the cluster that a process belongs to.
         "environment": {name: str(value) for name, value in {**variables, MARKER: home}.items()},
         "start_timeout": options["timeout"],
         "writable": _writable(service, user, options),
@@ -93,19 +89,19 @@ def described(
 
 
 def _writable(service: Mapping[str, Any], user: str, options: Mapping[str, Any]) -> list[str]:
-    """Return what a service may write: its user's own directories, and those that it asks for."""
+    """Return the paths a service may write to: its user's directories and its `writable` option."""
     own = [
         item["path"]
         for item in options["directories"]
         if (item["owner"] or options["user"]) == user and not item.get("keep")
     ]
     wanted = sorted({*own, *service["writable"]})
-    # Those inside of another one are its already.
+    # Omit paths that are inside another one.
     return [p for p in wanted if not any(p != q and Path(p).is_relative_to(q) for q in wanted)]
 
 
 class Run:
-    """One run over one set. What it is to do is in `changes` and `services`; `apply` does it."""
+    """One run for one set of services. The constructor plans the `changes`, and `apply` makes them."""
 
     def __init__(self, backend: Backend, options: Mapping[str, Any]) -> None:
         self._backend = backend
@@ -115,106 +111,106 @@ class Run:
         check(options["set"], options["services"], installed)
         self._own = {name: one for name, one in installed.items() if one.set_name == options["set"]}
         self._states: dict[str, State] = {}
-        self._ask({*self._own, *(service["name"] for service in options["services"])})
+        self._load_states({*self._own, *(service["name"] for service in options["services"])})
         self.services = [self._place(service) for service in options["services"]]
-        self._ask({service["name"] for service in self.services} - self._states.keys())
-        self._plan_those_that_leave()
-        self._plan_those_that_stay()
+        self._load_states({service["name"] for service in self.services} - self._states.keys())
+        self._plan_removals()
+        self._plan_starts()
 
-    def _ask(self, names: set[str]) -> None:
+    def _load_states(self, names: set[str]) -> None:
         self._states.update(self._backend.states(sorted(names)))
 
-    def _described(self, service: Mapping[str, Any], where: str = "", mark: str = ACTIVE) -> dict[str, Any]:
-        return described(service, self._options, self._backend.home, where, mark)
+    def _definition(self, service: Mapping[str, Any], suffix: str = "", mark: str = ACTIVE) -> dict[str, Any]:
+        return full_definition(service, self._options, self._backend.home, suffix, mark)
 
     def _place(self, service: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a service as it is to run: one that is replaced by handing over, in its slot."""
+        """Return a service's full definition, choosing a slot if it uses handover."""
         if not service["handover"]:
-            return self._described(service)
+            return self._definition(service)
         members = [
             self._member(one, service) for one in self._own.values() if base(one.name) == service["name"]
         ]
         name, replaces = decide(service["name"], members)
-        unproved = self._options["keep_serving"] and all(member.mark != ACTIVE for member in members)
-        if replaces or unproved:
+        unverified = self._options["keep_serving"] and all(member.mark != ACTIVE for member in members)
+        if replaces or unverified:
             self.changes.joining[name] = replaces
-        return self._described(service, slot(name), NEW if name in self.changes.joining else ACTIVE)
+        return self._definition(service, slot(name), NEW if name in self.changes.joining else ACTIVE)
 
     def _member(self, one: Installed, service: Mapping[str, Any]) -> Member:
         state = self._states[one.name]
         return Member(
             name=one.name,
-            # One that ends serves no more, whoever asked it to. The kit knew no slots once.
-            mark=RETIRED if state.ends else one.mark or ACTIVE,
-            runs=state.runs,
-            there=state.there,
-            current=state.runs and self._backend.runs_as(self._described(service, slot(one.name))),
+            # A stopping service no longer serves, whoever stopped it. Older kit versions wrote no mark.
+            mark=RETIRED if state.stopping else one.mark or ACTIVE,
+            running=state.running,
+            alive=state.alive,
+            current=state.running and self._backend.runs_as(self._definition(service, slot(one.name))),
         )
 
-    def _plan_those_that_leave(self) -> None:
-        """Plan the end of what is wanted no more: a service with slots may take its time."""
+    def _plan_removals(self) -> None:
+        """Plan the removal of unwanted services. Those with slots are retired, to finish their work."""
         wanted = {service["name"] for service in self.services} | set(self.changes.joining.values())
         with_slots = {service["name"] for service in self._options["services"] if service["handover"]}
         for name in self._own.keys() - wanted:
             state, mark = self._states[name], self._own[name].mark
-            if not state.there or not (mark or base(name) in with_slots):
+            if not state.alive or not (mark or base(name) in with_slots):
                 self.changes.removed.add(name)
             elif (
                 self._options["keep_serving"]
                 and mark == ACTIVE
-                and state.runs
+                and state.running
                 and base(name) not in with_slots
             ):
                 self.changes.leaving.add(name)
-            elif mark != RETIRED or not state.ends:
-                # Asked again: the run that marked it may have been interrupted before it asked.
+            elif mark != RETIRED or not state.stopping:
+                # Retire it again: the run that marked it may have been interrupted before sending the signal.
                 self.changes.retired.add(name)
 
-    def _plan_those_that_stay(self) -> None:
+    def _plan_starts(self) -> None:
         for service in self.services:
             name = service["name"]
             if name in self.changes.joining:
                 continue
-            if not self._states[name].runs:
+            if not self._states[name].running:
                 self.changes.started.add(name)
             elif not self._backend.runs_as(service):
                 (self.changes.restarted if self._options["restart"] else self.changes.pending).add(name)
 
     def apply(self, *, check_mode: bool) -> dict[str, Any]:
-        """Bring the set into the wanted state and return what was, or in check mode would be, done.
+        """Apply the planned changes and return the module's result. In check mode, only return it.
 
         Raises:
-            ServiceFailedError: a service does not stay up. What should have replaced others is gone again.
-            ServiceManagerError, ValueError, OSError: the services cannot be written down.
+            ServiceFailedError: A service did not stay up. The new slots have been discarded.
+            ServiceManagerError, ValueError, OSError: The service definitions cannot be written.
         """
         other = self._backend.write(self.services)
         if not check_mode:
-            self._end()
+            self._stop_outgoing()
             self._start()
         result = self.changes.result()
         paths = self._backend.files.changed
         return {**result, "changed": result["changed"] or other or bool(paths), "changed_paths": paths}
 
-    def _end(self) -> None:
-        """End what leaves; before anything starts, which may want its ports."""
+    def _stop_outgoing(self) -> None:
+        """Stop outgoing services first, because new ones may need their ports."""
         if self.changes.removed:
-            self._backend.stop(name for name in self.changes.removed if self._states[name].there)
+            self._backend.stop(name for name in self.changes.removed if self._states[name].alive)
             self._backend.forget(self.changes.removed)
         if self.changes.retired:
             self._backend.retire(self.changes.retired)
 
     def _start(self) -> None:
-        new = {name for name in self.changes.joining if not self._states[name].runs}
-        again = self.changes.started | self.changes.restarted | new
+        new = {name for name in self.changes.joining if not self._states[name].running}
+        restart = self.changes.started | self.changes.restarted | new
         names = [service["name"] for service in self.services]
         self.changes.log_starts = {name: self._backend.log_end(name) for name in self.changes.joining}
-        # The caller waits until replacements serve, which is sooner than `start_seconds` and proves more.
+        # The caller's readiness check is faster and more thorough than waiting for `start_seconds`.
         handing_over = self._options["keep_serving"] and any(self.changes.joining.values())
         try:
             wait = self._options["wait"] and not handing_over
-            self._backend.start(names, again, self._options["timeout"], wait=wait)
+            self._backend.start(names, restart, self._options["timeout"], wait=wait)
         except ServiceFailedError:
-            # The old ones go on.
+            # The old slots keep running.
             discard(self._backend, self.changes.joining)
             raise
         found = self._backend.states(self.changes.joining)

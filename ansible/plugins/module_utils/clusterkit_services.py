@@ -1,4 +1,4 @@
-"""The kit's services, whatever runs them: how they are told of, and what a back end can do with them."""
+"""Service states, and the interface that the systemd and supervisord back ends implement."""
 
 from __future__ import annotations
 
@@ -14,23 +14,20 @@ if TYPE_CHECKING:
     from ansible.module_utils.basic import AnsibleModule
     from ansible.module_utils.clusterkit_files import FileSet
 
-# The priority of a service that nothing is known of.
-_LAST = 999
-
-# Seconds a new service that failed is given to end, so that nothing of it is left behind.
+# Priority of a service that is not installed.
+_UNKNOWN_PRIORITY = 999
+# Seconds to wait for a discarded service to exit, so that its definition can be removed.
 _DISCARD_GRACE = 5.0
-
-
-# A service that ended this often while its start was waited for is given up on.
+# A start has failed once the service has exited this many times.
 _ATTEMPTS = 3
 
 
 class ServiceManagerError(Exception):
-    """systemd or supervisord did not do what it was asked."""
+    """A request to systemd or supervisord failed."""
 
 
 class ServiceFailedError(ServiceManagerError):
-    """`service` did not come up, or did not stop. The message ends with what it logged."""
+    """`service` failed to start or to stop. The message includes its log output."""
 
     def __init__(self, service: str, message: str) -> None:
         super().__init__(message)
@@ -39,123 +36,120 @@ class ServiceFailedError(ServiceManagerError):
 
 @dataclass(frozen=True)
 class State:
-    """How a service is; `word` is supervisor's for it, `uptime` is in seconds."""
+    """The state of a service. `word` is supervisord's state name, and `uptime` is in seconds."""
 
     word: str = "STOPPED"
     pid: int = 0
     uptime: float = 0.0
     exit_status: int = 0
-    # Why the last attempt ended; empty when nothing went wrong.
+    # Why the last start attempt failed, if it did.
     error: str = ""
 
     @property
-    def runs(self) -> bool:
-        """True while it runs or is about to; not between two attempts."""
+    def running(self) -> bool:
+        """Whether the service is starting or running, as opposed to waiting for a retry."""
         return self.word in {"STARTING", "RUNNING"}
 
     @property
-    def ends(self) -> bool:
-        """True while it ends because it was asked to."""
+    def stopping(self) -> bool:
+        """Whether the service is shutting down on request."""
         return self.word == "STOPPING"
 
     @property
-    def there(self) -> bool:
-        """True until it has ended and does not come back by itself."""
-        return self.runs or self.ends or self.word == "BACKOFF"
+    def alive(self) -> bool:
+        """Whether the service still has a process, or will be restarted automatically."""
+        return self.running or self.stopping or self.word == "BACKOFF"
 
 
 @dataclass(frozen=True)
 class Installed:
-    """A service that the back end has."""
+    """A service that is defined in the back end."""
 
     name: str
     set_name: str
     priority: int
-    # How long it has to stay up to count as started.
+    # Seconds it must stay up to count as started.
     start_seconds: int
-    # The mark of its slot; empty when it has none (clusterkit_slots).
+    # State of its slot (see clusterkit_slots). Empty for a service without slots.
     mark: str
-    # Where its log is: a path, or the command that shows it.
+    # Path of its log, or the command that shows the log.
     log: str
 
 
 class Backend(Protocol):
-    """Runs services. A `service` is one that `clusterkit_service_plan.described` returned.
+    """A service manager. A `service` argument is a result of `clusterkit_service_plan.full_definition`.
 
-    In check mode the methods that return a bool only tell; the others are not called.
+    In check mode, methods that return a bool change nothing, and other modifying methods are not called.
     """
 
     # The cluster's home, as services see it.
     home: str
-    # Has the paths that `write` changed.
+    # Records the paths that `write` changed.
     files: FileSet
 
     def installed(self) -> dict[str, Installed]:
-        """Return name -> service, for all sets."""
+        """Return the installed services of all sets, by name."""
 
     def states(self, names: Iterable[str]) -> Mapping[str, State]:
-        """Return name -> state, also for services that are not installed."""
+        """Return the state of each service, even if it is not installed."""
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
-        """Tell whether a service that runs was started as it is described."""
+        """Return whether the running service was started with this definition."""
 
     def write(self, services: list[dict[str, Any]]) -> bool:
-        """Write the set's files and its services, and start none; tell whether anything but files changed.
+        """Write the set's files and definitions without starting. Return whether more than files changed.
 
-        Services that are in the set no more stay until they are forgotten.
+        Services that were dropped from the set stay installed until `forget` is called.
         """
 
-    def start(self, names: Iterable[str], again: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart those in `again`, in the order of priorities; `wait` until all `names` stay up.
+    def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
+        """Start or restart the services in `restart` by priority. With `wait`, wait for all `names`.
 
         Raises:
-            ServiceFailedError: one does not stay up.
+            ServiceFailedError: A service did not stay up.
         """
 
     def stop(self, names: Iterable[str]) -> None:
-        """Stop services that are there, the highest priority number first, and wait until they have ended."""
+        """Stop services in descending order of priority, and wait for them to exit."""
 
     def log_end(self, name: str) -> float:
-        """Return how far the log of a service has come: in bytes, or in seconds since the epoch."""
+        """Return the current position in a service's log: a byte offset, or seconds since the epoch."""
 
     def log_since(self, name: str, start: float) -> list[str]:
-        """Return what a service has logged since `log_end` was `start`."""
+        """Return a service's log lines after `start`, a position from `log_end`."""
 
     def promote(self, names: Iterable[str]) -> None:
-        """Mark services as the ones that serve."""
+        """Mark slots as active."""
 
     def retire(self, names: Iterable[str]) -> None:
-        """Ask services to end, once and for all, and do not wait: each may take its whole stop time-out."""
+        """Stop services permanently, without waiting: each may use its whole stop timeout."""
 
     def forget(self, names: Iterable[str]) -> None:
-        """Remove services that have ended."""
+        """Remove the definitions of stopped services."""
 
     def shut_down(self) -> bool:
-        """See that nothing comes back by itself once all is stopped; tell whether anything would have."""
+        """Prevent stopped services from starting again automatically. Return whether anything changed."""
 
     def erase(self) -> bool:
-        """Remove what is left when all services are forgotten; tell whether there was anything."""
+        """Remove the back end's remaining files after `forget`. Return whether there were any."""
 
 
-def waves(names: Iterable[str], installed: Mapping[str, Installed]) -> list[list[str]]:
-    """Return `names` grouped by priority, the lowest number first; a name that is unknown comes last."""
+def priority_groups(names: Iterable[str], installed: Mapping[str, Installed]) -> list[list[str]]:
+    """Group `names` by ascending priority. Services that are not installed come last."""
     groups: dict[int, list[str]] = {}
     for name in sorted(names):
-        priority = installed[name].priority if name in installed else _LAST
+        priority = installed[name].priority if name in installed else _UNKNOWN_PRIORITY
         groups.setdefault(priority, []).append(name)
     return [groups[priority] for priority in sorted(groups)]
 
 
 def attempts(service: Installed) -> int:
-    """Return how often a service may end before its start has failed.
-
-    Once if it is to take over from another, which goes on: nothing is gained by more of the same.
-    """
+    """Return how many exits fail a start. A replacement gets one attempt, as the old slot still serves."""
     return 1 if service.mark == NEW else _ATTEMPTS
 
 
 def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.1) -> bool:
-    """Ask for `condition` until it holds or `timeout` seconds have passed; tell which."""
+    """Poll `condition` for up to `timeout` seconds and return whether it became true."""
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
@@ -165,14 +159,14 @@ def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.1
 
 
 def discard(backend: Backend, names: Iterable[str]) -> None:
-    """Retire services that did not prove themselves, and remove those that end soon."""
+    """Retire new slots that failed, and remove those that exit within a few seconds."""
     names = set(names)
     if not names:
         return
     backend.retire(names)
 
     def left() -> set[str]:
-        return {name for name, state in backend.states(names).items() if state.there}
+        return {name for name, state in backend.states(names).items() if state.alive}
 
     wait_until(lambda: not left(), _DISCARD_GRACE)
     backend.forget(names - left())
@@ -180,7 +174,7 @@ def discard(backend: Backend, names: Iterable[str]) -> None:
 
 def backend_of(module: AnsibleModule) -> Backend:
     """Return the back end that the option `backend` names."""
-    # Imported here, for a host has to compile all that is imported, each time.
+    # Import lazily: the host compiles every imported module on each call.
     if module.params["backend"] == "systemd":
         from ansible.module_utils.clusterkit_systemd import Systemd  # noqa: PLC0415
 

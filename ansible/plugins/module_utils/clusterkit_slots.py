@@ -1,9 +1,8 @@
-"""Services that are replaced by handing over: the new one runs beside the old one until it has proved itself.
+"""Slots for service handover, in which a new version runs next to the old one until it is ready.
 
-Such a service runs in a *slot*: `worker-cpu`, `worker-cpu.b`, `worker-cpu.c` and so on are the same service.
-What is installed carries a mark that outlives an interrupted run, so that the next one can go on or tidy up:
-`active` is the one that serves, `new` has not proved itself yet, `retired` was asked to end and never comes
-back.
+`worker-cpu`, `worker-cpu.b` and `worker-cpu.c` are slots of one service. Each slot stores a mark,
+so that the next run can resume or clean up an interrupted handover: `active` is serving, `new` has not been
+verified yet, and `retired` has been stopped permanently.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ if TYPE_CHECKING:
 
 ACTIVE, NEW, RETIRED = "active", "new", "retired"
 
-# Stands for the slot in a service's command and environment.
+# Replaced by the slot suffix in a service's command and environment.
 PLACEHOLDER = "{slot}"
 
 _SLOTS = ("", *(f".{letter}" for letter in string.ascii_lowercase[1:]))
@@ -29,85 +28,84 @@ def base(name: str) -> str:
 
 
 def slot(name: str) -> str:
-    """Return the slot of `name`: .b for worker-cpu.b, nothing for worker-cpu."""
+    """Return the slot suffix of `name`: ".b" for worker-cpu.b, "" for worker-cpu."""
     return name.removeprefix(base(name))
 
 
-def in_slot(service: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Return one of the module's `services` as it is described for a slot."""
+def in_slot(service: Mapping[str, Any], suffix: str) -> dict[str, Any]:
+    """Return a service's options with the slot `suffix` applied to its name, command and environment."""
     return {
         **service,
-        "name": service["name"] + where,
-        "command": service["command"].replace(PLACEHOLDER, where),
+        "name": service["name"] + suffix,
+        "command": service["command"].replace(PLACEHOLDER, suffix),
         "environment": {
-            name: str(value).replace(PLACEHOLDER, where) for name, value in service["environment"].items()
+            name: str(value).replace(PLACEHOLDER, suffix) for name, value in service["environment"].items()
         },
     }
 
 
 @dataclass(frozen=True)
 class Member:
-    """What is installed in one slot of a service."""
+    """The state of one slot of a service."""
 
     name: str
     mark: str
-    # It serves, or is about to: not one that is ending.
-    runs: bool
-    # Some process of it is still there.
-    there: bool
-    # It is just what is wanted.
+    # Starting or running, but not stopping.
+    running: bool
+    # Still has a process, or will be restarted.
+    alive: bool
+    # Runs with the wanted definition.
     current: bool
 
 
 def decide(service: str, members: Iterable[Member]) -> tuple[str, str]:
-    """Return the slot in which `service` is to run, and the one that it takes over from, empty if none.
+    """Return the slot to run `service` in, and the slot that it replaces (empty if none).
 
-    All other slots are to end, whatever state an earlier run was interrupted in.
+    All other slots must be stopped, whatever state an interrupted run left them in.
 
     Raises:
-        ValueError: no slot is free.
+        ValueError: No slot is free.
     """
     members = list(members)
     serving = [member for member in members if member.mark == ACTIVE]
     fresh = [member for member in members if member.mark == NEW]
-    # Two when a hand-over was interrupted between the two marks.
+    # Two slots are active if a handover was interrupted between promoting one and retiring the other.
     active = max(
-        serving or fresh, key=lambda member: (member.current and member.runs, member.runs), default=None
+        serving or fresh, key=lambda member: (member.current and member.running, member.running), default=None
     )
     if active is None:
         return _free(service, members), ""
-    if not active.runs or active.current:
+    if not active.running or active.current:
         return active.name, ""
     others = (member for member in (*serving, *fresh) if member is not active)
-    proved = next((member.name for member in others if member.current and member.runs), "")
-    return proved or _free(service, members), active.name
+    replacement = next((member.name for member in others if member.current and member.running), "")
+    return replacement or _free(service, members), active.name
 
 
 def _free(service: str, members: Iterable[Member]) -> str:
-    # One that has ended is free, too.
-    taken = {member.name for member in members if member.there or member.mark != RETIRED}
-    for where in _SLOTS:
-        if service + where not in taken:
-            return service + where
-    raise ValueError(f"all slots of the service {service} are taken: wait until one of them has ended")
+    # A retired slot is free once its process has exited.
+    taken = {member.name for member in members if member.alive or member.mark != RETIRED}
+    for suffix in _SLOTS:
+        if service + suffix not in taken:
+            return service + suffix
+    raise ValueError(f"all slots of the service {service} are in use; wait for an old one to exit")
 
 
 def named(wanted: Iterable[str], marks: Mapping[str, str], *, exact: bool = False) -> list[str]:
-    """Return the installed services that `wanted` names; worker-cpu is whatever slot of it serves.
+    """Resolve `wanted` (if empty, everything) to the names of installed slots that are not retired.
 
-    With `exact` it is the slot of just that name: the first one is called as the service is. `marks` has the
-    mark of each installed service, empty for one without slots. All of them but the retired when nothing is
-    wanted.
+    worker-cpu matches all its slots, or with `exact` only the first slot, which has that name. `marks` maps
+    each installed service to its mark.
 
     Raises:
-        ValueError: a name that does not exist, with those that do.
+        ValueError: A name matches no service.
     """
     known = {name: base(name) for name, mark in marks.items() if mark != RETIRED}
     found = []
     for name in wanted:
         matches = [one for one, of in known.items() if name in ({one} if exact else {one, of})]
         if not matches:
-            there = ", ".join(sorted(set(known.values()))) or "none"
-            raise ValueError(f"there is no service {name}; there are: {there}")
+            available = ", ".join(sorted(set(known.values()))) or "none"
+            raise ValueError(f"there is no service {name}; available services: {available}")
         found += matches
     return list(dict.fromkeys(found)) or list(known)

@@ -1,7 +1,4 @@
-"""The kit's services under a cluster's private supervisord, which is spoken to by XML-RPC.
-
-Everything is reached through a unix socket that only the user the cluster runs as can open.
-"""
+"""Runs services under a cluster's private supervisord, using XML-RPC over an owner-only Unix socket."""
 
 from __future__ import annotations
 
@@ -35,8 +32,8 @@ from ansible.module_utils.clusterkit_services import (
     ServiceManagerError,
     State,
     attempts,
+    priority_groups,
     wait_until,
-    waves,
 )
 from ansible.module_utils.clusterkit_slots import ACTIVE, RETIRED
 
@@ -46,25 +43,19 @@ if TYPE_CHECKING:
     from ansible.module_utils.basic import AnsibleModule
 
 # Faults of supervisor.xmlrpc.Faults.
-_BAD_NAME, _SPAWN_ERROR, _ALREADY_STARTED, _NOT_RUNNING, _ALREADY_ADDED, _CANNOT_REREAD = (
-    10,
-    50,
-    60,
-    70,
-    90,
-    92,
-)
+_BAD_NAME, _SPAWN_ERROR, _ALREADY_STARTED = 10, 50, 60
+_NOT_RUNNING, _ALREADY_ADDED, _CANNOT_REREAD = 70, 90, 92
 
-# The last argument of startProcess and stopProcess: many are asked first, and then waited for together.
+# The `wait` argument of startProcess and stopProcess. Programs are signalled first, then awaited together.
 _NO_WAIT = False
 
-# Seconds that a call may take, and that supervisord may need until it answers, and until it has ended.
-_CALL, _ANSWER, _END = 10, 15, 20
+# Seconds allowed for one call, for supervisord to start, and for it to exit.
+_CALL_TIMEOUT, _START_TIMEOUT, _EXIT_TIMEOUT = 10, 15, 20
 
-# Seconds in which a program has ended once it was killed.
-_KILLED = 15
+# Seconds allowed for a program to exit after SIGKILL.
+_KILL_TIMEOUT = 15
 
-# Files a process may have open, as far as the hard limit allows: brokers count each connection.
+# Open file limit, capped by the hard limit. A broker needs one descriptor per connection.
 _OPEN_FILES = 65536
 
 
@@ -94,7 +85,7 @@ class _UnixTransport(xmlrpc.client.Transport):
 
 
 class _FaultError(ServiceManagerError):
-    """supervisord refused a call; `code` is one of supervisor.xmlrpc.Faults."""
+    """supervisord rejected a call. `code` is one of supervisor.xmlrpc.Faults."""
 
     def __init__(self, fault: xmlrpc.client.Fault) -> None:
         super().__init__(fault.faultString)
@@ -103,18 +94,18 @@ class _FaultError(ServiceManagerError):
 
 @dataclass(frozen=True)
 class ProgramState(State):
-    """What supervisord says of one program."""
+    """The state of a supervisord program."""
 
-    # When it ended last, in seconds since the epoch; 0 for never.
+    # Time of its last exit in seconds since the epoch, or 0.
     stopped: int = 0
 
 
 def _state(info: Mapping[str, Any]) -> ProgramState:
-    runs = info["statename"] in {"STARTING", "RUNNING"}
+    running = info["statename"] in {"STARTING", "RUNNING"}
     return ProgramState(
         word=info["statename"],
         pid=info["pid"],
-        uptime=max(0, info["now"] - info["start"]) if runs else 0,
+        uptime=max(0, info["now"] - info["start"]) if running else 0,
         exit_status=info["exitstatus"],
         error=info["spawnerr"],
         stopped=info["stop"],
@@ -122,7 +113,7 @@ def _state(info: Mapping[str, Any]) -> ProgramState:
 
 
 class Supervisor:
-    """The back end `supervisor` (clusterkit_services.Backend)."""
+    """The supervisord implementation of `clusterkit_services.Backend`."""
 
     def __init__(self, module: AnsibleModule) -> None:
         self._module = module
@@ -130,13 +121,13 @@ class Supervisor:
         self._layout = Layout(Path(self._options["home"]).resolve())
         self.home = str(self._layout.home)
         self.files = FileSet(module)
-        # How long the logs were, in bytes, before their services were started.
-        self._logged: dict[str, int] = {}
-        transport = _UnixTransport(str(self._layout.socket), _CALL)
+        # Size of each service's log in bytes before it was started.
+        self._log_offsets: dict[str, int] = {}
+        transport = _UnixTransport(str(self._layout.socket), _CALL_TIMEOUT)
         self._server = xmlrpc.client.ServerProxy("http://localhost/RPC2", transport=transport)
 
     def _call(self, method: str, *arguments: object, tolerated: tuple[int, ...] = ()) -> Any:
-        """Call a method of supervisord; a fault that is tolerated returns None."""
+        """Call a supervisord method. Return None for a `tolerated` fault code."""
         try:
             return getattr(self._server.supervisor, method)(*arguments)
         except xmlrpc.client.Fault as fault:
@@ -147,19 +138,19 @@ class Supervisor:
             raise ServiceManagerError(f"supervisord: {error}") from None
 
     def pid(self) -> int:
-        """Return supervisord's process id, or 0 when none answers."""
+        """Return supervisord's process ID, or 0 if it does not respond."""
         try:
             return int(self._call("getPID"))
         except (OSError, http.client.HTTPException):
             return 0
 
     def _reread(self) -> tuple[set[str], set[str], set[str]]:
-        """Have supervisord read the files; return the programs that are new, changed and gone."""
+        """Reload supervisord's configuration and return the added, changed and removed programs."""
         (added, changed, removed) = self._call("reloadConfig")[0]
         return set(added), set(changed), set(removed)
 
     def installed(self) -> dict[str, Installed]:
-        """Return name -> service, for all sets."""
+        """Return the installed services of all sets, by name."""
         return {
             name: Installed(
                 name=name,
@@ -174,52 +165,52 @@ class Supervisor:
         }
 
     def _known(self) -> dict[str, ProgramState]:
-        """Return name -> state, for all programs that supervisord has; none when it does not run."""
+        """Return the state of every program by name, or an empty dict if supervisord is not running."""
         try:
             return {info["name"]: _state(info) for info in self._call("getAllProcessInfo")}
         except (FileNotFoundError, ConnectionError):
             return {}
 
     def states(self, names: Iterable[str]) -> dict[str, ProgramState]:
-        """Return name -> state, also for services that are not installed."""
+        """Return the state of each service, even if it is not installed."""
         known = self._known()
         return {name: known.get(name, ProgramState()) for name in names}
 
     @functools.cached_property
-    def _waiting(self) -> set[str]:
-        """Programs that an earlier run changed, and that run as they were before it."""
+    def _pending_restart(self) -> set[str]:
+        """Programs that an earlier run changed but did not restart."""
         return self._reread()[1]
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
-        """Tell whether a service that runs was started as it is described."""
+        """Return whether the running service was started with this definition."""
         wanted = program(service, self._options["log_directory"])
-        there = self._layout.programs(service["set"]).get(service["name"], {})
-        return service["name"] not in self._waiting and {**there, MARK: ""} == {**wanted, MARK: ""}
+        current = self._layout.programs(service["set"]).get(service["name"], {})
+        return service["name"] not in self._pending_restart and {**current, MARK: ""} == {**wanted, MARK: ""}
 
     def write(self, services: list[dict[str, Any]]) -> bool:
-        """Write the set's files and its programs; tell whether supervisord had to be started."""
+        """Write the set's files and programs. Return whether supervisord had to be started."""
         programs = {service["name"]: program(service, self._options["log_directory"]) for service in services}
         self._write_files()
         path = self._layout.set_file(self._options["set"])
         previous = read(path)
-        # What left the set is stopped first, and then forgotten.
-        there = self._layout.programs(self._options["set"])
-        text = set_text(programs | {name: there[name] for name in there if name not in programs})
+        # Keep dropped programs in the file until they have been stopped.
+        current = self._layout.programs(self._options["set"])
+        text = set_text(programs | {name: current[name] for name in current if name not in programs})
         if text:
             self.files.write_all([], [{"path": path, "content": text, "mode": "0600"}])
         running = self.pid() != 0
         if not self._module.check_mode:
             if not running:
                 self._start_supervisord()
-            self._take_over(path, previous)
+            self._load_set(path, previous)
         return not running
 
-    def _take_over(self, path: Path, previous: bytes | None) -> None:
-        """Have supervisord read the set's file; it is as it was before if it cannot be used."""
+    def _load_set(self, path: Path, previous: bytes | None) -> None:
+        """Load the set's file into supervisord, restoring the previous file if the new one is invalid."""
         try:
             self._drop_unlisted()
         except _FaultError as fault:
-            # supervisord would not come up with it either.
+            # An invalid file would also prevent supervisord from starting.
             if fault.code == _CANNOT_REREAD and previous:
                 replace(path, previous)
             elif fault.code == _CANNOT_REREAD:
@@ -227,17 +218,17 @@ class Supervisor:
             raise ServiceManagerError(f"supervisord cannot use {path}: {fault}") from None
 
     def _write_files(self) -> None:
-        """Write what supervisord itself needs, and the directories and files of the set."""
+        """Write supervisord's own files and the set's directories and files."""
         layout, log_directory = self._layout, self._options["log_directory"]
         supervisorctl = Path(self._options["supervisor_bin"], "supervisorctl")
-        # Finds the socket by itself.
+        # A wrapper that passes the configuration, so that supervisorctl finds the socket.
         command = f'#!/bin/sh\nexec "{supervisorctl}" -c "{layout.configuration}" "$@"\n'
         configuration = main_configuration(layout, log_directory)
         private = [layout.home, layout.directory, layout.sets, log_directory]
         self.files.write_all(
             [
                 *({"path": path, "mode": "0700"} for path in private),
-                # Roles put commands there, too; whoever may not enter the home does not come here either.
+                # Roles put commands here too. The home's mode already restricts access.
                 {"path": layout.home / "bin", "mode": "0755"},
                 *_without_owner(self._options["directories"]),
             ],
@@ -249,11 +240,7 @@ class Supervisor:
         )
 
     def _start_supervisord(self) -> None:
-        """Start supervisord as a daemon and wait until it answers.
-
-        Raises:
-            ServiceManagerError: it did not; with what it said.
-        """
+        """Start supervisord as a daemon and wait until it responds, or raise ServiceManagerError."""
         check_private(self._layout.socket.parent)
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
@@ -269,46 +256,43 @@ class Supervisor:
             check=False,
             timeout=60,
         )
-        if done.returncode or not wait_until(lambda: self.pid() != 0, _ANSWER):
+        if done.returncode or not wait_until(lambda: self.pid() != 0, _START_TIMEOUT):
             log = "\n".join(last_lines(Path(self._options["log_directory"], "supervisord.log"), 15))
-            said = f"{done.stderr or done.stdout}\n{log}".strip()
-            raise ServiceManagerError(f"supervisord does not start (exit status {done.returncode}): {said}")
+            output = f"{done.stderr or done.stdout}\n{log}".strip()
+            raise ServiceManagerError(
+                f"supervisord failed to start (exit status {done.returncode}): {output}"
+            )
 
     def _drop_unlisted(self) -> None:
-        """Have supervisord forget the programs that are in no file any more."""
+        """Stop and remove the programs that are no longer in any configuration file."""
         removed = self._reread()[2]
-        self.stop(name for name, state in self.states(removed).items() if state.there)
+        self.stop(name for name, state in self.states(removed).items() if state.alive)
         for name in removed:
             self._call("removeProcessGroup", name, tolerated=(_BAD_NAME,))
 
-    def start(self, names: Iterable[str], again: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart those in `again`, in the order of priorities; `wait` until all `names` stay up.
-
-        Raises:
-            ServiceFailedError: one does not stay up.
-            ServiceManagerError: supervisord does not run.
-        """
+    def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
+        """Start or restart the services in `restart` by priority. See `Backend.start`."""
         if not self.pid():
-            raise ServiceManagerError("supervisord does not run; bring the cluster up first")
-        self.stop(name for name, state in self.states(again).items() if state.there)
+            raise ServiceManagerError("supervisord is not running; start the cluster first")
+        self.stop(name for name, state in self.states(restart).items() if state.alive)
         added, changed, _ = self._reread()
-        for name in again & changed:
+        for name in restart & changed:
             self._call("removeProcessGroup", name, tolerated=(_BAD_NAME,))
-        for name in again & (added | changed):
+        for name in restart & (added | changed):
             self._call("addProcessGroup", name, tolerated=(_ALREADY_ADDED,))
-        for wave in waves(names, self.installed()):
-            self._start_together(wave)
+        for group in priority_groups(names, self.installed()):
+            self._start_together(group)
             if wait:
-                self._wait_until_up(wave, timeout)
+                self._wait_until_up(group, timeout)
 
     def _start_together(self, names: list[str]) -> None:
-        """Start those that do not run."""
+        """Start the services that are not running, without waiting."""
         installed = self.installed()
-        self._logged = {name: size(installed[name].log) for name in names}
+        self._log_offsets = {name: size(installed[name].log) for name in names}
         for name, state in self.states(names).items():
-            if not state.runs:
+            if not state.running:
                 try:
-                    # A first attempt that ended at once is followed by others, which are waited for.
+                    # supervisord retries after a spawn error, and `_wait_until_up` checks the outcome.
                     self._call("startProcess", name, _NO_WAIT, tolerated=(_ALREADY_STARTED, _SPAWN_ERROR))
                 except _FaultError as fault:
                     raise self._failed(name, f"cannot be started: {fault}") from None
@@ -316,76 +300,74 @@ class Supervisor:
     def _wait_until_up(self, names: list[str], timeout: float) -> None:
         installed = self.installed()
         seconds = max(installed[name].start_seconds for name in names) + timeout
-        ends: dict[str, set[int]] = {name: set() for name in names}
-        most = {name: attempts(installed[name]) for name in names}
-        if not wait_until(lambda: self._all_up(ends, most), seconds):
+        exits: dict[str, set[int]] = {name: set() for name in names}
+        max_attempts = {name: attempts(installed[name]) for name in names}
+        if not wait_until(lambda: self._all_up(exits, max_attempts), seconds):
             name, state = next((n, s) for n, s in self.states(names).items() if s.word != "RUNNING")
             raise self._failed(name, f"is {state.word} after {seconds:.0f} s. {state.error}".strip())
 
-    def _all_up(self, ends: dict[str, set[int]], most: dict[str, int]) -> bool:
-        """Tell whether all services in `ends` are up; note there when an attempt of one ended.
+    def _all_up(self, exits: dict[str, set[int]], max_attempts: dict[str, int]) -> bool:
+        """Return whether all services in `exits` are running, recording the time of each exit there.
 
         Raises:
-            ServiceFailedError: one ended as often as `most` says.
+            ServiceFailedError: A service has exited `max_attempts` times.
         """
-        states = self.states(ends)
+        states = self.states(exits)
         for name, state in states.items():
             if state.word in {"BACKOFF", "EXITED"}:
-                ends[name].add(state.stopped)
-            if state.word == "FATAL" or len(ends[name]) >= most[name]:
+                exits[name].add(state.stopped)
+            if state.word == "FATAL" or len(exits[name]) >= max_attempts[name]:
                 status = f" (exit status {state.exit_status})" if state.exit_status else ""
-                raise self._failed(name, f"does not stay up: {state.error or 'it ended'}{status}")
+                raise self._failed(name, f"does not stay up: {state.error or 'it exited'}{status}")
         return all(state.word == "RUNNING" for state in states.values())
 
     def _failed(self, name: str, message: str) -> ServiceFailedError:
-        """Return an error with what the service logged since it was started."""
+        """Return an error that includes the service's log since it was started."""
         log = self.installed()[name].log
-        return ServiceFailedError(name, with_log(f"{name} {message}", log, self._logged[name]))
+        return ServiceFailedError(name, with_log(f"{name} {message}", log, self._log_offsets[name]))
 
     def stop(self, names: Iterable[str]) -> None:
-        """Stop services, those of the highest priority number first, and wait until they have ended.
-
-        Each has its own stop time-out, after which supervisord kills it.
+        """Stop services in descending order of priority, and wait for them to exit.
 
         Raises:
-            ServiceFailedError: one did not stop in its time.
+            ServiceFailedError: A service survived both its stop timeout and SIGKILL.
         """
-        for wave in reversed(waves(names, self.installed())):
-            self._ask_to_end(wave)
+        for group in reversed(priority_groups(names, self.installed())):
+            self._signal_stop(group)
             configured = {info["name"]: info["stopwaitsecs"] for info in self._call("getAllConfigInfo")}
-            # A program whose section is gone already: as long as the longest of all.
-            longest = max(configured.get(name, max(configured.values(), default=60)) for name in wave)
-            if not wait_until(functools.partial(self._ended, wave), longest + _KILLED):
-                name = next(name for name, state in self.states(wave).items() if state.there)
-                message = f"{name} did not stop within {longest} s, nor when it was killed"
+            # If a program's section has been removed, use the longest timeout of all programs.
+            longest = max(configured.get(name, max(configured.values(), default=60)) for name in group)
+            if not wait_until(functools.partial(self._all_exited, group), longest + _KILL_TIMEOUT):
+                name = next(name for name, state in self.states(group).items() if state.alive)
+                message = f"{name} did not stop within {longest} s and survived SIGKILL"
                 raise ServiceFailedError(name, message)
 
-    def _ended(self, names: list[str]) -> bool:
-        return not any(state.there for state in self.states(names).values())
+    def _all_exited(self, names: list[str]) -> bool:
+        return not any(state.alive for state in self.states(names).values())
 
-    def _ask_to_end(self, names: Iterable[str]) -> None:
+    def _signal_stop(self, names: Iterable[str]) -> None:
         for name in names:
             self._call("stopProcess", name, _NO_WAIT, tolerated=(_NOT_RUNNING,))
 
     def log_end(self, name: str) -> float:
-        """Return how far the log of a service has come, in bytes."""
+        """Return the size of a service's log in bytes."""
         start: int = size(self.installed()[name].log)
         return start
 
     def log_since(self, name: str, start: float) -> list[str]:
-        """Return what a service has logged since `log_end` was `start`."""
+        """Return a service's log lines after the byte offset `start`."""
         lines: list[str] = lines_since(self.installed()[name].log, int(start))
         return lines
 
     def promote(self, names: Iterable[str]) -> None:
-        """Mark services as the ones that serve."""
+        """Mark slots as active."""
         self._mark(set(names), ACTIVE)
 
     def retire(self, names: Iterable[str]) -> None:
-        """Ask services to end, once and for all, and do not wait: each may take its whole stop time-out."""
+        """Stop services permanently, without waiting for them to exit."""
         names = set(names)
         self._mark(names, RETIRED)
-        self._ask_to_end(names)
+        self._signal_stop(names)
 
     def _mark(self, names: set[str], word: str) -> None:
         for set_name in self._sets_of(names):
@@ -398,7 +380,7 @@ class Supervisor:
         return {one.set_name for name, one in self.installed().items() if name in names}
 
     def forget(self, names: Iterable[str]) -> None:
-        """Remove the programs of services that have ended."""
+        """Remove the programs of stopped services."""
         names = set(names)
         for set_name in self._sets_of(names):
             programs = self._layout.programs(set_name)
@@ -407,37 +389,39 @@ class Supervisor:
             self._drop_unlisted()
 
     def shut_down(self) -> bool:
-        """End supervisord with all that it still runs; tell whether it was there."""
+        """Stop all programs and supervisord itself. Return whether it was running."""
         pid = self.pid()
         if self._module.check_mode:
             return pid != 0
         if pid:
-            # Those too whose files are gone already.
-            self.stop(name for name, state in self._known().items() if state.there)
+            # Include programs whose files have already been removed.
+            self.stop(name for name, state in self._known().items() if state.alive)
             self._call("shutdown")
-            if not wait_until(lambda: describe(pid) is None, _END):
-                raise ServiceManagerError(f"supervisord (process {pid}) did not end within {_END} s")
+            if not wait_until(lambda: describe(pid) is None, _EXIT_TIMEOUT):
+                raise ServiceManagerError(
+                    f"supervisord (process {pid}) did not exit within {_EXIT_TIMEOUT} s"
+                )
         if self._layout.socket.parent != self._layout.directory:
             shutil.rmtree(self._layout.socket.parent, ignore_errors=True)
         return pid != 0
 
     def erase(self) -> bool:
-        """Remove supervisord's own files; tell whether there were any."""
-        there: bool = self._layout.directory.is_dir()
+        """Remove supervisord's own files. Return whether there were any."""
+        existed: bool = self._layout.directory.is_dir()
         if not self._module.check_mode:
             shutil.rmtree(self._layout.directory, ignore_errors=True)
-        return there
+        return existed
 
 
 def _without_owner(items: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Return directories or files as the user's who runs the module: only root could give them away."""
+    """Clear the `owner` of each item, because only root could change ownership."""
     return [{**item, "owner": ""} for item in items]
 
 
 def _clean_environment(home: str) -> dict[str, str]:
-    """Return the environment supervisord starts with, and its programs inherit.
+    """Return the environment for supervisord and its programs.
 
-    Nothing of the caller's: a PYTHONPATH or RABBITMQ_* variable of the shell must not change the cluster.
+    Nothing is inherited, so that PYTHONPATH or RABBITMQ_* in the caller's shell cannot affect the cluster.
     """
     try:
         account = pwd.getpwuid(os.geteuid())

@@ -1,4 +1,4 @@
-"""The kit's services under systemd: how they are, what they log, and the back end that runs them."""
+"""Runs services as systemd units and reads their logs from the journal."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from ansible.module_utils.clusterkit_services import (
     ServiceManagerError,
     State,
     attempts,
-    waves,
+    priority_groups,
 )
 from ansible.module_utils.clusterkit_slots import ACTIVE, NEW, RETIRED
 from ansible.module_utils.clusterkit_units import MARK, unit_name
@@ -34,21 +34,20 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.basic import AnsibleModule
 
-# How often a state is asked for while waiting, in seconds.
+# Seconds between state queries while waiting.
 _POLL = 0.2
 
-# Exit statuses with which systemd says that it could not even execute the program (systemd.exec(5), "Process
-# exit codes"): another attempt ends the same way.
+# Exit statuses that mean systemd could not execute the program, so a retry would fail too (systemd.exec(5),
+# "Process exit codes").
 _NOT_EXECUTED = range(200, 246)
 
 # siginfo's si_code, which systemctl shows as ExecMainCode (sigaction(2)).
 _EXITED = 1
 
-# Has journalctl read the host's journal and that of the apps, if there is one: what systemd says of a service
-# is in the former.
+# Reads both the apps' journal, if it exists, and the host's, which has systemd's messages about a service.
 _JOURNALS = f"--namespace=+{units.JOURNAL}"
 
-# What journalctl's last line begins with when it is asked for a cursor.
+# Prefix of the last line of `journalctl --show-cursor`.
 _CURSOR = "-- cursor: "
 
 _PROPERTIES = (
@@ -59,53 +58,52 @@ _PROPERTIES = (
 
 @dataclass(frozen=True)
 class UnitState(State):
-    """What systemd says of one unit."""
+    """The state of a systemd unit."""
 
     enabled: bool = False
     needs_reload: bool = False
-    # When its last attempt ended, in microseconds since the boot; 0 for never.
-    ended: int = 0
-    # Another attempt would end as the last one did.
-    hopeless: bool = False
+    # Time of its last exit in microseconds since boot, or 0.
+    exited_at: int = 0
+    # Whether a retry would fail the same way.
+    fatal: bool = False
 
     def up_for(self, seconds: float) -> bool:
-        """Tell whether it runs, and has been running for so long."""
+        """Return whether the unit has been running for at least `seconds`."""
         return bool(self.word == "RUNNING" and self.uptime >= seconds)
 
 
-def _state(shown: Mapping[str, str]) -> UnitState:
-    """Return the state that the properties of a unit tell."""
-    active, code, status = shown["ActiveState"], int(shown["ExecMainCode"]), int(shown["ExecMainStatus"])
-    word = unitstates.supervisor_state(shown)
-    runs, error = word == "RUNNING", ""
-    if not runs and shown["Result"] != "success":
+def _state(properties: Mapping[str, str]) -> UnitState:
+    """Convert the properties from `systemctl show` to a state."""
+    active = properties["ActiveState"]
+    code, status = int(properties["ExecMainCode"]), int(properties["ExecMainStatus"])
+    word = unitstates.supervisor_state(properties)
+    running, error = word == "RUNNING", ""
+    if not running and properties["Result"] != "success":
         how = "exit status" if code == _EXITED else "signal"
-        error = f"{shown['Result']}, {how} {status}" if code else shown["Result"]
-    since = int(shown["ActiveEnterTimestampMonotonic"]) / 1e6
+        error = f"{properties['Result']}, {how} {status}" if code else properties["Result"]
+    since = int(properties["ActiveEnterTimestampMonotonic"]) / 1e6
     return UnitState(
         word=word,
-        pid=int(shown["MainPID"]),
-        uptime=max(0.0, time.clock_gettime(time.CLOCK_MONOTONIC) - since) if runs else 0.0,
-        exit_status=0 if runs else status,
+        pid=int(properties["MainPID"]),
+        uptime=max(0.0, time.clock_gettime(time.CLOCK_MONOTONIC) - since) if running else 0.0,
+        exit_status=0 if running else status,
         error=error,
-        enabled=shown["UnitFileState"] == "enabled",
-        needs_reload=shown["NeedDaemonReload"] == "yes",
-        ended=int(shown["ExecMainExitTimestampMonotonic"]),
-        hopeless=not runs
+        enabled=properties["UnitFileState"] == "enabled",
+        needs_reload=properties["NeedDaemonReload"] == "yes",
+        exited_at=int(properties["ExecMainExitTimestampMonotonic"]),
+        fatal=not running
         and ((code == _EXITED and status in _NOT_EXECUTED) or active in {"inactive", "failed"}),
     )
 
 
 def systemctl(*arguments: str, check: bool = True) -> str:
-    """Run systemctl and return what it said.
-
-    Raises:
-        ServiceManagerError: it failed; not when `check` is False.
-    """
+    """Run systemctl and return its stdout, or raise ServiceManagerError. Without `check`, return stderr."""
     done = _run(["systemctl", "--no-pager", *arguments])
     if check and done.returncode:
-        said = (done.stderr or done.stdout).strip()
-        raise ServiceManagerError(f"systemctl {' '.join(arguments)}: {said} (exit status {done.returncode})")
+        output = (done.stderr or done.stdout).strip()
+        raise ServiceManagerError(
+            f"systemctl {' '.join(arguments)}: {output} (exit status {done.returncode})"
+        )
     return done.stdout if check else done.stderr
 
 
@@ -122,7 +120,7 @@ def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def installed_units() -> dict[str, Installed]:
-    """Return service -> what its unit tells, for every unit that the kit wrote."""
+    """Return the services whose units the kit has written, by name."""
     found = {}
     for path in units.UNITS.glob(unit_name("*")):
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -141,33 +139,33 @@ def installed_units() -> dict[str, Installed]:
 
 
 class Systemd:
-    """The back end `systemd` (clusterkit_services.Backend)."""
+    """The systemd implementation of `clusterkit_services.Backend`."""
 
     def __init__(self, module: AnsibleModule) -> None:
         self._module = module
         self._options = module.params
         self.home: str = self._options["home"]
         self.files = FileSet(module, self._options.get("user", ""))
-        # As they were when they were asked for last: a run that changes nothing asks once.
+        # Cached, so that a run without changes calls systemctl only once.
         self._states: dict[str, UnitState] = {}
 
     def installed(self) -> dict[str, Installed]:
-        """Return name -> service, for all sets."""
+        """Return the installed services of all sets, by name."""
         return installed_units()
 
     def states(self, names: Iterable[str]) -> dict[str, UnitState]:
-        """Return name -> state, also for services that are not installed."""
-        asked = {unit_name(name): name for name in names}
-        if not asked:
+        """Return the state of each service, even if it is not installed."""
+        by_unit = {unit_name(name): name for name in names}
+        if not by_unit:
             return {}
-        blocks = systemctl("show", f"--property={_PROPERTIES}", *asked).split("\n\n")
-        shown = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
-        found = {asked[one["Id"]]: _state(one) for one in shown}
+        blocks = systemctl("show", f"--property={_PROPERTIES}", *by_unit).split("\n\n")
+        properties = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
+        found = {by_unit[one["Id"]]: _state(one) for one in properties}
         self._states.update(found)
         return found
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
-        """Tell whether the service was started last as it is described."""
+        """Return whether the service was last started with this definition."""
         try:
             record = (units.RECORDS / service["name"]).read_text(encoding="utf-8")
         except OSError:
@@ -175,10 +173,10 @@ class Systemd:
         return bool(record.strip() == units.version(service))
 
     def write(self, services: list[dict[str, Any]]) -> bool:
-        """Make the users, and write the set's files and units; tell whether anything but files changed."""
+        """Create the users and write the set's files and units. Return whether more than files changed."""
         texts = {unit_name(service["name"]): units.text(service) for service in services}
         environments = {service["name"]: units.environment_text(service) for service in services}
-        # A set without anything belongs to nobody.
+        # The default owner is needed only if there is something to own.
         owner = {self._options["user"]} if self._options["directories"] or self._options["files"] else set()
         made = self._make_users(({service["user"] for service in services} | owner) - {""})
         own = [(self.home, "0755"), (units.ENVIRONMENTS, "0700")]
@@ -190,17 +188,17 @@ class Systemd:
             self._options["files"],
         )
         changed = self._write_units(texts)
-        # Those that are new have to prove themselves first.
+        # New slots are enabled only when they are promoted.
         enabled = self._enable(service["name"] for service in services if service["mark"] != NEW)
         changed |= enabled or any(self._states[service["name"]].needs_reload for service in services)
         if changed and not self._module.check_mode:
             systemctl("daemon-reload")
-        # Last, for it says what version the next start is of.
+        # Write this last: it contains the version that the next start records.
         self._write({units.environment_path(name): text for name, text in environments.items()}, "0600")
         return made or enabled
 
     def _make_users(self, wanted: set[str]) -> bool:
-        """Make those users that are not there; tell whether any was missing."""
+        """Create the missing users and return whether there were any."""
         missing = [user for user in sorted(wanted) if not _exists(pwd.getpwnam, user)]
         for user in missing if not self._module.check_mode else ():
             group = ["--gid", user] if _exists(grp.getgrnam, user) else ["--user-group"]
@@ -208,11 +206,11 @@ class Systemd:
             command += ["--shell", "/usr/sbin/nologin", "--comment", "clusterkit", *group, user]
             code, out, err = self._module.run_command(command)
             if code:
-                raise ServiceManagerError(f"the user {user} cannot be made: {(err or out).strip()}")
+                raise ServiceManagerError(f"cannot create the user {user}: {(err or out).strip()}")
         return bool(missing)
 
     def _write_units(self, texts: Mapping[str, str]) -> bool:
-        """Write units, by their names, once systemd has checked them; tell whether any changed."""
+        """Verify and write unit files, given by name. Return whether any changed."""
         changed = {name: text for name, text in texts.items() if read(units.UNITS / name) != text.encode()}
         if changed and not self._module.check_mode:
             verify(changed)
@@ -226,81 +224,76 @@ class Systemd:
         )
 
     def _enable(self, names: Iterable[str]) -> bool:
-        """Have services started when the host boots, from the next reload on; tell whether any was not."""
+        """Enable services at boot, without reloading systemd. Return whether any was disabled."""
         disabled = sorted(name for name in names if not self._states[name].enabled)
         if disabled and not self._module.check_mode:
             systemctl("enable", "--no-reload", *map(unit_name, disabled))
             self._states |= {n: dataclasses.replace(self._states[n], enabled=True) for n in disabled}
         return bool(disabled)
 
-    def start(self, names: Iterable[str], again: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart those in `again`, in the order of priorities; `wait` until all `names` stay up.
-
-        Raises:
-            ServiceFailedError: one does not stay up.
-        """
+    def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
+        """Start or restart the services in `restart` by priority. See `Backend.start`."""
         installed = self.installed()
         names = list(names)
-        self.states({*again, *names} - self._states.keys())
-        # Some may have been stopped with everything else.
-        self._enable(name for name in again if installed[name].mark != NEW)
-        for wave in waves(names, installed):
+        self.states({*restart, *names} - self._states.keys())
+        # `shut_down` may have disabled them.
+        self._enable(name for name in restart if installed[name].mark != NEW)
+        for batch in priority_groups(names, installed):
             if not wait:
-                if again.intersection(wave):
+                if restart.intersection(batch):
                     # A failure is reported, with the journal, by the check that follows.
-                    systemctl("restart", *map(unit_name, sorted(again.intersection(wave))), check=False)
-            elif again.intersection(wave) or any(
-                not self._states[name].up_for(installed[name].start_seconds) for name in wave
+                    systemctl("restart", *map(unit_name, sorted(restart.intersection(batch))), check=False)
+            elif restart.intersection(batch) or any(
+                not self._states[name].up_for(installed[name].start_seconds) for name in batch
             ):
-                self._restart(again.intersection(wave), {name: installed[name] for name in wave}, timeout)
+                self._restart(restart.intersection(batch), {name: installed[name] for name in batch}, timeout)
 
-    def _restart(self, again: Iterable[str], wave: Mapping[str, Installed], timeout: float) -> None:
+    def _restart(self, restart: Iterable[str], batch: Mapping[str, Installed], timeout: float) -> None:
         """Restart services together, and wait until all in `wave` stayed up for their `start_seconds`."""
-        began = time.time()
-        # Of a program that ends at once the journal says more than systemctl does.
-        said = systemctl("restart", *map(unit_name, sorted(again)), check=False).strip() if again else ""
-        ends: dict[str, set[int]] = {name: set() for name in wave}
-        deadline = time.monotonic() + max((one.start_seconds for one in wave.values()), default=0) + timeout
+        started = time.time()
+        # Do not fail here: if a program exits immediately, the journal explains more than systemctl.
+        output = (
+            systemctl("restart", *map(unit_name, sorted(restart)), check=False).strip() if restart else ""
+        )
+        exits: dict[str, set[int]] = {name: set() for name in batch}
+        deadline = time.monotonic() + max((one.start_seconds for one in batch.values()), default=0) + timeout
         while True:
-            found = self.states(wave)
+            found = self.states(batch)
             for name, state in found.items():
-                if not state.runs and state.ended:
-                    ends[name].add(state.ended)
-                if state.hopeless or len(ends[name]) >= attempts(wave[name]):
-                    raise _failed(name, f"does not stay up: {state.error or said or state.word}", began)
-            late = [name for name, state in found.items() if not state.up_for(wave[name].start_seconds)]
+                if not state.running and state.exited_at:
+                    exits[name].add(state.exited_at)
+                if state.fatal or len(exits[name]) >= attempts(batch[name]):
+                    raise _failed(name, f"does not stay up: {state.error or output or state.word}", started)
+            late = [name for name, state in found.items() if not state.up_for(batch[name].start_seconds)]
             if not late:
                 return
             if time.monotonic() > deadline:
                 state = found[late[0]]
-                message = f"is {state.word} after {time.time() - began:.0f} s. {state.error}".strip()
-                raise _failed(late[0], message, began)
+                message = f"is {state.word} after {time.time() - started:.0f} s. {state.error}".strip()
+                raise _failed(late[0], message, started)
             time.sleep(_POLL)
 
     def stop(self, names: Iterable[str]) -> None:
-        """Stop services, those of the highest priority number first, and wait until they have ended.
-
-        Each has its own stop time-out, after which systemd kills it.
-        """
-        for wave in reversed(waves(names, self.installed())):
-            systemctl("stop", *map(unit_name, wave))
+        """Stop services in descending order of priority. systemd kills each after its stop timeout."""
+        for batch in reversed(priority_groups(names, self.installed())):
+            systemctl("stop", *map(unit_name, batch))
 
     def log_end(self, name: str) -> float:  # noqa: ARG002 - the journal has all services
-        """Return how far the log of a service has come, in seconds since the epoch."""
+        """Return the current time as the position in the journal."""
         return time.time()
 
     def log_since(self, name: str, start: float) -> list[str]:
-        """Return what a service has logged since `log_end` was `start`."""
+        """Return a service's log lines since `start`, in seconds since the epoch."""
         return logged_since(name, start)
 
     def promote(self, names: Iterable[str]) -> None:
-        """Mark services as the ones that serve, and have them started when the host boots."""
+        """Mark slots as active and enable them at boot."""
         names = list(names)
         _mark(names, ACTIVE)
         systemctl("enable", "--no-reload", *map(unit_name, names))  # `retire` follows, and reloads
 
     def retire(self, names: Iterable[str]) -> None:
-        """Ask services to end, once and for all, and do not wait: each may take its whole stop time-out."""
+        """Stop services permanently, without waiting for them to exit."""
         names = sorted(names)
         if names:
             _mark(names, RETIRED)
@@ -310,7 +303,7 @@ class Systemd:
             systemctl("daemon-reload")
 
     def forget(self, names: Iterable[str]) -> None:
-        """Remove the units of services that have ended, with their environments and their records."""
+        """Remove the units, environment files and version records of stopped services."""
         names = sorted(names)
         if not names:
             return
@@ -319,26 +312,26 @@ class Systemd:
             for path in (units.UNITS / unit_name(name), units.environment_path(name), units.RECORDS / name):
                 path.unlink(missing_ok=True)
         systemctl("daemon-reload")
-        # A unit that failed would be listed for ever. One that did not is not known any more: no matter.
+        # A failed unit would stay listed forever. The command fails harmlessly for the other units.
         systemctl("reset-failed", *map(unit_name, names), check=False)
 
     def shut_down(self) -> bool:
-        """See that nothing is started when the host boots; tell whether anything would have been."""
+        """Disable all services at boot. Return whether any was enabled."""
         enabled = [unit_name(name) for name, state in self.states(self.installed()).items() if state.enabled]
         if enabled and not self._module.check_mode:
             systemctl("disable", *enabled)
         return bool(enabled)
 
     def erase(self) -> bool:
-        """Remove directories of environments and records, and the apps' journal; tell if there was any."""
-        there: bool = units.ENVIRONMENTS.is_dir()
+        """Remove environment files, version records and the apps' journal. Return whether any existed."""
+        existed: bool = units.ENVIRONMENTS.is_dir()
         if not self._module.check_mode:
-            # With its sockets, which would start it again. Not there where no app ran.
+            # Stop its sockets too, or they would restart it. These units exist only if an app has run.
             systemctl("stop", f"systemd-journald*@{units.JOURNAL}.*", check=False)
             journals = units.JOURNALS.glob(f"*.{units.JOURNAL}")
             for path in (units.ENVIRONMENTS, units.RECORDS, *journals):
                 shutil.rmtree(path, ignore_errors=True)
-        return there
+        return existed
 
 
 def _exists(find: Callable[[str], object], name: str) -> bool:
@@ -359,22 +352,18 @@ def _mark(names: Iterable[str], word: str) -> None:
 
 
 def verify(texts: Mapping[str, str]) -> None:
-    """Let systemd check the texts of units, by their names.
-
-    Raises:
-        ServiceManagerError: it finds something wrong.
-    """
+    """Check unit files, given by name, with systemd-analyze. Raise ServiceManagerError on any finding."""
     with tempfile.TemporaryDirectory() as directory:
         paths = [Path(directory, name) for name in texts]
         for path in paths:
             path.write_text(texts[path.name], encoding="utf-8")
         done = _run(["systemd-analyze", "verify", "--recursive-errors=no", "--man=no", *map(str, paths)])
-    # A value that it does not understand is only a warning to it.
+    # systemd-analyze only warns about an invalid value.
     lines = [line.replace(f"{directory}/", "") for line in done.stderr.splitlines()]
-    said = [line for line in lines if any(name in line for name in texts)]
-    if done.returncode or said:
+    output = [line for line in lines if any(name in line for name in texts)]
+    if done.returncode or output:
         raise ServiceManagerError(
-            "systemd finds fault with a unit: " + ("\n".join(said) or done.stderr.strip())
+            "systemd-analyze rejected a unit: " + ("\n".join(output) or done.stderr.strip())
         )
 
 
@@ -385,20 +374,16 @@ def _failed(service: str, message: str, since: float) -> ServiceFailedError:
 
 
 def journal(service: str, *arguments: str) -> str:
-    """Return what journalctl prints of a service: its own lines, and systemd's about it.
-
-    Raises:
-        ServiceManagerError: the journal cannot be read.
-    """
+    """Return a service's journal, including systemd's messages about it, or raise ServiceManagerError."""
     place = f"--unit={unit_name(service)}"
     done = _run(["journalctl", _JOURNALS, "--no-pager", "--quiet", "--output=cat", place, *arguments])
     if done.returncode:
-        raise ServiceManagerError(f"the journal of {service}: {done.stderr.strip()}")
+        raise ServiceManagerError(f"cannot read the journal of {service}: {done.stderr.strip()}")
     return done.stdout
 
 
 def journal_services() -> list[str]:
-    """Return the services that the journal knows: also slots that are there no more."""
+    """Return the services that appear in the journal, including removed slots."""
     units = _run(["journalctl", _JOURNALS, "--quiet", "--field=_SYSTEMD_UNIT"]).stdout.split()
     prefix, suffix = unit_name("*").split("*")
     return [
@@ -409,20 +394,16 @@ def journal_services() -> list[str]:
 
 
 def journal_lines(service: str) -> Iterator[str]:
-    """Return all that a service has logged, line by line: it can be gigabytes."""
+    """Stream a service's whole journal, which can be gigabytes, line by line."""
     place = f"--unit={unit_name(service)}"
     command = ["journalctl", _JOURNALS, "--no-pager", "--quiet", "--output=cat", place]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, errors="replace") as reading:
-        assert reading.stdout  # noqa: S101 - as it was asked for
-        yield from reading.stdout
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, errors="replace") as process:
+        assert process.stdout  # noqa: S101 - narrows the type
+        yield from process.stdout
 
 
 def journal_from(service: str, cursor: str, count: int) -> tuple[list[str], str]:
-    """Return the lines of at most `count` entries, the last or the first after `cursor`, and a new cursor.
-
-    Raises:
-        ServiceManagerError: the journal cannot be read.
-    """
+    """Return the lines of up to `count` entries (the first after `cursor`, or the last) and a new cursor."""
     place = [f"--after-cursor={cursor}"] if cursor else []
     lines = journal(service, f"--lines={count}", "--show-cursor", *place).splitlines()
     if lines and lines[-1].startswith(_CURSOR):
@@ -431,8 +412,8 @@ def journal_from(service: str, cursor: str, count: int) -> tuple[list[str], str]
 
 
 def logged_since(service: str, since: float) -> list[str]:
-    """Return what a service logged since a time, in seconds since the epoch."""
-    # The lines of a program that has just ended may still be on their way.
+    """Return a service's log lines since a time in seconds since the epoch."""
+    # Flush first: the last lines of a program that has just exited may not be written yet.
     for namespace in ("", units.JOURNAL):
         _run(["journalctl", f"--namespace={namespace}", "--sync"])
     return journal(service, f"--since=@{since:.6f}").splitlines()

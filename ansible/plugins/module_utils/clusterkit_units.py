@@ -1,4 +1,4 @@
-"""A service as a unit of systemd: the unit's file, its environment's, and the version that it is."""
+"""Renders a service's systemd unit and environment file."""
 
 from __future__ import annotations
 
@@ -13,22 +13,21 @@ from ansible.module_utils.clusterkit_slots import ACTIVE
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# Where units are, and their environments, a <service>.env each.
+# Directories of the unit files and of the <service>.env files.
 UNITS = Path("/etc/systemd/system")
 ENVIRONMENTS = Path("/etc/clusterkit")
 
-# Each start of a service leaves its fingerprint here, in a file of the service's name. It is gone after a
-# boot, as the processes are.
+# Each start of a service records its fingerprint here, in a file named after the service. Cleared at boot.
 RECORDS = Path("/run/clusterkit")
 
-# The journal's namespace for services that log as much as an app likes, and where journals are.
+# The journal namespace for services that run the app, whose log volume is unbounded.
 JOURNAL = "clusterkit"
 JOURNALS = Path("/var/log/journal")
 
 # The variable with the fingerprint, in a service's environment file.
 FINGERPRINT = "CLUSTERKIT_FINGERPRINT"
 
-# What the line with the mark of a slot begins with.
+# Prefix of the unit line that stores the slot's mark.
 MARK = "X-ClusterkitSlot="
 
 # What ProtectHome hides.
@@ -43,27 +42,23 @@ def unit_name(service: str) -> str:
 
 
 def _line(value: str) -> str:
-    """Return `value`, which is one line.
-
-    Raises:
-        ValueError: it is not, and would begin another option.
-    """
+    """Return `value`, or raise ValueError if it has a line break, which would start another option."""
     if re.search(r"[\r\n\0]", value):
-        raise ValueError(f"{value!r} holds a line break")
+        raise ValueError(f"{value!r} contains a line break")
     return value
 
 
 def _literal(value: str) -> str:
-    """Return `value`, one line, so that systemd expands nothing in it."""
+    """Escape a single-line value so that systemd expands no specifiers in it."""
     return _line(value).replace("%", "%%")
 
 
 def _quoted(path: str) -> str:
-    """Return a path as one word of a list."""
+    """Quote a path for a space-separated list."""
     return '"' + _literal(path).replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-# What each unit has. Written to be read on the host: an operator looks there first.
+# `version` hashes the rendered unit, so even editing a comment in these templates restarts every service.
 _UNIT = """\
 # Written by the role `service`; changes are lost at the next run. What `systemctl edit` adds to it stays.
 [Unit]
@@ -128,7 +123,7 @@ WantedBy=multi-user.target
 """
 
 
-# What is added for a service that runs an app, which may log any amount.
+# Added for services with `own_journal`.
 _OWN_JOURNAL = f"""\
 # In a journal of its own an app pushes out nobody else's lines, and a busy one may log many at once. Its size
 # is journald's default: a tenth of the disk, 4 GB at most (/etc/systemd/journald@{JOURNAL}.conf).
@@ -138,7 +133,7 @@ LogRateLimitIntervalSec=1s
 LogRateLimitBurst=100000000
 """
 
-# What is added for a service that says when it is alive.
+# Added for services with a `watchdog`.
 _WATCHED = """\
 # It says when it is alive, and from when on that shall be watched: one that stands still is ended, and writes
 # down where it stood. Asked to stop, it gets the time it asks for as long as it says that tasks run.
@@ -146,19 +141,15 @@ NotifyAccess=main
 TimeoutAbortSec={last_words}
 """
 
-# Seconds that one which stands still has for writing that down, and that any has for saying that tasks run.
-_LAST_WORDS, _FIRST_WORDS = 10, 20
+# Seconds for a hung service to dump its stacks, and for a stopping one to first report running tasks.
+_ABORT_TIMEOUT, _FIRST_NOTIFY_TIMEOUT = 10, 20
 
 
 def text(service: Mapping[str, Any]) -> str:
-    """Return the file of a service's unit.
-
-    Raises:
-        ValueError: nobody is named to run it, or a value cannot be written down.
-    """
+    """Render a service's unit file. Raise ValueError if it has no user or a value has a line break."""
     name, watchdog = service["name"], service["watchdog"]
     if not service["user"]:
-        raise ValueError(f"the service {name} names no user, and neither does the set")
+        raise ValueError(f"the service {name} has no user; set `user` for the service or its set")
     try:
         return _UNIT.format(
             name=name,
@@ -175,7 +166,7 @@ def text(service: Mapping[str, Any]) -> str:
             command=_literal(service["command"]).replace("$", "$$"),
             stop_signal=service["stop_signal"],
             stop_timeout=_stop_timeout(service["stop_timeout"], watchdog),
-            watchdog=_WATCHED.format(last_words=_LAST_WORDS) if watchdog else "",
+            watchdog=_WATCHED.format(last_words=_ABORT_TIMEOUT) if watchdog else "",
             start_timeout=service["start_timeout"],
             journal=_OWN_JOURNAL if service["own_journal"] else "",
             limits=_limits(service),
@@ -195,30 +186,26 @@ def version(service: Mapping[str, Any]) -> str:
 
 
 def environment_path(service: str) -> Path:
-    """Return where the environment of a service is."""
+    """Return the path of a service's environment file."""
     return ENVIRONMENTS / f"{service}.env"
 
 
 def environment_text(service: Mapping[str, Any]) -> str:
-    """Return the file of a service's environment, which only root can read.
-
-    Raises:
-        ValueError: a name cannot be one of a variable, or a value has a NUL.
-    """
+    """Render a service's environment file. Raise ValueError for an invalid name or a value with a NUL."""
     lines = ["# Written by the role `service`; changes are lost at the next run.\n"]
     for name, value in sorted({**service["environment"], FINGERPRINT: version(service)}.items()):
         if not _VARIABLE.fullmatch(name):
             raise ValueError(f"{service['name']}: {name!r} is not the name of an environment variable")
         if "\0" in value:
-            raise ValueError(f"{service['name']}: the value of {name} holds a NUL")
-        # In double quotes systemd gives a meaning to these four (systemd.exec(5), EnvironmentFile).
+            raise ValueError(f"{service['name']}: the value of {name} contains a NUL")
+        # These four characters are special inside double quotes (systemd.exec(5), EnvironmentFile).
         escaped = re.sub(r'([\\"$`])', r"\\\1", value)
         lines.append(f'{name}="{escaped}"\n')
     return "".join(lines)
 
 
 def _limits(service: Mapping[str, Any]) -> str:
-    """Return the options that are written as they are given."""
+    """Render the options that are passed to systemd unchanged."""
     given = [
         (option["unit_option"], service[name])
         for name, option in SERVICE.items()
@@ -228,11 +215,11 @@ def _limits(service: Mapping[str, Any]) -> str:
 
 
 def _stop_timeout(wanted: int, watchdog: int) -> int:
-    """Return for how long systemd waits for its end; for one that speaks, until it has to speak again."""
-    return min(wanted, watchdog + _FIRST_WORDS) if watchdog else wanted
+    """Return TimeoutStopSec. A service with a watchdog gets a short one, which it extends while tasks run."""
+    return min(wanted, watchdog + _FIRST_NOTIFY_TIMEOUT) if watchdog else wanted
 
 
 def _protect_home(used: list[str]) -> str:
-    """Return whether it may see people's home directories: only when the cluster is in one."""
+    """Return ProtectHome: home directories are hidden unless the service uses a path inside one."""
     inside = any(Path(path).is_relative_to(home) for path in used for home in _HOMES)
     return "read-only" if inside else "true"

@@ -1,7 +1,7 @@
-"""Fill a virtual environment from wheels, with hard links to the files that another one already has.
+"""Installs wheels into a virtual environment, hard-linking files that another environment already has.
 
-Hosts have only the standard library, and pip needs seconds to start from its wheel. The wheels are resolved
-already, so installing one is the unpacking that the "Binary distribution format" specification describes.
+Hosts have only the standard library, and pip takes seconds to start from its wheel. The wheels are already
+resolved, so installing one means unpacking it as the "Binary distribution format" specification describes.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ if __name__ == "__main__":
     sys.exit({function}())
 """
 _ENTRY_POINT = re.compile(r"(?P<module>[\w.]+)\s*:\s*(?P<function>(?P<name>\w+)[\w.]*)")
-# Linux before 5.1 cuts a longer `#!` line off (execve(2)).
+# Linux before 5.1 truncates a longer `#!` line (execve(2)).
 _LONGEST_SHEBANG = 127
-# Services do not import pip, nor the test suites that packages bring along.
+# Services import neither pip nor the test suites shipped in packages.
 _NOT_COMPILED = re.compile(r"site-packages/(pip/|.+/tests?/)")
 # Files that one process compiles at a time.
 _CHUNK = 32
@@ -66,7 +66,7 @@ class Venv:
 
     @functools.cached_property
     def intact(self) -> dict[str, list[str]]:
-        """Digest -> relative paths, of the installed wheels whose files are all unchanged."""
+        """The relative paths of each installed wheel whose files are all unchanged, by the wheel's digest."""
         try:
             index = json.loads(self._index.read_bytes())
         except (OSError, ValueError):
@@ -96,7 +96,7 @@ class Venv:
         """Install the missing or changed `wheels` (file name -> digest): from `source`, else from `folder`.
 
         Raises:
-            OSError, ValueError, zipfile.BadZipFile: a wheel cannot be installed.
+            OSError, ValueError, zipfile.BadZipFile: A wheel cannot be installed.
         """
         if not self.intact:
             self.clear()
@@ -117,16 +117,16 @@ class Venv:
         self.intact = files
 
     def _link(self, source: Venv, names: Collection[str]) -> None:
-        """Link files of `source` with their bytecode; copy its scripts, which name their interpreter."""
+        """Hard-link files and their bytecode from `source`. Copy scripts, whose shebang must change."""
         cached = [importlib.util.cache_from_source(name) for name in names if name.endswith(".py")]
         cached = [name for name in cached if source._stamp(name)]
         for folder in {name.rpartition("/")[0] for name in (*names, *cached)}:
             (self.path / folder).mkdir(parents=True, exist_ok=True)
-        theirs = source._shebang()
+        source_shebang = source._shebang()
         for name in (*names, *cached):
             old, new = f"{source.path}/{name}", f"{self.path}/{name}"
-            if name.startswith("bin/") and (script := Path(old).read_bytes()).startswith(theirs):
-                self._write(name, self._shebang() + script.removeprefix(theirs), executable=True)
+            if name.startswith("bin/") and (script := Path(old).read_bytes()).startswith(source_shebang):
+                self._write(name, self._shebang() + script.removeprefix(source_shebang), executable=True)
                 continue
             try:
                 os.link(old, new)
@@ -140,7 +140,7 @@ class Venv:
             for member in archive.infolist():
                 if member.is_dir():
                     continue
-                name, content = _place(member.filename, wheel), archive.read(member)
+                name, content = _destination(member.filename, wheel), archive.read(member)
                 script = name.startswith("bin/")
                 if script and content.startswith(b"#!python"):
                     content = self._shebang() + content.partition(b"\n")[2]
@@ -152,7 +152,7 @@ class Venv:
                         yield self._write(f"bin/{command}", self._shebang() + code.encode(), executable=True)
 
     def _write(self, name: str, content: bytes, *, executable: bool) -> str:
-        """Write a new file: an existing one may be linked to another environment. Return `name`."""
+        """Create a file and return `name`. Never overwrite in place: the old file may be a hard link."""
         path = self.path / name
         flags, mode = os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o755 if executable else 0o644
         try:
@@ -169,13 +169,13 @@ class Venv:
         python = f"{self.path}/bin/python"
         if len(f"#!{python}".encode()) <= _LONGEST_SHEBANG and not re.search(r"\s", python):
             return f"#!{python}\n".encode()
-        # As pip does: a command for the shell that is a string for Python.
+        # As in pip: the second line is a command to the shell and a string literal to Python.
         return f"#!/bin/sh\n'''exec' {shlex.quote(python)} \"$0\" \"$@\"\n' '''\n".encode()
 
     def _compile(self, names: Collection[str]) -> None:
         """Compile on all cores: the services' users cannot write bytecode here.
 
-        A file that cannot be compiled, such as a template that ends with .py, matters only when imported.
+        Errors are ignored: an invalid file, such as a template named *.py, matters only if it is imported.
         """
         paths = [
             f"{self.path}/{name}"
@@ -189,16 +189,12 @@ class Venv:
 
 
 def _interpreter() -> str:
-    """Return what tells this Python from one for which an environment is of no use."""
+    """Return the version and prefix of this Python. An environment built for another one is unusable."""
     return f"{_PYTHON} {sys.base_prefix}"
 
 
-def _place(member: str, wheel: Path) -> str:
-    """Return where a member of `wheel` belongs, relative to the environment.
-
-    Raises:
-        ValueError: it has no place in the environment.
-    """
+def _destination(member: str, wheel: Path) -> str:
+    """Return the path of a wheel member relative to the environment. Raise ValueError if it escapes."""
     parts = member.split("/")
     folder: str | None = _PACKAGES
     if parts[0].endswith(".data") and parts[2:]:
@@ -209,11 +205,7 @@ def _place(member: str, wheel: Path) -> str:
 
 
 def _commands(entry_points: str, wheel: Path) -> Iterator[tuple[str, str]]:
-    """Yield name and code of each script in an entry_points.txt ("Entry points specification").
-
-    Raises:
-        ValueError: one is malformed.
-    """
+    """Yield the name and code of each script in entry_points.txt. Raise ValueError if it is malformed."""
     parser = configparser.ConfigParser(delimiters=("=",), interpolation=None, strict=False)
     parser.optionxform = str  # type: ignore[assignment, method-assign]
     try:

@@ -146,7 +146,7 @@ def test_a_package_without_a_program_counts_by_its_name_and_by_others_that_it_ha
 
 def test_a_name_that_no_source_has_is_told_and_nothing_is_installed(host: Host) -> None:
     result = host.call("distribution_packages", packages=[{"names": ["redis-server"]}, {"names": ["libqp5"]}])
-    assert "Unable to locate package libqp5; this host's sources have none of that name" in result["msg"]
+    assert "Unable to locate package libqp5. Correct the name, or add an apt source" in result["msg"]
     assert host.called("apt-get install") == 0
 
 
@@ -196,7 +196,7 @@ def test_a_policy_that_was_left_behind_does_nothing(host: Host, monkeypatch: pyt
     ended = subprocess.Popen(["true"])
     ended.wait()
     monkeypatch.setattr(distribution_packages.os, "getpid", lambda: ended.pid)
-    with distribution_packages.nothing_started():
+    with distribution_packages.block_service_starts():
         assert subprocess.run([host.here / "policy-rc.d"], check=False).returncode == 0
     assert not (host.here / "policy-rc.d").exists()
 
@@ -351,7 +351,7 @@ def test_a_host_without_a_source_of_its_release_is_told(
     monkeypatch.setattr(distribution_packages, "_SOURCES", tmp_path / "none")
     monkeypatch.setattr(distribution_packages, "_SOURCES_PARTS", tmp_path / "none.d")
     monkeypatch.setattr(distribution_packages, "release_name", lambda: "trixie")
-    assert "no source of packages for trixie" in host.replace("inspected", release="forky")["msg"]
+    assert "no apt source for trixie" in host.replace("inspected", release="forky")["msg"]
 
 
 SOURCES = """Types: deb
@@ -407,7 +407,7 @@ def test_without_room_for_another_release_nothing_is_tried(
     usage = type("Usage", (), {"free": 300_000_000})
     monkeypatch.setattr(distribution_packages.shutil, "disk_usage", lambda _: usage)
     assert (
-        "that takes 360 MB of disk for a while, and 300 MB are free" in of_the_host(host, "inspected")["msg"]
+        "the upgrade needs 360 MB of disk space, but only 300 MB are free" in of_the_host(host, "inspected")["msg"]
     )
 
 

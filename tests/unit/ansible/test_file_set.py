@@ -50,7 +50,7 @@ def test_a_file_that_its_command_refuses_stays_as_it_was(call: Call, tmp_path: P
     call("file_set", **wanted(tmp_path))
     result = call("file_set", **wanted(tmp_path, "two\n", validate="/bin/grep --quiet one %s"))
     assert result["failed"]
-    assert "a.conf is not valid, and was left as it was" in result["msg"]
+    assert "a.conf is not valid; the file is unchanged" in result["msg"]
     assert [path.name for path in (tmp_path / "etc").iterdir()] == ["a.conf"]
     assert (tmp_path / "etc" / "a.conf").read_text() == "one\n"
 
@@ -96,7 +96,7 @@ def test_everything_has_the_owner_and_the_owner_s_group_unless_it_names_its_own(
 def test_an_owner_that_does_not_exist_is_named(call: Call, tmp_path: Path) -> None:
     result = call("file_set", owner="three", **wanted(tmp_path))
     assert result["failed"]
-    assert "etc shall belong to three, and there is no such user" in result["msg"]
+    assert "etc to three: no such user" in result["msg"]
     # A user who would be made first, perhaps.
     assert call("file_set", check_mode=True, owner="three", **wanted(tmp_path))["failed"] is False
 
@@ -111,7 +111,7 @@ def test_a_link_in_somebody_else_s_directory_is_not_followed(call: Call, tmp_pat
     (tmp_path / "of-one" / "etc").symlink_to(tmp_path / "target")
     result = call("file_set", owner="one", **wanted(tmp_path / "of-one"))
     assert result["failed"]
-    assert "is a symbolic link in somebody else's directory" in result["msg"]
+    assert "is a symbolic link in another user's directory" in result["msg"]
     assert (tmp_path / "target").stat().st_uid == 0
 
 

@@ -191,7 +191,7 @@ def test_rules_that_nft_refuses_change_nothing(host: Host) -> None:
     before = host.table.read_text()
     result = host.apply([{**OPENINGS[0], "name": "nonsense"}])
     assert result["failed"]
-    assert "nft refuses the firewall's rules: Error: syntax error" in result["msg"]
+    assert "nft rejected the firewall rules: Error: syntax error" in result["msg"]
     assert host.table.read_text() == before
     assert "nonsense" not in (host.root / "etc" / "firewall-lab.nft").read_text()
 
@@ -216,5 +216,5 @@ def test_a_kernel_that_cannot_filter_is_told_with_the_way_out(
     monkeypatch.setattr(importlib.import_module("host_network"), "kernel_problem", lambda: "no nf_tables")
     result = host.apply(OPENINGS)
     assert result["failed"]
-    assert "no firewall: no nf_tables. With `firewall: false` the cluster does without" in result["msg"]
+    assert "cannot set up the firewall: no nf_tables. Set `firewall: false` to skip it" in result["msg"]
     assert host.files() == []

@@ -44,13 +44,13 @@ def nodes(running: str, others: str) -> list[dict[str, Any]]:
     ],
 )
 def test_who_goes_back(heal: ModuleType, own: str, running: str, others: str, expected: str) -> None:
-    assert heal.lost(own, nodes(running, others)) == set(expected)
+    assert heal.nodes_to_rejoin(own, nodes(running, others)) == set(expected)
 
 
 def test_a_node_that_does_not_answer_has_lost_nobody(heal: ModuleType) -> None:
     environment = {"URL": "http://127.0.0.1:1", "USER": "monitor", "PASSWORD": "x", "CA": ""}
-    assert heal.asked(environment, "nodes") is None
-    assert heal.lost("a", []) == set()
+    assert heal.query_api(environment, "nodes") is None
+    assert heal.nodes_to_rejoin("a", []) == set()
 
 
 @pytest.mark.parametrize(("version", "expected"), [("3.10.8", False), ("4.0.5", False), ("4.3.6", True)])
@@ -72,20 +72,20 @@ def test_a_node_that_was_started_again_is_told_again_also_when_its_clock_was_set
         if looks > 4:
             raise KeyboardInterrupt
 
-    def asked(*_: Any) -> dict[str, Any]:
+    def query_api(*_: Any) -> dict[str, Any]:
         started = 0 if looks < 3 else 25  # s
         applications = [{"name": "rabbit", "version": "4.3.6"}]
         return {"uptime": 1_000 * (10 * looks - started), "applications": applications}
 
-    def evaluated(*_: Any) -> str:
+    def evaluate(*_: Any) -> str:
         told.append(looks)
         return "<0.1.0>"
 
     # The third look is in the hour before.
     clock = {"monotonic": lambda: 10.0 * looks, "time": lambda: 1e9 + 10 * looks - 3_600 * (looks > 2)}
     monkeypatch.setattr(heal, "time", SimpleNamespace(sleep=sleep, **clock))
-    monkeypatch.setattr(heal, "asked", asked)
-    monkeypatch.setattr(heal, "evaluated", evaluated)
+    monkeypatch.setattr(heal, "query_api", query_api)
+    monkeypatch.setattr(heal, "evaluate", evaluate)
     with pytest.raises(KeyboardInterrupt):
         heal.watch({"COMMAND": "rabbitmqctl", "NODE": "rabbit@a"})
     assert told == [1, 3]

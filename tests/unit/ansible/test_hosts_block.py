@@ -133,7 +133,7 @@ def test_a_damaged_block_is_refused_and_stays(apply: Call, hosts: Path, damaged:
     hosts.write_text(damaged)
     result = apply(NAMES)
     assert result["failed"]
-    assert f"{hosts}: it must have the lines '# BEGIN clusterkit lab'" in result["msg"]
+    assert f"{hosts}: expected the lines '# BEGIN clusterkit lab'" in result["msg"]
     assert hosts.read_text() == damaged
 
 
@@ -141,7 +141,7 @@ def test_a_name_that_the_host_does_not_find_is_told(apply: Call, monkeypatch: py
     monkeypatch.setattr("socket.getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("203.0.113.7", 0))])
     result = apply(NAMES)
     assert result["failed"]
-    assert "h1.lab.internal is at 192.0.2.1, but the host finds: 203.0.113.7" in result["msg"]
+    assert "h1.lab.internal should resolve to 192.0.2.1, but got: 203.0.113.7" in result["msg"]
     assert "/etc/nsswitch.conf" in result["msg"]
 
 

@@ -95,7 +95,7 @@ def test_a_taken_port_is_named_with_its_owner_and_its_variable(
     assert f"port {other.port} on 127.0.0.1, for the amqp service, is taken by process" in problem["what"]
     assert f"{other.process.pid} ({sys.executable}" in problem["what"]
     assert problem["variable"] == "ports.amqp"
-    assert problem["next"] == "end that, or set `ports.amqp` in group_vars/all.yml to a free port"
+    assert problem["next"] == "stop that process, or set `ports.amqp` in group_vars/all.yml to a free port"
 
 
 def test_a_port_that_this_cluster_holds_is_no_problem(
@@ -115,13 +115,13 @@ def test_ports_of_another_cluster_are_one_problem_that_names_it(
     one, two = listen(home=tmp_path / "other"), listen(home=tmp_path / "other")
     (problem,) = look(ports=[port(one.port), port(two.port, "results")])["problems"]
     assert problem["what"].startswith(f"these ports are taken by the cluster in {tmp_path / 'other'}: ")
-    assert problem["next"] == "set `port_base` to another, or stop that cluster"
+    assert problem["next"] == "set `port_base` to another value, or stop that cluster"
 
 
 def test_two_services_on_one_port_are_found(look: Look) -> None:
     number = free_ports(1)[0]
     (problem,) = look(ports=[port(number), port(number, "flower")])["problems"]
-    assert f"port {number} on 127.0.0.1 is wanted by both `ports.amqp` and `ports.flower`" in problem["what"]
+    assert f"port {number} on 127.0.0.1 is assigned to both `ports.amqp` and `ports.flower`" in problem["what"]
 
 
 def test_an_address_that_is_not_of_this_host_is_found(look: Look) -> None:
@@ -135,9 +135,9 @@ def test_processes_without_their_supervisor_are_found_with_the_command_that_ends
 ) -> None:
     left = listen(home=home)
     (problem,) = look(ports=[port(left.port)], stop_command="stop it")["problems"]
-    assert "the cluster's supervisor is dead, but processes of it still run" in problem["what"]
+    assert "the cluster's supervisor is dead, but its processes are still running" in problem["what"]
     assert str(left.process.pid) in problem["what"]
-    assert problem["next"] == "run `stop it`, which ends them"
+    assert problem["next"] == "run `stop it` to stop them"
 
 
 def test_services_under_systemd_are_no_left_overs(
@@ -291,7 +291,7 @@ def test_missing_packages_on_another_distribution_name_it(
     fedora = {"ID": "fedora", "NAME": "Fedora Linux", "VERSION_ID": "42"}
     monkeypatch.setattr(preflight_host, "os_release", lambda: fedora)
     (problem,) = look(packages=packages)["problems"]
-    assert "the kit installs on Debian and Ubuntu, not on Fedora Linux 42" in problem["what"]
+    assert "The kit installs on Debian and Ubuntu, not on Fedora Linux 42" in problem["what"]
 
 
 @pytest.mark.parametrize(
@@ -311,7 +311,7 @@ def test_whole_hosts_are_managed_on_the_releases_that_the_kit_was_run_on(
     release: dict[str, str], named: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preflight_host, "os_release", lambda: release)
-    problems = [problem.what for problem in preflight_host.check_systemd() if "the kit knows" in problem.what]
+    problems = [problem.what for problem in preflight_host.check_systemd() if "the kit supports" in problem.what]
     assert [what.rpartition("this host is ")[2] for what in problems] == ([named] if named else [])
 
 

@@ -76,7 +76,7 @@ def changes(change: Callable[[dict[str, Any]], object]) -> Any:
 
 def test_a_broker_that_has_it_all_and_more_fields_differs_in_nothing() -> None:
     difference = changes(lambda _: None)
-    assert (difference.changes, difference.missing, difference.surplus) == ([], {}, [])
+    assert (difference.changes, difference.missing, difference.obsolete) == ([], {}, [])
 
 
 def test_what_is_missing_is_named_and_imported_alone() -> None:
@@ -114,9 +114,9 @@ def test_users_permissions_and_policies_that_are_not_wanted_go_and_queues_stay()
         actual["queues"].append(queue("of-somebody"))
 
     assert changes(change).changes == [
-        "policy foreign in / is not wanted",
-        "permission worker in other is not wanted",
-        "user guest is not wanted",
+        "policy foreign in / is not in the definitions",
+        "permission worker in other is not in the definitions",
+        "user guest is not in the definitions",
     ]
 
 
@@ -133,7 +133,7 @@ def test_a_queue_that_is_wanted_again_gets_its_messages_alone(
 ) -> None:
     audit = {**binding("cpu"), "destination": "audit"}
     broker.content["bindings"] += [audit, {**binding("cpu"), "destination": "io"}]
-    assert apply(call, broker, tmp_path)["changes"] == ["binding celery -> io with key 'cpu' is not wanted"]
+    assert apply(call, broker, tmp_path)["changes"] == ["binding celery -> io with key 'cpu' is not in the definitions"]
     assert broker.requests == ["DELETE bindings ['/', 'e', 'celery', 'q', 'io', 'cpu']"]
     assert audit in broker.content["bindings"]
 
@@ -143,7 +143,7 @@ def test_the_user_that_asks_is_never_removed() -> None:
     wanted = definitions()
     wanted["users"] = wanted["users"][1:]
     wanted["permissions"] = wanted["permissions"][1:]
-    assert rabbitmq_definitions.Difference(wanted, actual, "operator").surplus == []
+    assert rabbitmq_definitions.Difference(wanted, actual, "operator").obsolete == []
 
 
 def test_tags_are_compared_in_any_order_and_in_the_old_form() -> None:
@@ -291,7 +291,7 @@ def test_check_mode_asks_and_changes_nothing(call: Call, broker: Broker, tmp_pat
     del broker.content["queues"][0]
     broker.content["users"].append(user("guest"))
     result = apply(call, broker, tmp_path, check_mode=True)
-    assert result["changes"] == ["queue cpu in / is missing", "user guest is not wanted"]
+    assert result["changes"] == ["queue cpu in / is missing", "user guest is not in the definitions"]
     assert broker.requests == []
 
 
@@ -326,7 +326,7 @@ def test_a_node_that_listens_for_clients_and_refuses_the_password_is_not_waited_
     call: Call, broker: Broker, tmp_path: Path
 ) -> None:
     message = apply(call, broker, tmp_path, username="nobody", port=broker.server_address[1])["msg"]
-    assert "the broker refuses this user and password" in message
+    assert "the broker rejected the user name or password" in message
     assert "401 Login failed" in message
 
 

@@ -63,9 +63,9 @@ def test_members_that_do_not_answer_or_stay_behind_are_named_with_the_way_out(
 ) -> None:
     write_eval(tmp_path, f"[{{<<\"cpu\">>,'{H3}',down}},\n {{<<\"io\">>, '{H2}', 2000}}]")
     message = ask("restartable")["msg"]
-    assert f"cpu on {H3} does not answer, io on {H2} is 2000 entries behind" in message
+    assert f"cpu on {H3} does not respond, io on {H2} is 2000 entries behind" in message
     assert "replace h3" in message
-    assert f"{H1} is back, but after 1 s queues" in ask("synced")["msg"]
+    assert f"{H1} restarted, but after 1 s queues" in ask("synced")["msg"]
 
 
 def test_a_node_is_restarted_when_its_queues_have_other_members(
@@ -74,15 +74,15 @@ def test_a_node_is_restarted_when_its_queues_have_other_members(
     write_eval(tmp_path, "[]")
     write_grow(tmp_path, broker, 1)
     broker.queues = [quorum("q0", [H1, H2])]
-    assert "cannot be given a member" in ask("restartable")["msg"]
+    assert "cannot add quorum queue members" in ask("restartable")["msg"]
 
 
 @pytest.mark.parametrize(
     ("change", "said"),
     [
         (lambda broker: broker.down.add(H2), f"{H2} does not run (start it)"),
-        (lambda broker: broker.partitions.append(H2), f"{H2} is cut off from others"),
-        (lambda broker: broker.alarmed.add(H3), f"{H3}: disk alarm, publishers are held back"),
+        (lambda broker: broker.partitions.append(H2), f"{H2} is partitioned from other nodes"),
+        (lambda broker: broker.alarmed.add(H3), f"{H3}: disk alarm, publishers are blocked"),
         (
             lambda broker: broker.failing.update({"node-is-quorum-critical": "minimum quorum"}),
             "queues would lose their quorum: 503 minimum quorum",
@@ -209,7 +209,7 @@ def test_a_node_that_is_no_member_can_go(ask: Call) -> None:
 
 def test_the_last_node_stays(ask: Call, broker: Broker) -> None:
     broker.members = [H1]
-    assert "it is the only one" in ask("removable", leaving=H1)["msg"]
+    assert "it is the only node" in ask("removable", leaving=H1)["msg"]
 
 
 def test_nodes_without_a_majority_cannot_let_another_go(ask: Call, broker: Broker) -> None:
@@ -228,5 +228,5 @@ def test_a_node_stays_while_it_alone_holds_messages(ask: Call, broker: Broker) -
     lone = {"name": "old", "type": "classic", "durable": True, "node": H3, "messages": 7}
     broker.queues = [lone, {**lone, "name": "replies", "durable": False}]
     message = ask("removable", leaving=H3)["msg"]
-    assert "the classic queue old has 7 messages there alone" in message
+    assert "the classic queue old has 7 messages only on that node" in message
     assert "replies" not in message

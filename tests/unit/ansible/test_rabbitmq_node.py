@@ -120,7 +120,7 @@ def test_what_a_running_node_says_counts_more_than_old_data(ask: Call) -> None:
 
 def test_a_node_that_came_up_apart_is_not_started_again(ask: Call) -> None:
     message = ask("startable", found=[with_data(H1, [H1]), with_data(H2, [H2, H3], listed=[H2, H3])])["msg"]
-    assert f"{H1} has data and is not a member" in message
+    assert f"{H1} has data but is not a member" in message
     assert "replace h1" in message
 
 
@@ -141,10 +141,10 @@ def test_without_remedies_of_the_caller_rabbitmq_s_own_commands_are_named(ask: C
 
 def test_data_of_another_cluster_is_refused(ask: Call) -> None:
     assert (
-        "has the data of rabbit-x@y" in ask("startable", found=[found(H1, strangers=["rabbit-x@y"])])["msg"]
+        "contains the data of other nodes: rabbit-x@y" in ask("startable", found=[found(H1, strangers=["rabbit-x@y"])])["msg"]
     )
     other = ask("startable", found=[with_data(H1, ALL, cookie_differs=True)])
-    assert "another Erlang cookie" in other["msg"]
+    assert "a different Erlang cookie" in other["msg"]
 
 
 def test_a_lone_node_may_get_another_cookie(ask: Call) -> None:
@@ -154,7 +154,7 @@ def test_a_lone_node_may_get_another_cookie(ask: Call) -> None:
 
 def test_a_missing_program_is_named(ask: Call) -> None:
     message = ask("startable", found=[found(H1)], program="/nowhere/rabbitmq-server")["msg"]
-    assert "/nowhere/rabbitmq-server is not there" in message
+    assert "/nowhere/rabbitmq-server does not exist" in message
 
 
 def test_a_whole_cluster_is_joined(ask: Call) -> None:
@@ -172,7 +172,7 @@ def test_a_node_that_came_up_alone_is_an_error_that_names_the_others(ask: Call, 
 def test_a_member_that_is_down_or_cut_off_is_named(ask: Call, broker: Broker) -> None:
     broker.down.add(H2)
     broker.partitions = [H3]
-    assert f"{H2} does not run; {H3} is cut off from others" in ask("joined")["msg"]
+    assert f"{H2} is not running; {H3} is partitioned from other nodes" in ask("joined")["msg"]
 
 
 def test_a_foreign_member_is_not_waited_for(ask: Call, broker: Broker) -> None:

@@ -48,7 +48,7 @@ def test_a_queue_that_refuses_another_member_for_now_is_asked_again(
     settle()
     assert len(grown.read_text().splitlines()) == 2
     write_grow(tmp_path, broker, refuses="non_stable_members")
-    assert f"cannot be given a member on {H3}:\n/ q0 2 error: non_stable_members" in settle()["msg"]
+    assert f"cannot add quorum queue members on {H3}:\n/ q0 2 error: non_stable_members" in settle()["msg"]
     write_grow(tmp_path, broker, refuses="{already_started,<0.1.0>}")
     assert f"some on {H3}" in settle()["msg"], "it is waited for"
 
@@ -57,7 +57,7 @@ def test_a_failing_command_is_shown(settle: Call, broker: Broker, tmp_path: Path
     broker.queues[0] |= {"members": [H1, H2], "online": [H1, H2]}
     write_grow(tmp_path, broker, code=69)
     message = settle()["msg"]
-    assert f"the queues cannot be given a member on {H3}:\nno" in message
+    assert f"cannot add quorum queue members on {H3}:\nno" in message
 
 
 def test_a_member_that_does_not_answer_is_named(settle: Call, broker: Broker) -> None:

@@ -167,14 +167,14 @@ def test_what_is_refused_for_good_keeps_nothing_else_back(
     assert bodies(collector[0]) == ["good"]
     assert (
         capsys.readouterr().err.count(
-            f"refuses entries for good, and gets them no more: HTTP Error {refusal}"
+            f"permanently rejects log entries, which are dropped: HTTP Error {refusal}"
         )
         == 1
     )
 
 
 #: What is told of a collector that answers so.
-TROUBLES = {404: "takes no logs", 400: "refuses entries for good"}
+TROUBLES = {404: "is not accepting logs", 400: "permanently rejects log entries"}
 
 
 @pytest.mark.parametrize("answer", TROUBLES)

@@ -16,9 +16,9 @@ from ansible.module_utils.clusterkit_slots import (
 
 
 def member(
-    name: str, mark: str = ACTIVE, *, runs: bool = True, there: bool = True, current: bool = True
+    name: str, mark: str = ACTIVE, *, running: bool = True, alive: bool = True, current: bool = True
 ) -> Member:
-    return Member(name, mark, runs=runs, there=there, current=current)
+    return Member(name, mark, running=running, alive=alive, current=current)
 
 
 def old(name: str, mark: str = ACTIVE) -> Member:
@@ -26,11 +26,11 @@ def old(name: str, mark: str = ACTIVE) -> Member:
 
 
 def ending(name: str) -> Member:
-    return member(name, RETIRED, runs=False, current=False)
+    return member(name, RETIRED, running=False, current=False)
 
 
 def ended(name: str, mark: str = RETIRED) -> Member:
-    return member(name, mark, runs=False, there=False)
+    return member(name, mark, running=False, alive=False)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_a_service_may_be_named_without_its_slot() -> None:
     assert named(["worker-cpu"], marks) == ["worker-cpu.b"]
     assert named(["worker-cpu.b", "worker-cpu"], marks) == ["worker-cpu.b"]
     assert named([], marks) == ["worker-cpu.b", "flower"]
-    with pytest.raises(ValueError, match="there is no service worker-io; there are: flower, worker-cpu"):
+    with pytest.raises(ValueError, match="there is no service worker-io; available services: flower, worker-cpu"):
         named(["worker-io"], marks)
 
 

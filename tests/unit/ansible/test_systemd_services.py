@@ -345,8 +345,8 @@ def test_check_mode_tells_and_does_nothing(apply: Call, systemd: Systemd) -> Non
     ("services", "message"),
     [
         ([service("a"), service("a")], "a is listed twice"),
-        ([service("a b")], "'a b' is not a letter"),
-        ([{"name": "a", "command": "sleep 1"}], "does not begin with an absolute path"),
+        ([service("a b")], "'a b' must be a letter"),
+        ([{"name": "a", "command": "sleep 1"}], "must start with an absolute path"),
         ([service("a", environment={"A B": "1"})], "'A B' is not the name"),
     ],
 )

@@ -103,7 +103,7 @@ def test_what_systemd_would_expand_in_a_command_is_doubled() -> None:
     ],
 )
 def test_a_line_break_cannot_bring_in_another_option(more: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match=r"cpu: .* holds a line break"):
+    with pytest.raises(ValueError, match=r"cpu: .* contains a line break"):
         text(**more)
 
 
@@ -131,7 +131,7 @@ def test_a_secret_leaves_no_trace_in_the_unit_that_everybody_can_read() -> None:
 
 
 def test_a_service_that_nobody_is_to_run_is_refused() -> None:
-    with pytest.raises(ValueError, match="cpu names no user"):
+    with pytest.raises(ValueError, match="cpu has no user"):
         text(user="")
 
 

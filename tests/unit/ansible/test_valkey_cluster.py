@@ -133,7 +133,7 @@ def sentinel() -> Iterator[Fake]:
 @pytest.fixture
 def ask(call: Call, directory: Path, server: Fake, monkeypatch: pytest.MonkeyPatch) -> Call:
     """Return a function that calls the module for this host."""
-    monkeypatch.setattr(importlib.import_module("valkey_cluster"), "_ANSWER", 60.0)
+    monkeypatch.setattr(importlib.import_module("valkey_cluster"), "_REPLY_TIMEOUT", 60.0)
 
     def run(sentinel: Fake | None = None, **more: Any) -> dict[str, Any]:
         arguments = {
@@ -171,14 +171,14 @@ def test_a_server_that_loads_its_data_is_waited_for(ask: Call, server: Fake, dir
 def test_a_server_that_goes_on_loading_fails_with_its_log(ask: Call, server: Fake) -> None:
     server.answers["INFO"] = ValueError("LOADING it is")
     message = ask()["msg"]
-    assert "does not take part after 0 s: LOADING it is" in message
+    assert "is not ready after 0 s: LOADING it is" in message
     assert "what the server says" in message
 
 
 def test_another_server_is_not_waited_for(ask: Call, server: Fake, tmp_path: Path) -> None:
-    assert "it refuses the operator's password (WRONGPASS no)" in ask(password="wrong", timeout=60)["msg"]
+    assert "it rejected the operator's password (WRONGPASS no)" in ask(password="wrong", timeout=60)["msg"]
     server.answers["INFO"] = info(tmp_path / "other")
-    assert "it was started with another file" in ask(timeout=60)["msg"]
+    assert "it was started with a different configuration file" in ask(timeout=60)["msg"]
 
 
 def test_a_replica_of_a_host_that_is_gone_is_told_what_to_do(
@@ -232,7 +232,7 @@ def test_a_server_whose_certificate_has_ended_takes_the_new_one_over(
         assert ask(port=fake.port, ca=new.ca)["failed"] is False
         assert any(said.startswith("CONFIG SET tls-cert-file") for said in fake.asked)
         other = pki.ensure(tmp_path / "other", names).ca
-        assert "is not the right one" in ask(port=fake.port, ca=other)["msg"]
+        assert "is not the expected server" in ask(port=fake.port, ca=other)["msg"]
 
 
 def test_a_sentinel_whose_certificate_has_ended_is_told(ask: Call, directory: Path, tmp_path: Path) -> None:
@@ -260,7 +260,7 @@ def test_users_are_brought_up_to_date_in_the_running_server(ask: Call, server: F
 def test_a_selector_is_one_argument() -> None:
     valkey_cluster = importlib.import_module("valkey_cluster")
     rules = ["on", "~a", "(~b", "+set", "+get)", "(~c", "+del)", "+ping"]
-    assert valkey_cluster.in_groups(rules) == ["on", "~a", "(~b +set +get)", "(~c +del)", "+ping"]
+    assert valkey_cluster.join_selectors(rules) == ["on", "~a", "(~b +set +get)", "(~c +del)", "+ping"]
 
 
 def test_a_master_that_sentinel_agrees_with_is_ready(ask: Call, sentinel: Fake) -> None:
@@ -272,12 +272,12 @@ def test_a_master_that_sentinel_agrees_with_is_ready(ask: Call, sentinel: Fake) 
     ("question", "answer", "reason"),
     [
         ("SENTINEL MASTER results", state(THERE), f"its master is {HERE}, and Sentinel's is {THERE}"),
-        ("SENTINEL MASTER results", state(HERE, flags="failover_in_progress"), "are choosing a master"),
+        ("SENTINEL MASTER results", state(HERE, flags="failover_in_progress"), "a failover is in progress"),
         ("SENTINEL REPLICAS", [state(THERE)], f"does not know a replica at {ELSEWHERE} yet"),
         (
             "SENTINEL SENTINELS",
             [state(THERE), state(ELSEWHERE, flags="s_down,sentinel")],
-            f"does not reach a Sentinel at {ELSEWHERE}",
+            f"cannot reach a Sentinel at {ELSEWHERE}",
         ),
     ],
 )
@@ -294,7 +294,7 @@ def test_a_replica_without_the_data_is_waited_for(
     sentinel.answers["SENTINEL MASTER results"] = state(THERE)
     sentinel.answers["SENTINEL REPLICAS"] = [state(HERE), state(ELSEWHERE)]
     server.answers["INFO"] = info(directory, role="slave", master_host=THERE, master_link_status="down")
-    assert f"does not have the data of its master {THERE} yet" in ask(sentinel)["msg"]
+    assert f"has not synchronized with its master {THERE} yet" in ask(sentinel)["msg"]
     server.answers["INFO"] = info(directory, role="slave", master_host=THERE, master_link_status="up")
     assert ask(sentinel)["master"] == THERE
 
@@ -334,7 +334,7 @@ def test_of_several_answers_the_latest_choice_counts(ask: Call, sentinel: Fake, 
 
 
 def test_a_blank_host_that_was_the_master_waits_until_another_one_is(ask: Call, sentinel: Fake) -> None:
-    assert "is blank" in ask(sentinel, state="asked")["msg"]
+    assert "it has no data" in ask(sentinel, state="asked")["msg"]
     sentinel.answers["SENTINEL MASTER results"] = Turns([state(HERE), state(THERE)])
     assert ask(sentinel, state="asked", timeout=10)["master"] == THERE
 

@@ -1,11 +1,10 @@
-"""Sends what the kit's services log on this host to an OpenTelemetry collector, as JSON over HTTP.
+"""Ships the logs of the kit's services on this host to an OpenTelemetry collector (OTLP, JSON over HTTP).
 
-The journal is the buffer. A file has the cursor of the last entry that the collector took, and when it was
-away all later ones follow, as far back as the journal goes. So none is lost on the way, and some may arrive
-twice. What the collector refuses for good is left out, and this service's log says so.
+Delivery is at least once. The journal is the buffer: a file holds the cursor of the last accepted entry, and
+shipping resumes there after an outage. Permanently rejected entries are dropped and reported.
 
-Run by the role `logs` as a service, in a directory of its own. Reads the environment variables COLLECTOR (a
-URL), CLUSTER (its name), and OpenTelemetry's OTEL_EXPORTER_OTLP_HEADERS and OTEL_EXPORTER_OTLP_CERTIFICATE.
+The `logs` role runs this as a service in its own directory. Environment variables: COLLECTOR (a URL), CLUSTER
+(its name), OTEL_EXPORTER_OTLP_HEADERS and OTEL_EXPORTER_OTLP_CERTIFICATE.
 """
 
 from __future__ import annotations
@@ -30,30 +29,29 @@ if TYPE_CHECKING:
 
     Entry = dict[str, Any]
 
-# What has journalctl read the host's journal, and that of the apps. Each has a cursor of its own: in what
-# order two journals are written is not certain.
+# journalctl options for the host's journal and the apps' journal. Each has its own cursor, because the order
+# of writes across journals is undefined.
 JOURNALS = {"host": "--unit=clusterkit-*", "apps": "--namespace=clusterkit"}
 _FIELDS = "MESSAGE,PRIORITY,UNIT,_SYSTEMD_UNIT"
 _UNIT = "clusterkit-"
 
-# Seconds between two looks, and at most while the collector takes nothing; and for its answer.
-INTERVAL, LONGEST, ANSWER = 5.0, 60.0, 30.0
-# Entries and characters of one request. Servers take 1 MB, if not more.
-MOST, MOST_TEXT = 1000, 500_000
+# Seconds between polls, the longest retry delay, and the request timeout.
+INTERVAL, MAX_INTERVAL, REQUEST_TIMEOUT = 5.0, 60.0, 30.0
+# Limits per request. Collectors accept at least 1 MB.
+MAX_ENTRIES, MAX_BYTES = 1000, 500_000
 
-# Answers after which the same request must not come again: it is bad, or too large. All others are of a
-# collector that is away or not set up yet, and may change.
+# Statuses after which a request must not be retried. Any other status may mean that the collector is down or
+# not configured yet.
 # https://opentelemetry.io/docs/specs/otlp/#failures-1
 _BAD, _TOO_LARGE = 400, 413
-# Those that the log has been told of.
-_told: set[int] = set()
-# What was refused for good last, until the collector takes something.
-_refused: list[str] = []
-# The file, beside those with the cursors, that says what keeps logs from the collector as long as something
-# does. The cluster's status shows it.
-TROUBLE = "trouble"
+# Statuses that have already been logged.
+_logged_statuses: set[int] = set()
+# The last permanent rejection, until the collector accepts a request.
+_last_rejection: list[str] = []
+# This file, next to the cursor files, describes the current shipping problem. The cluster's status shows it.
+PROBLEM_FILE = "trouble"
 
-# A level's number, for Python's and for the journal's priorities:
+# OTLP severity numbers for Python's log levels and the journal's priorities:
 # https://opentelemetry.io/docs/specs/otel/logs/data-model/#field-severitynumber
 _SEVERITIES = {"DEBUG": 5, "INFO": 9, "WARNING": 13, "ERROR": 17, "CRITICAL": 21} | dict(
     zip("76543210", (5, 9, 10, 13, 17, 18, 19, 21), strict=True)
@@ -61,12 +59,12 @@ _SEVERITIES = {"DEBUG": 5, "INFO": 9, "WARNING": 13, "ERROR": 17, "CRITICAL": 21
 
 
 def attributes(values: dict[str, str]) -> list[dict[str, Any]]:
-    """Return names and values as OTLP has them, without what is empty."""
+    """Convert a dict to OTLP attributes, omitting empty values."""
     return [{"key": key, "value": {"stringValue": value}} for key, value in values.items() if value]
 
 
 def text(message: Any) -> str:
-    """Return a field. journalctl has one that is no UTF-8 as a list of bytes, and two as a list of both."""
+    """Decode a journal field. journalctl returns a list for non-UTF-8 bytes and for a repeated field."""
     if not isinstance(message, list):
         return str(message or "")
     if all(isinstance(one, int) for one in message):
@@ -75,34 +73,34 @@ def text(message: Any) -> str:
 
 
 def fields(message: str) -> dict[str, str]:
-    """Return what a line of JSON says (clusterkit.runtime._config.json_log); another one is a message alone."""
+    """Parse a JSON log line (clusterkit.runtime._config.json_log). Treat any other line as plain text."""
     if message.startswith('{"time"'):
         try:
             return {"message": "", **{key: str(value) for key, value in json.loads(message).items()}}
-        except (ValueError, RecursionError):  # the journal cuts what is longer than 48 KB
+        except (ValueError, RecursionError):  # the journal splits lines longer than 48 KB
             pass
     return {"message": message}
 
 
 def request(entries: Iterable[Entry], cluster: str) -> dict[str, Any]:
-    """Return a request with the entries that are the kit's: by service and release, as traces are."""
+    """Build an OTLP request from the entries of the kit's services, grouped by service, release and host."""
     found = defaultdict(list)
     for entry in entries:
-        # What systemd says of a service has its unit in the first.
+        # systemd's own messages about a service name it in UNIT.
         unit = text(entry.get("UNIT") or entry.get("_SYSTEMD_UNIT"))
         if not unit.startswith(_UNIT):
             continue
-        said = fields(text(entry.get("MESSAGE")))
-        service = said.pop("service", unit.removeprefix(_UNIT).removesuffix(".service"))
-        level = said.pop("level", text(entry.get("PRIORITY", "6")))
-        about = (service, said.pop("release", ""), said.pop("host", socket.gethostname()))
+        parsed = fields(text(entry.get("MESSAGE")))
+        service = parsed.pop("service", unit.removeprefix(_UNIT).removesuffix(".service"))
+        level = parsed.pop("level", text(entry.get("PRIORITY", "6")))
+        resource = (service, parsed.pop("release", ""), parsed.pop("host", socket.gethostname()))
         record = {
             "timeUnixNano": entry["__REALTIME_TIMESTAMP"] + "000",
             "severityNumber": _SEVERITIES.get(level, 0),
-            "body": {"stringValue": said.pop("message")},
-            "attributes": attributes({key: value for key, value in said.items() if key != "time"}),
+            "body": {"stringValue": parsed.pop("message")},
+            "attributes": attributes({key: value for key, value in parsed.items() if key != "time"}),
         }
-        found[about].append(record)
+        found[resource].append(record)
     return {
         "resourceLogs": [
             {
@@ -113,7 +111,7 @@ def request(entries: Iterable[Entry], cluster: str) -> dict[str, Any]:
                             "service.name": service,
                             "service.version": release,
                             "host.name": host,
-                            # Loki has a stream for each, and refuses what is much older than its last entry.
+                            # Loki has a stream per instance, and rejects entries far behind its newest.
                             "service.instance.id": f"{service}@{host}",
                         }
                     )
@@ -125,56 +123,58 @@ def request(entries: Iterable[Entry], cluster: str) -> dict[str, Any]:
     }
 
 
-def read(journal: str, place: str) -> Iterator[list[Entry]]:
-    """Yield the entries of a journal in parts, from `place` on, which is an option of journalctl."""
+def read(journal: str, position: str) -> Iterator[list[Entry]]:
+    """Yield batches of journal entries, starting at `position` (a journalctl option)."""
     command = ["journalctl", journal, "--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}"]
-    with subprocess.Popen([*command, *filter(None, [place])], stdout=subprocess.PIPE) as reading:
+    with subprocess.Popen([*command, *filter(None, [position])], stdout=subprocess.PIPE) as process:
         try:
             entries: list[Entry] = []
             length = 0
-            for line in reading.stdout or ():
+            for line in process.stdout or ():
                 entry = json.loads(line)
-                if place == _after(entry):
+                if position == _after(entry):
                     continue
                 entries.append(entry)
                 length += len(line)
-                if len(entries) == MOST or length > MOST_TEXT:
+                if len(entries) == MAX_ENTRIES or length > MAX_BYTES:
                     yield entries
                     entries, length = [], 0
             if entries:
                 yield entries
         finally:
-            # It keeps files open that the journal has deleted, and so their room on the disk.
-            reading.terminate()
+            # journalctl keeps deleted journal files open, which holds on to their disk space.
+            process.terminate()
 
 
 def _after(entry: Entry) -> str:
-    # Not --after-cursor: it leaves out an entry too many when the journal has the cursor's own no more.
+    # Not --after-cursor, which skips an entry if the cursor's own entry has been rotated away.
     return f"--cursor={entry['__CURSOR']}"
 
 
 def ship(directory: Path, cluster: str, send: Callable[[dict[str, Any]], None]) -> None:
-    """Send what is new in the journals, and note in `directory` how far that is.
+    """Send the new journal entries and save the cursors in `directory`.
 
     Raises:
-        OSError, HTTPException: the collector did not take it.
+        OSError, HTTPException: The collector did not accept a request.
     """
-    troubles = []
+    errors = []
     for name, journal in JOURNALS.items():
         try:
             _ship(journal, directory / name, cluster, send)
-        except Exception as trouble:  # noqa: BLE001 - whatever it is, the other journal has its turn
-            troubles.append(trouble)
-    waits = f"takes no logs, which wait on the host: {troubles[0]}" if troubles else ""
-    lost = f"refuses entries for good, and gets them no more: {_refused[0]}" if _refused else ""
-    _note(directory / TROUBLE, waits or lost)
-    if troubles:
-        raise troubles[0]
+        except Exception as problem:  # noqa: BLE001 - still ship the other journal
+            errors.append(problem)
+    buffered = f"is not accepting logs, which are buffered on the host: {errors[0]}" if errors else ""
+    lost = (
+        f"permanently rejects log entries, which are dropped: {_last_rejection[0]}" if _last_rejection else ""
+    )
+    _record_problem(directory / PROBLEM_FILE, buffered or lost)
+    if errors:
+        raise errors[0]
 
 
-def _note(file: Path, trouble: str) -> None:
-    if trouble:
-        file.write_text(" ".join(trouble.split()), encoding="utf-8")
+def _record_problem(file: Path, problem: str) -> None:
+    if problem:
+        file.write_text(" ".join(problem.split()), encoding="utf-8")
     else:
         file.unlink(missing_ok=True)
 
@@ -183,75 +183,75 @@ def _ship(journal: str, file: Path, cluster: str, send: Callable[[dict[str, Any]
     if not file.exists():
         file.write_text(f"--since=@{int(time.time())}", encoding="utf-8")
     for entries in read(journal, file.read_text(encoding="utf-8")):
-        _hand_over(entries, cluster, send)
+        _send_batch(entries, cluster, send)
         new = file.with_suffix(".new")
         new.write_text(_after(entries[-1]), encoding="utf-8")
         new.replace(file)
 
 
-def _hand_over(entries: list[Entry], cluster: str, send: Callable[[dict[str, Any]], None]) -> None:
-    """Send the entries, in parts if they are too large together, without what is refused for good."""
+def _send_batch(entries: list[Entry], cluster: str, send: Callable[[dict[str, Any]], None]) -> None:
+    """Send the entries. Split a batch that is too large, and drop one that is permanently rejected."""
     content = request(entries, cluster)
     if not content["resourceLogs"]:
         return
     try:
         send(content)
-        _refused.clear()
+        _last_rejection.clear()
     except HTTPError as error:
         if error.code not in {_BAD, _TOO_LARGE}:
             raise
         if error.code == _TOO_LARGE and len(entries) > 1:
             middle = len(entries) // 2
-            _hand_over(entries[:middle], cluster, send)
-            _hand_over(entries[middle:], cluster, send)
+            _send_batch(entries[:middle], cluster, send)
+            _send_batch(entries[middle:], cluster, send)
             return
-        _refused[:] = [str(error)]
-        if error.code not in _told:
-            # Once: this line is sent, too, and may be refused.
-            _told.add(error.code)
-            sys.stderr.write(f"the collector refuses entries for good, and gets them no more: {error}\n")
+        _last_rejection[:] = [str(error)]
+        if error.code not in _logged_statuses:
+            # Log only once, because this line is shipped too and may also be rejected.
+            _logged_statuses.add(error.code)
+            sys.stderr.write(f"the collector permanently rejects log entries, which are dropped: {error}\n")
 
 
-class Direct(urllib.request.HTTPRedirectHandler):
-    """Follows no redirection: it would lead to a page that takes anything, and keeps nothing."""
+class NoRedirects(urllib.request.HTTPRedirectHandler):
+    """Disables redirects, which could lead to a page that accepts the logs without storing them."""
 
     def redirect_request(self, *_: Any) -> None:
-        """Have it count as an error."""
+        """Return None, so that urllib raises HTTPError."""
 
 
 def sender(environment: dict[str, str]) -> Callable[[dict[str, Any]], None]:
-    """Return what posts to the collector; a server with `https` has to show a certificate that is trusted."""
+    """Return a function that posts a request to the collector, verifying its certificate for `https`."""
     given = environment.get("OTEL_EXPORTER_OTLP_HEADERS", "").split(",")
     pairs = (pair.partition("=") for pair in given if "=" in pair)
     headers = {name.strip(): unquote(value.strip()) for name, _, value in pairs}
     trusted = ssl.create_default_context(cafile=environment.get("OTEL_EXPORTER_OTLP_CERTIFICATE"))
-    opener = urllib.request.build_opener(urllib.request.HTTPSHandler(context=trusted), Direct)
+    opener = urllib.request.build_opener(urllib.request.HTTPSHandler(context=trusted), NoRedirects)
 
     def send(content: dict[str, Any]) -> None:
-        asked = urllib.request.Request(  # noqa: S310 - the inventory takes http and https alone
+        post = urllib.request.Request(  # noqa: S310 - the inventory allows only http and https
             f"{environment['COLLECTOR']}/v1/logs",
-            # An app may log half a character ("\\ud83d"), which is no UTF-8.
+            # An app may log a lone surrogate ("\\ud83d"), which UTF-8 cannot encode.
             json.dumps(content, ensure_ascii=False).encode(errors="replace"),
             {**headers, "Content-Type": "application/json"},
         )
-        opener.open(asked, timeout=ANSWER).close()
+        opener.open(post, timeout=REQUEST_TIMEOUT).close()
 
     return send
 
 
 def main(environment: dict[str, str]) -> None:
-    """Send for ever; while the collector takes nothing, try again after ever longer pauses."""
+    """Ship logs forever, with exponential backoff while the collector is failing."""
     send, pause = sender(environment), INTERVAL
     while True:
         try:
             ship(Path.cwd(), environment["CLUSTER"], send)
         except (OSError, HTTPException) as error:
             if pause == INTERVAL:
-                sys.stderr.write(f"{environment['COLLECTOR']} takes no logs, which wait here: {error}\n")
-            pause = min(2 * pause, LONGEST)
+                sys.stderr.write(f"{environment['COLLECTOR']} is not accepting logs; retrying: {error}\n")
+            pause = min(2 * pause, MAX_INTERVAL)
         else:
             if pause > INTERVAL:
-                sys.stderr.write("the collector takes logs again\n")
+                sys.stderr.write("the collector is accepting logs again\n")
             pause = INTERVAL
         time.sleep(pause)
 

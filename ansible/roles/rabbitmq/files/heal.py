@@ -1,17 +1,14 @@
-"""Does beside a broker node what RabbitMQ leaves undone when a network failure splits its cluster.
+"""Recovers a RabbitMQ node from network partitions that RabbitMQ does not handle itself.
 
-What that is depends on where the node keeps its cluster:
+* With Khepri (RabbitMQ 4.3 and later), `pause_minority` has no effect: a node without a majority keeps
+  accepting clients but never confirms their messages. This service disconnects them until it has a majority.
+* With Mnesia, the node pauses, but it misses a failure that lasts only milliseconds, and Mnesia never merges
+  partitions (rabbitmq-server #17319, RabbitMQ 3.x to 4.2). The node then accepts clients without seeing
+  queues declared elsewhere. This service stops a node on the smaller side, the service manager restarts it,
+  and it copies the others' state. Quorum queues have their own consensus and lose nothing.
 
-* In Khepri (RabbitMQ 4.3 and later) a node without a majority goes on taking clients, and confirms nothing
-  that they publish; `pause_minority` does nothing. This has the node send them away until it has a majority.
-* In Mnesia it pauses, but Mnesia never merges by itself what has been split, and a failure of milliseconds
-  is over before a node notices (rabbitmq-server #17319, RabbitMQ 3.x to 4.2). That leaves a node that takes
-  clients, but knows no queue that is declared elsewhere, until somebody restarts it. This does: the node of
-  the smaller side stops, its service starts it again, and it takes the others' state. Quorum queues have
-  their own consensus and lose nothing by it.
-
-Run by the role `rabbitmq` as a service. Reads the environment variables NODE (its own), URL, USER and
-PASSWORD (of the management API), CA (a file, or empty) and COMMAND (rabbitmqctl).
+The `rabbitmq` role runs this next to each node. Environment variables: NODE (the local node), URL, USER and
+PASSWORD (for the management API), CA (a file, or empty) and COMMAND (rabbitmqctl).
 """
 
 from __future__ import annotations
@@ -29,22 +26,21 @@ from typing import Any
 
 import capabilities
 
-# Seconds between two looks.
+# Seconds between checks.
 INTERVAL = 10.0
-# So many looks in a row have to find it: nodes that start and stop are out of sight for a while.
-LOOKS = 3
-# Seconds for an answer, and for a command.
-ANSWER, COMMAND = 10, 60
+# Consecutive checks that must find a partition. Starting and stopping nodes are briefly unreachable too.
+REQUIRED_CHECKS = 3
+API_TIMEOUT, COMMAND_TIMEOUT = 10, 60
 # Seconds a node may need to stop and start again.
-AWAY = 120.0
+RESTART_TIMEOUT = 120.0
 
 _REACHABLE = (
     "Running = [atom_to_list(N) || N <- nodes(), rpc:call(N, rabbit, is_running, []) == true],"
     " io:put_chars([[Name, 10] || Name <- Running])."
 )
-# A process in the node: clients wait 15 s for a confirm, and on a busy host a command alone may take longer.
-# It acts on what three looks in a row find, each of 2 s at most, and ends with this service. What it did it
-# notes in the node, which forgets that when it restarts. A drained node goes on taking no clients.
+# Runs inside the node, because clients wait only 15 s for a confirm and a CLI call can take longer on a busy
+# host. It acts after three consecutive checks of up to 2 s each, and exits with this service. Its state is
+# kept in the node and resets when the node restarts. A drained node's listeners stay suspended.
 _SERVE_WITH_A_MAJORITY = """
 Listeners = fun() ->
     lists:append([rabbit_networking:ranch_refs_of_protocol(Name) || Name <- [amqp, 'amqp/ssl']])
@@ -80,19 +76,19 @@ end).
 """
 
 
-def lost(own: str, nodes: list[dict[str, Any]]) -> set[str]:
-    """Return the nodes out of the sight of `own` that it should go back to: none on the larger side."""
+def nodes_to_rejoin(own: str, nodes: list[dict[str, Any]]) -> set[str]:
+    """Return the nodes that `own` cannot see, if it is on the smaller side of a partition."""
     seen = {node["name"] for node in nodes if node.get("running")}
     gone = {node["name"] for node in nodes} - seen
-    if own not in seen:  # it stops
+    if own not in seen:  # the node is stopping
         return set()
-    # Of two halves that with the first name stays.
+    # In an even split, the side with the first node name keeps running.
     smaller = len(seen) < len(gone) or (len(seen) == len(gone) and min(seen) > min(gone))
     return gone if smaller else set()
 
 
-def asked(environment: dict[str, str], path: str) -> Any:
-    """Return what the node's API says; None while it does not answer."""
+def query_api(environment: dict[str, str], path: str) -> Any:
+    """Return the API's response for `path`, or None if the request fails."""
     login = f"{environment['USER']}:{environment['PASSWORD']}"
     credentials = base64.b64encode(login.encode()).decode()
     address = f"{environment['URL']}/api/{path}"
@@ -103,20 +99,20 @@ def asked(environment: dict[str, str], path: str) -> Any:
             urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=environment["CA"]))
         )
     try:
-        with urllib.request.build_opener(*handlers).open(request, timeout=ANSWER) as answer:
-            return json.load(answer)
+        with urllib.request.build_opener(*handlers).open(request, timeout=API_TIMEOUT) as response:
+            return json.load(response)
     except (OSError, ValueError):
         return None
 
 
-def evaluated(command: str, expression: str) -> str:
-    """Return what the node prints when it evaluates ``expression``; nothing when it cannot."""
+def evaluate(command: str, expression: str) -> str:
+    """Evaluate an Erlang expression on the node and return its output, or an empty string on failure."""
     try:
         done = subprocess.run(
             [command, "--quiet", "eval", expression],
             capture_output=True,
             text=True,
-            timeout=COMMAND,
+            timeout=COMMAND_TIMEOUT,
             check=False,
             stdin=subprocess.DEVNULL,
         )
@@ -126,37 +122,39 @@ def evaluated(command: str, expression: str) -> str:
 
 
 def in_khepri(node: dict[str, Any]) -> bool:
-    """Return whether a node keeps its cluster in Khepri; an upgrade can change that."""
+    """Return whether the node uses Khepri as its metadata store. An upgrade can change this."""
     version = next(each["version"] for each in node["applications"] if each["name"] == "rabbit")
     return capabilities.of(version).khepri
 
 
 def watch(environment: dict[str, str]) -> None:
-    """Look every few seconds, for ever."""
-    command, looks, told_at = environment["COMMAND"], 0, -math.inf
+    """Check the node every few seconds, forever."""
+    command, checks, installed_at = environment["COMMAND"], 0, -math.inf
     while True:
         time.sleep(INTERVAL)
-        own = asked(environment, f"nodes/{environment['NODE']}?columns=applications,uptime") or {}
-        if "uptime" not in own:  # it starts, stops or pauses
-            looks = 0
+        own = query_api(environment, f"nodes/{environment['NODE']}?columns=applications,uptime") or {}
+        if "uptime" not in own:  # the node is starting, stopping or paused
+            checks = 0
             continue
         if in_khepri(own):
-            # Once each time that the node has started. Not by the time of day, which may be set back.
-            if told_at < time.monotonic() - own["uptime"] / 1000 and evaluated(
+            # Install once per node start. Use the monotonic clock, because the wall clock can be set back.
+            if installed_at < time.monotonic() - own["uptime"] / 1000 and evaluate(
                 command, _SERVE_WITH_A_MAJORITY.replace("SERVICE", str(os.getpid()))
             ):
-                told_at = time.monotonic()
+                installed_at = time.monotonic()
             continue
-        gone = lost(environment["NODE"], asked(environment, "nodes?columns=name,running") or [])
-        looks = looks + 1 if gone else 0
-        # The others may be away in earnest: then there is nothing to go back to.
-        if looks < LOOKS or not gone <= set(evaluated(command, _REACHABLE).split()):
+        gone = nodes_to_rejoin(
+            environment["NODE"], query_api(environment, "nodes?columns=name,running") or []
+        )
+        checks = checks + 1 if gone else 0
+        # If the other nodes are really down, a restart would not help.
+        if checks < REQUIRED_CHECKS or not gone <= set(evaluate(command, _REACHABLE).split()):
             continue
         names = ", ".join(sorted(gone))
-        sys.stderr.write(f"a partition is left of {names}, which can be reached: the node is restarted\n")
-        subprocess.run([command, "--quiet", "stop"], timeout=AWAY, check=False)
-        looks = 0
-        time.sleep(AWAY)
+        sys.stderr.write(f"still partitioned from {names} after the network recovered; restarting the node\n")
+        subprocess.run([command, "--quiet", "stop"], timeout=RESTART_TIMEOUT, check=False)
+        checks = 0
+        time.sleep(RESTART_TIMEOUT)
 
 
 if __name__ == "__main__":

@@ -86,7 +86,7 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
 
 def test_groups_hosts_by_log_shipping_error(inventory: Inventory) -> None:
     output = (
-        "/opt/clusterkit/logs/state/trouble:takes no logs, which wait on the host: HTTP Error 404\r\n"
+        "/opt/clusterkit/logs/state/trouble:is not accepting logs: HTTP Error 404\r\n"
         + OUTPUT
     )
     cluster = inventory.load()
@@ -97,7 +97,7 @@ def test_groups_hosts_by_log_shipping_error(inventory: Inventory) -> None:
     assert [service.name for service in found.services if service.state == "running"] == ["worker-cpu.b"] * 2
     (problem,) = problems.of_logs(cluster, found.unsent)
     assert problem.what == (
-        "h1, h2: the collector https://logs.example.org takes no logs, which wait on the host: HTTP Error 404"
+        "h1, h2: the collector https://logs.example.org is not accepting logs: HTTP Error 404"
     )
     assert "make cluster-logs CLUSTER=test SERVICE=logs" in problem.next_step
 

@@ -409,10 +409,10 @@ def test_log_shipping_error_is_only_a_remark() -> None:
     app: Any = App(Control())
     broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
     store: Any = Store()
-    hosts = Hosts((), unsent={"localhost": "takes no logs"})
+    hosts = Hosts((), unsent={"localhost": "is not accepting logs"})
     found = status.collect(CLUSTER, app, broker, store, lambda: hosts)
     assert found.problems == ()
-    assert [remark for remark in found.remarks if "takes no logs" in remark]
+    assert [remark for remark in found.remarks if "is not accepting logs" in remark]
 
 
 def test_missing_metrics_are_unknown_rather_than_zero() -> None:
