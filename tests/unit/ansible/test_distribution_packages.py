@@ -1,4 +1,4 @@
-"""The distribution's packages are installed once, together, and without their services."""
+"""Tests for the `distribution_packages` module, with fake apt and dpkg commands."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: Call) -> Host:
     return Host(tmp_path, call)
 
 
-def test_where_all_is_there_nothing_is_asked(host: Host) -> None:
+def test_runs_no_command_when_nothing_is_missing(host: Host) -> None:
     host.has("bin/rabbitmq-server", "bin/valkey-server")
     result = host.install()
     assert not result["changed"]
@@ -125,7 +125,7 @@ def test_where_all_is_there_nothing_is_asked(host: Host) -> None:
     assert host.calls == []
 
 
-def test_all_that_is_missing_is_installed_at_once_each_by_the_name_it_has_there(host: Host) -> None:
+def test_installs_all_missing_packages_in_one_call(host: Host) -> None:
     result = host.install()
     assert result["installed"] == ["rabbitmq-server", "redis-server"]
     assert result["programs"]["valkey-server"] == str(host.here / "bin" / "redis-server")
@@ -133,49 +133,49 @@ def test_all_that_is_missing_is_installed_at_once_each_by_the_name_it_has_there(
     assert host.called("apt-get install") == 1
 
 
-def test_only_what_is_missing_is_installed(host: Host) -> None:
+def test_installs_only_missing_packages(host: Host) -> None:
     host.has("bin/redis-server")
     assert host.install()["installed"] == ["rabbitmq-server"]
 
 
-def test_a_package_without_a_program_counts_by_its_name_and_by_others_that_it_has(host: Host) -> None:
+def test_detects_package_without_paths_by_name_or_virtual_name(host: Host) -> None:
     packages = [{"names": ["libmagic1"]}, {"names": ["gone"]}]
     result = host.call("distribution_packages", packages=packages, check_mode=True)
     assert result["programs"] == {"libmagic1": "libmagic1t64", "gone": ""}
 
 
-def test_a_name_that_no_source_has_is_told_and_nothing_is_installed(host: Host) -> None:
+def test_unknown_package_fails_and_installs_nothing(host: Host) -> None:
     result = host.call("distribution_packages", packages=[{"names": ["redis-server"]}, {"names": ["libqp5"]}])
     assert "Unable to locate package libqp5. Correct the name, or add an apt source" in result["msg"]
     assert host.called("apt-get install") == 0
 
 
-def test_check_mode_only_tells(host: Host) -> None:
+def test_check_mode_installs_nothing(host: Host) -> None:
     result = host.install(check_mode=True)
     assert result["changed"]
     assert result["missing"] == ["rabbitmq-server", "valkey-server"]
     assert host.calls == []
 
 
-def test_fresh_lists_are_not_fetched_again(host: Host) -> None:
+def test_skips_update_of_fresh_lists(host: Host) -> None:
     host.has_lists_of("rabbitmq-server", "redis-server")
     host.install()
     assert host.called("apt-get update") == 0
 
 
-def test_lists_that_lack_a_package_are_fetched_again(host: Host) -> None:
+def test_updates_lists_that_lack_a_package(host: Host) -> None:
     host.has_lists_of("rabbitmq-server")
     host.install()
     assert host.called("apt-get update") == 1
 
 
-def test_a_source_that_cannot_be_reached_does_no_harm_when_it_is_not_needed(host: Host) -> None:
+def test_ignores_unreachable_source_that_is_not_needed(host: Host) -> None:
     host.has("no-network")
     (host.here / "known").write_text("rabbitmq-server\nredis-server\n")
     assert host.install()["changed"]
 
 
-def test_a_host_without_a_registry_is_told_of_the_bundle(host: Host) -> None:
+def test_suggests_bundle_on_offline_host(host: Host) -> None:
     host.has("no-network")
     result = host.install()
     assert result["failed"]
@@ -183,7 +183,7 @@ def test_a_host_without_a_registry_is_told_of_the_bundle(host: Host) -> None:
     assert "Failed to fetch it" in result["stderr"]
 
 
-def test_nothing_starts_meanwhile_and_the_hosts_own_policy_comes_back(host: Host) -> None:
+def test_blocks_service_starts_and_restores_host_policy(host: Host) -> None:
     policy = host.here / "policy-rc.d"
     policy.write_text("#!/bin/sh\nexit 7\n")
     policy.chmod(0o755)
@@ -192,7 +192,7 @@ def test_nothing_starts_meanwhile_and_the_hosts_own_policy_comes_back(host: Host
     assert subprocess.run([policy], check=False).returncode == 7
 
 
-def test_a_policy_that_was_left_behind_does_nothing(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leftover_policy_file_is_harmless(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()
     monkeypatch.setattr(distribution_packages.os, "getpid", lambda: ended.pid)
@@ -201,20 +201,20 @@ def test_a_policy_that_was_left_behind_does_nothing(host: Host, monkeypatch: pyt
     assert not (host.here / "policy-rc.d").exists()
 
 
-def test_services_that_came_along_do_not_start_with_the_machine(host: Host) -> None:
+def test_disables_newly_installed_services(host: Host) -> None:
     host.has("units/nginx.service", "units/rabbitmq-server.service")
     host.install()
     # The others were there before, and are somebody's.
     assert "systemctl --quiet disable epmd.socket" in host.calls
 
 
-def test_another_program_that_installs_is_waited_for(host: Host) -> None:
+def test_waits_for_apt_lock(host: Host) -> None:
     host.has("locked")
     assert host.install()["changed"]
     assert host.called("apt-get install") == 2
 
 
-def test_an_interrupted_installation_is_ended_first(host: Host) -> None:
+def test_resumes_interrupted_dpkg_run(host: Host) -> None:
     host.has("interrupted")
     assert host.install()["changed"]
     assert host.called("dpkg --configure -a") == 1
@@ -254,7 +254,7 @@ def test_a_bundle_for_another_release_is_refused(
         ("Types: deb\nURIs: https://packages.example.org/debian", "clusterkit.sources"),
     ],
 )
-def test_packages_of_the_operator_s_own_count_beside_the_host_s_sources(
+def test_adds_operator_packages_to_host_sources(
     host: Host, bundle: Path, monkeypatch: pytest.MonkeyPatch, source: str, file: str
 ) -> None:
     host.has("sources/theirs.list")
@@ -267,7 +267,7 @@ def test_packages_of_the_operator_s_own_count_beside_the_host_s_sources(
     assert (parts / file).read_text() == f"{source or f'deb [trusted=yes] file:{bundle} ./'}\n"
 
 
-def test_what_an_upgrade_would_bring_is_told_and_nothing_installed(host: Host) -> None:
+def test_inspect_reports_upgrade_without_installing(host: Host) -> None:
     host.runs("3.13.7-1", "4.0.5-6")
     result = host.replace("inspected")
     assert (result["changed"], result["order"]) == (False, "newer")
@@ -278,24 +278,24 @@ def test_what_an_upgrade_would_bring_is_told_and_nothing_installed(host: Host) -
 
 
 @pytest.mark.parametrize(("candidate", "order"), [("4.0.5-6", "same"), ("3.9.0-1", "older")])
-def test_where_nothing_newer_is_nothing_is_tried(host: Host, candidate: str, order: str) -> None:
+def test_inspect_skips_simulation_without_newer_version(host: Host, candidate: str, order: str) -> None:
     host.runs("4.0.5-6", candidate)
     assert host.replace("inspected")["order"] == order
     assert host.called("apt-get install") == 0
 
 
-def test_the_version_of_a_bundle_counts_also_when_it_is_older(host: Host, bundle: Path) -> None:
+def test_inspect_reports_bundle_version_even_if_older(host: Host, bundle: Path) -> None:
     host.runs("4.0.5-6", "3.9.0-1")
     assert host.replace("inspected", bundle=str(bundle))["candidate"] == "3.9.0-1"
 
 
-def test_lists_that_cannot_be_fetched_are_an_error_and_not_nothing_newer(host: Host) -> None:
+def test_inspect_fails_when_lists_cannot_be_updated(host: Host) -> None:
     host.runs("4.0.5-6", "4.0.5-6")
     host.has("no-network")
     assert "make bundle" in host.replace("inspected")["msg"]
 
 
-def test_exactly_the_version_that_was_looked_at_is_installed_and_not_started(host: Host) -> None:
+def test_upgrade_installs_exact_version_without_starting_it(host: Host) -> None:
     host.runs("3.13.7-1", "4.0.5-6")
     assert host.replace("upgraded", version="4.0.5-6")["changed"]
     installs = [call for call in host.calls if call.startswith("apt-get install")]
@@ -303,7 +303,7 @@ def test_exactly_the_version_that_was_looked_at_is_installed_and_not_started(hos
     assert "policy 101" in host.calls
 
 
-def test_what_is_fetched_is_not_installed(host: Host) -> None:
+def test_fetch_installs_nothing(host: Host) -> None:
     host.runs("3.13.7-1", "4.0.5-6")
     assert not host.replace("fetched", version="4.0.5-6")["changed"]
     installs = [call for call in host.calls if call.startswith("apt-get install")]
@@ -311,13 +311,13 @@ def test_what_is_fetched_is_not_installed(host: Host) -> None:
     assert installs[0].endswith("--download-only rabbitmq-server=4.0.5-6")
 
 
-def test_a_version_that_is_there_is_left_alone(host: Host) -> None:
+def test_upgrade_skips_installed_version(host: Host) -> None:
     host.runs("4.0.5-6", "4.0.5-6")
     assert not host.replace("upgraded", version="4.0.5-6")["changed"]
     assert host.called("apt-get") == 0
 
 
-def test_another_release_is_the_only_source_and_is_where_the_hosts_own_is(
+def test_derives_other_release_source_from_host_sources(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parts = tmp_path / "sources.list.d"
@@ -345,7 +345,7 @@ def test_another_release_is_the_only_source_and_is_where_the_hosts_own_is(
     )
 
 
-def test_a_host_without_a_source_of_its_release_is_told(
+def test_fails_without_source_for_host_release(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distribution_packages, "_SOURCES", tmp_path / "none")
@@ -386,9 +386,7 @@ def of_the_host(host: Host, state: str) -> dict[str, Any]:
     return host.call("distribution_packages", state=state, release="forky")
 
 
-def test_what_another_release_would_change_is_told_and_the_hosts_sources_stay(
-    host: Host, whole: Path
-) -> None:
+def test_inspecting_release_upgrade_keeps_host_sources(host: Host, whole: Path) -> None:
     found = of_the_host(host, "inspected")
     assert (found["version"], found["candidate"], found["order"]) == ("trixie", "forky", "newer")
     assert (found["python"], found["removed"], found["megabytes"]) == ("3.14", ["old"], 90)
@@ -401,23 +399,24 @@ def test_what_another_release_would_change_is_told_and_the_hosts_sources_stay(
     assert (there / "sources.list.d/debian.sources").read_text() == moved
 
 
-def test_without_room_for_another_release_nothing_is_tried(
+def test_release_upgrade_fails_without_disk_space(
     host: Host, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = type("Usage", (), {"free": 300_000_000})
     monkeypatch.setattr(distribution_packages.shutil, "disk_usage", lambda _: usage)
     assert (
-        "the upgrade needs 360 MB of disk space, but only 300 MB are free" in of_the_host(host, "inspected")["msg"]
+        "the upgrade needs 360 MB of disk space, but only 300 MB are free"
+        in of_the_host(host, "inspected")["msg"]
     )
 
 
-def test_a_host_that_gets_another_release_has_it_in_its_sources(host: Host, whole: Path) -> None:
+def test_release_upgrade_rewrites_host_sources(host: Host, whole: Path) -> None:
     assert of_the_host(host, "upgraded")["changed"]
     assert "Suites: forky forky-updates trixie-backports" in (whole / "debian.sources").read_text()
     assert "APT_CONFIG=" in host.calls
 
 
-def test_a_host_that_has_the_release_needs_nothing(
+def test_release_upgrade_changes_nothing_on_upgraded_host(
     host: Host, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distribution_packages, "release_name", lambda: "forky")
@@ -428,7 +427,7 @@ def test_a_host_that_has_the_release_needs_nothing(
     assert host.called("apt-get") == 0
 
 
-def test_a_host_whose_upgrade_was_interrupted_tells_the_python_it_will_have(
+def test_interrupted_release_upgrade_reports_target_python(
     host: Host, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distribution_packages, "release_name", lambda: "forky")

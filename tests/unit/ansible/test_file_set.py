@@ -1,4 +1,4 @@
-"""Directories and files of a component, in one call."""
+"""Tests for the `file_set` module."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def wanted(place: Path, content: str = "one\n", **more: Any) -> dict[str, Any]:
     return {"directories": [{"path": str(place / "etc")}], "files": [file]}
 
 
-def test_what_is_missing_is_made_private_and_the_second_time_nothing_is(call: Call, tmp_path: Path) -> None:
+def test_creates_private_paths_idempotently(call: Call, tmp_path: Path) -> None:
     first = call("file_set", **wanted(tmp_path))
     file = tmp_path / "etc" / "a.conf"
     assert first["changed_paths"] == [str(tmp_path / "etc"), str(file)]
@@ -30,7 +30,7 @@ def test_what_is_missing_is_made_private_and_the_second_time_nothing_is(call: Ca
     assert call("file_set", **wanted(tmp_path))["changed"] is False
 
 
-def test_another_content_or_mode_is_a_change_of_that_path_alone(call: Call, tmp_path: Path) -> None:
+def test_reports_only_the_changed_path(call: Call, tmp_path: Path) -> None:
     call("file_set", **wanted(tmp_path))
     file = tmp_path / "etc" / "a.conf"
     assert call("file_set", **wanted(tmp_path, "two\n"))["changed_paths"] == [str(file)]
@@ -46,7 +46,7 @@ def test_check_mode_writes_nothing(call: Call, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_that_its_command_refuses_stays_as_it_was(call: Call, tmp_path: Path) -> None:
+def test_keeps_old_file_when_validation_fails(call: Call, tmp_path: Path) -> None:
     call("file_set", **wanted(tmp_path))
     result = call("file_set", **wanted(tmp_path, "two\n", validate="/bin/grep --quiet one %s"))
     assert result["failed"]
@@ -81,9 +81,7 @@ def accounts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.integration
 @needs_root
 @pytest.mark.usefixtures("accounts")
-def test_everything_has_the_owner_and_the_owner_s_group_unless_it_names_its_own(
-    call: Call, tmp_path: Path
-) -> None:
+def test_applies_default_owner_unless_overridden(call: Call, tmp_path: Path) -> None:
     call("file_set", owner="one", **wanted(tmp_path, owner="two"))
     assert owners(tmp_path) == [(4001, 5001), (4002, 5002)]
     assert call("file_set", owner="one", **wanted(tmp_path, owner="two"))["changed"] is False
@@ -93,7 +91,7 @@ def test_everything_has_the_owner_and_the_owner_s_group_unless_it_names_its_own(
 
 
 @pytest.mark.usefixtures("accounts")
-def test_an_owner_that_does_not_exist_is_named(call: Call, tmp_path: Path) -> None:
+def test_reports_unknown_owner(call: Call, tmp_path: Path) -> None:
     result = call("file_set", owner="three", **wanted(tmp_path))
     assert result["failed"]
     assert "etc to three: no such user" in result["msg"]
@@ -104,7 +102,7 @@ def test_an_owner_that_does_not_exist_is_named(call: Call, tmp_path: Path) -> No
 @pytest.mark.integration
 @needs_root
 @pytest.mark.usefixtures("accounts")
-def test_a_link_in_somebody_else_s_directory_is_not_followed(call: Call, tmp_path: Path) -> None:
+def test_rejects_symlink_in_another_users_directory(call: Call, tmp_path: Path) -> None:
     (tmp_path / "of-one").mkdir()
     (tmp_path / "target").mkdir()
     os.chown(tmp_path / "of-one", 4001, 5001)

@@ -1,4 +1,4 @@
-"""The cluster's own table of nftables rules."""
+"""Tests for the cluster's nftables table."""
 
 from __future__ import annotations
 
@@ -105,11 +105,11 @@ def test_a_port_without_sources_is_only_dropped(firewall: ModuleType) -> None:
     ]
 
 
-def test_another_control_machine_takes_the_place_of_the_last_one(firewall: ModuleType) -> None:
+def test_replaces_previous_control_address(firewall: ModuleType) -> None:
     assert "203.0.113.9" not in firewall.ruleset("lab", OPENINGS, "203.0.113.10")
 
 
-def test_addresses_are_sorted_and_those_within_a_range_left_out(firewall: ModuleType) -> None:
+def test_sorts_addresses_and_drops_overlaps(firewall: ModuleType) -> None:
     sources = ["198.51.100.7", "2001:db8::1", "198.51.100.0/24", "192.0.2.4", "192.0.2.4", "fe80::1%eth0"]
     found = [str(network) for network in firewall.networks(sources)]
     assert found == ["192.0.2.4/32", "198.51.100.0/24", "2001:db8::1/128", "fe80::1/128"]
@@ -131,7 +131,7 @@ def test_nft_understands_the_rules(firewall: ModuleType, tmp_path: Path) -> None
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_rules_are_loaded_once_and_then_left_alone(host: Host) -> None:
+def test_loads_rules_only_once(host: Host) -> None:
     assert host.apply(OPENINGS)["loaded"] is True
     assert "5671" in host.table.read_text()
     again = host.apply(OPENINGS)
@@ -139,7 +139,7 @@ def test_rules_are_loaded_once_and_then_left_alone(host: Host) -> None:
     assert host.log.read_text() == "nft --stateless list table inet clusterkit_lab\n"
 
 
-def test_other_rules_are_loaded_in_the_place_of_the_old_ones(host: Host) -> None:
+def test_reloads_changed_rules(host: Host) -> None:
     host.apply(OPENINGS)
     assert host.apply(OPENINGS[:1], control_address="203.0.113.9")["loaded"] is True
     assert "203.0.113.9" in host.table.read_text()
@@ -147,7 +147,7 @@ def test_other_rules_are_loaded_in_the_place_of_the_old_ones(host: Host) -> None
 
 
 @pytest.mark.parametrize("others", ["", "something else"])
-def test_rules_that_somebody_took_away_or_changed_are_loaded_again(host: Host, others: str) -> None:
+def test_reloads_rules_removed_or_edited_in_kernel(host: Host, others: str) -> None:
     host.apply(OPENINGS)
     host.table.unlink()
     if others:
@@ -157,7 +157,7 @@ def test_rules_that_somebody_took_away_or_changed_are_loaded_again(host: Host, o
     assert "5671" in host.table.read_text()
 
 
-def test_a_unit_that_somebody_disabled_is_enabled_again(host: Host) -> None:
+def test_reenables_disabled_unit(host: Host) -> None:
     host.apply(OPENINGS)
     enabled = host.units / "multi-user.target.wants" / "clusterkit-firewall-lab.service"
     enabled.unlink()
@@ -175,7 +175,7 @@ def test_the_distribution_s_unit_loads_the_rules_again_after_its_flush(host: Hos
     ]
 
 
-def test_rules_that_a_run_wrote_and_could_not_load_are_loaded_by_the_next(host: Host) -> None:
+def test_retries_loading_rules_on_next_run(host: Host) -> None:
     host.apply(OPENINGS[:1])
     host.program("systemctl", "#!/bin/sh\n[ $1 != reload-or-restart ] || {{ echo broken >&2; exit 1; }}\n")
     failed = host.apply(OPENINGS)
@@ -196,7 +196,7 @@ def test_rules_that_nft_refuses_change_nothing(host: Host) -> None:
     assert "nonsense" not in (host.root / "etc" / "firewall-lab.nft").read_text()
 
 
-def test_without_openings_nothing_of_it_is_left(host: Host) -> None:
+def test_removes_firewall_without_openings(host: Host) -> None:
     host.apply(OPENINGS)
     assert host.apply([])["changed"] is True
     assert host.files() == []
@@ -210,9 +210,7 @@ def test_check_mode_writes_nothing(host: Host) -> None:
     assert "reload" not in host.log.read_text()
 
 
-def test_a_kernel_that_cannot_filter_is_told_with_the_way_out(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reports_kernel_without_nftables(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.import_module("host_network"), "kernel_problem", lambda: "no nf_tables")
     result = host.apply(OPENINGS)
     assert result["failed"]

@@ -1,4 +1,4 @@
-"""A broker node goes back to the others when it is on the smaller side of a partition that is left."""
+"""Tests for the service that recovers a broker node from network partitions."""
 
 from __future__ import annotations
 
@@ -43,25 +43,25 @@ def nodes(running: str, others: str) -> list[dict[str, Any]]:
         ("c", "ab", "c", ""),  # it does not see itself: it stops
     ],
 )
-def test_who_goes_back(heal: ModuleType, own: str, running: str, others: str, expected: str) -> None:
+def test_only_smaller_side_rejoins(
+    heal: ModuleType, own: str, running: str, others: str, expected: str
+) -> None:
     assert heal.nodes_to_rejoin(own, nodes(running, others)) == set(expected)
 
 
-def test_a_node_that_does_not_answer_has_lost_nobody(heal: ModuleType) -> None:
+def test_unresponsive_node_is_not_restarted(heal: ModuleType) -> None:
     environment = {"URL": "http://127.0.0.1:1", "USER": "monitor", "PASSWORD": "x", "CA": ""}
     assert heal.query_api(environment, "nodes") is None
     assert heal.nodes_to_rejoin("a", []) == set()
 
 
 @pytest.mark.parametrize(("version", "expected"), [("3.10.8", False), ("4.0.5", False), ("4.3.6", True)])
-def test_only_a_node_with_khepri_is_told_to_take_no_clients_without_a_majority(
-    heal: ModuleType, version: str, expected: bool
-) -> None:
+def test_detects_khepri_by_version(heal: ModuleType, version: str, expected: bool) -> None:
     applications = [{"name": "ra", "version": "9.0.0"}, {"name": "rabbit", "version": version}]
     assert heal.in_khepri({"applications": applications}) is expected
 
 
-def test_a_node_that_was_started_again_is_told_again_also_when_its_clock_was_set_back(
+def test_reinstalls_majority_check_after_restart_despite_clock_change(
     heal: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks, told = 0, list[int]()

@@ -1,4 +1,4 @@
-"""A host's cores and memory are what its control groups and its affinity leave of them."""
+"""Tests for the `host_resources` module: CPU affinity, cgroup limits and usage."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def write(root: Path, path: str, text: str) -> None:
     (root / path).write_text(text)
 
 
-def test_without_limits_all_of_the_host_counts(call: Call, root: Path) -> None:
+def test_reports_whole_host_without_limits(call: Call, root: Path) -> None:
     found = call("host_resources", root=str(root))
     assert (found["cores"], found["memory"], found["memory_available"]) == (8, 8192, 4096)
     assert found["load"] == [0.5, 0.25, 0.1]
@@ -45,7 +45,7 @@ def test_files_are_found_by_a_pattern(call: Call, root: Path) -> None:
     assert call("host_resources", root=str(root), files=str(root / "*" / "gone"))["files"] == []
 
 
-def test_affinity_counts(call: Call, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_respects_cpu_affinity(call: Call, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {3})
     assert call("host_resources", root=str(root))["cores"] == 1
 
@@ -54,21 +54,21 @@ def test_affinity_counts(call: Call, root: Path, monkeypatch: pytest.MonkeyPatch
     ("quota", "cores"),
     [("max 100000", 8), ("400000 100000", 4), ("150000 100000", 1), ("50000 100000", 1)],
 )
-def test_a_quota_of_version_2_counts_in_whole_cores(call: Call, root: Path, quota: str, cores: int) -> None:
+def test_rounds_cgroup_v2_quota_down(call: Call, root: Path, quota: str, cores: int) -> None:
     write(root, "proc/self/cgroup", "0::/system.slice/x.service\n")
     write(root, "sys/fs/cgroup/system.slice/cpu.max", quota)  # of a group above
     assert call("host_resources", root=str(root))["cores"] == cores
 
 
 @pytest.mark.parametrize(("quota", "cores"), [("-1", 8), ("200000", 2)])
-def test_a_quota_of_version_1_counts(call: Call, root: Path, quota: str, cores: int) -> None:
+def test_respects_cgroup_v1_quota(call: Call, root: Path, quota: str, cores: int) -> None:
     write(root, "proc/self/cgroup", "4:cpu,cpuacct:/\n3:memory:/\n0::/\n")
     write(root, "sys/fs/cgroup/cpu,cpuacct/cpu.cfs_quota_us", quota)
     write(root, "sys/fs/cgroup/cpu,cpuacct/cpu.cfs_period_us", "100000")
     assert call("host_resources", root=str(root))["cores"] == cores
 
 
-def test_a_limit_of_memory_counts(call: Call, root: Path) -> None:
+def test_respects_memory_limit(call: Call, root: Path) -> None:
     write(root, "proc/self/cgroup", "0::/\n")
     write(root, "sys/fs/cgroup/memory.max", str(1024 * 1024 * 1024))
     write(root, "sys/fs/cgroup/memory.current", str(256 * 1024 * 1024))
@@ -76,13 +76,13 @@ def test_a_limit_of_memory_counts(call: Call, root: Path) -> None:
     assert (found["memory"], found["memory_available"]) == (1024, 768)
 
 
-def test_no_limit_of_version_1_is_no_limit(call: Call, root: Path) -> None:
+def test_recognizes_unlimited_cgroup_v1_memory(call: Call, root: Path) -> None:
     write(root, "proc/self/cgroup", "3:memory:/\n")
     write(root, "sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712")
     assert call("host_resources", root=str(root))["memory"] == 8192
 
 
-def test_what_a_service_uses_is_that_of_all_its_processes(call: Call) -> None:
+def test_service_usage_includes_descendants(call: Call) -> None:
     work = (
         "import os, time\nos.fork()\nprint(flush=True)\nend = time.time() + 60\nwhile time.time() < end: pass"
     )

@@ -1,4 +1,4 @@
-"""The cluster's names in /etc/hosts: a marked block among other people's lines."""
+"""Tests for the cluster's block in /etc/hosts."""
 
 from __future__ import annotations
 
@@ -65,19 +65,19 @@ def apply(call: Call, hosts: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     return run
 
 
-def test_the_block_comes_after_what_was_there_and_the_mode_stays(apply: Call, hosts: Path) -> None:
+def test_appends_block_and_keeps_mode(apply: Call, hosts: Path) -> None:
     assert str(hosts) in apply(NAMES)["changed_paths"]
     assert hosts.read_text() == "127.0.0.1 localhost\n" + BLOCK
     assert stat.S_IMODE(hosts.stat().st_mode) == 0o644
 
 
-def test_a_last_line_without_an_end_is_not_glued_to_the_block(apply: Call, hosts: Path) -> None:
+def test_adds_missing_newline_before_block(apply: Call, hosts: Path) -> None:
     hosts.write_text("127.0.0.1 localhost")
     apply(NAMES)
     assert hosts.read_text() == "127.0.0.1 localhost\n" + BLOCK
 
 
-def test_another_block_is_put_in_the_place_of_the_old_one(apply: Call, hosts: Path) -> None:
+def test_replaces_existing_block(apply: Call, hosts: Path) -> None:
     apply(NAMES)
     hosts.write_text(hosts.read_text() + "192.0.2.99 somebody.else\n")
     apply(NAMES[:1])
@@ -95,7 +95,7 @@ def test_the_block_of_another_cluster_stays(apply: Call, hosts: Path) -> None:
     assert hosts.read_text() == other
 
 
-def test_without_names_nothing_of_the_cluster_is_left(apply: Call, hosts: Path, tmp_path: Path) -> None:
+def test_removes_block_without_names(apply: Call, hosts: Path, tmp_path: Path) -> None:
     apply(NAMES)
     apply([])
     assert hosts.read_text() == "127.0.0.1 localhost\n"
@@ -137,7 +137,7 @@ def test_a_damaged_block_is_refused_and_stays(apply: Call, hosts: Path, damaged:
     assert hosts.read_text() == damaged
 
 
-def test_a_name_that_the_host_does_not_find_is_told(apply: Call, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_name_that_does_not_resolve(apply: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("203.0.113.7", 0))])
     result = apply(NAMES)
     assert result["failed"]
@@ -145,9 +145,7 @@ def test_a_name_that_the_host_does_not_find_is_told(apply: Call, monkeypatch: py
     assert "/etc/nsswitch.conf" in result["msg"]
 
 
-def test_the_unit_puts_back_a_block_that_is_gone_and_only_then(
-    apply: Call, hosts: Path, tmp_path: Path
-) -> None:
+def test_boot_unit_restores_only_a_missing_block(apply: Call, hosts: Path, tmp_path: Path) -> None:
     apply(NAMES)
     unit = (tmp_path / "units" / "clusterkit-names-lab.service").read_text()
     (command,) = [line.partition("=")[2] for line in unit.splitlines() if line.startswith("ExecStart=")]

@@ -1,4 +1,4 @@
-"""Processes of a dead cluster are found by what they were started with, and ended; others are left alone."""
+"""Tests for finding and terminating the processes of a dead cluster."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_a_shell_in_the_home_is_not_a_process_of_the_cluster(start: Start, tmp_p
     assert not belongs_to(shell.pid, str(tmp_path))
 
 
-def test_left_over_processes_are_ended_and_named(start: Start, call: Call, tmp_path: Path) -> None:
+def test_terminates_and_reports_leftover_processes(start: Start, call: Call, tmp_path: Path) -> None:
     process = start("/bin/sleep", "1000", env=marked(tmp_path))
     listed = call("leftover_processes", home=str(tmp_path), state="listed")
     assert (listed["changed"], [p["pid"] for p in listed["processes"]]) == (False, [process.pid])
@@ -95,7 +95,7 @@ def test_left_over_processes_are_ended_and_named(start: Start, call: Call, tmp_p
     }
 
 
-def test_a_process_that_ignores_the_polite_signal_is_killed(start: Start, call: Call, tmp_path: Path) -> None:
+def test_kills_process_that_ignores_sigterm(start: Start, call: Call, tmp_path: Path) -> None:
     script = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
     process = start("/bin/sh", "-c", script, env=marked(tmp_path), stdout=subprocess.PIPE)
     assert process.stdout is not None
@@ -104,9 +104,7 @@ def test_a_process_that_ignores_the_polite_signal_is_killed(start: Start, call: 
     assert process.wait(60) == -signal.SIGKILL
 
 
-def test_a_child_is_left_to_its_parent_as_long_as_there_is_one(
-    start: Start, call: Call, tmp_path: Path
-) -> None:
+def test_sends_sigterm_only_to_top_level_processes(start: Start, call: Call, tmp_path: Path) -> None:
     # The parent ends its child by SIGUSR1: had the child been sent SIGTERM, it would have written so.
     child = "trap 'echo term' TERM; trap 'echo usr1; exit' USR1; echo up; while :; do sleep 0.05; done"
     parent = f'sh -c "{child}" & trap "kill -USR1 $!; wait $!; exit" TERM; while :; do sleep 0.05; done'

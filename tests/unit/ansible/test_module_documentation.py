@@ -1,4 +1,4 @@
-"""The modules' documentation describes exactly the arguments that they take."""
+"""Tests that each module's documentation matches its argument specification."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def compare(documented: dict[str, Any], taken: dict[str, Any], where: str) -> No
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_the_documentation_is_what_the_module_takes(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documentation_matches_argument_spec(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     documented = documentation(name)
     assert documented["module"] == name
     compare(documented["options"], specification(name, monkeypatch), name)

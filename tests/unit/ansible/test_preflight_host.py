@@ -1,4 +1,4 @@
-"""Everything that keeps a cluster from coming up is found at once, with its way out."""
+"""Tests for the `preflight_host` module and its action plugin."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def port(number: int, name: str = "amqp", address: str = "127.0.0.1") -> dict[st
     return {"port": number, "address": address, "service": f"the {name} service", "variable": f"ports.{name}"}
 
 
-def test_a_host_that_has_everything_has_no_problem(look: Look) -> None:
+def test_passes_on_suitable_host(look: Look) -> None:
     result = look(
         ports=[port(free_ports(1)[0])], packages=[{"names": ["dash"], "provides": ["/nowhere", "/bin/sh"]}]
     )
@@ -121,7 +121,9 @@ def test_ports_of_another_cluster_are_one_problem_that_names_it(
 def test_two_services_on_one_port_are_found(look: Look) -> None:
     number = free_ports(1)[0]
     (problem,) = look(ports=[port(number), port(number, "flower")])["problems"]
-    assert f"port {number} on 127.0.0.1 is assigned to both `ports.amqp` and `ports.flower`" in problem["what"]
+    assert (
+        f"port {number} on 127.0.0.1 is assigned to both `ports.amqp` and `ports.flower`" in problem["what"]
+    )
 
 
 def test_an_address_that_is_not_of_this_host_is_found(look: Look) -> None:
@@ -130,7 +132,7 @@ def test_an_address_that_is_not_of_this_host_is_found(look: Look) -> None:
     assert problem["variable"] == "bind_address"
 
 
-def test_processes_without_their_supervisor_are_found_with_the_command_that_ends_them(
+def test_reports_orphaned_processes_with_stop_command(
     look: Look, listen: Callable[..., Listener], home: Path
 ) -> None:
     left = listen(home=home)
@@ -140,9 +142,7 @@ def test_processes_without_their_supervisor_are_found_with_the_command_that_ends
     assert problem["next"] == "run `stop it` to stop them"
 
 
-def test_services_under_systemd_are_no_left_overs(
-    look: Look, listen: Callable[..., Listener], home: Path
-) -> None:
+def test_systemd_services_are_not_leftovers(look: Look, listen: Callable[..., Listener], home: Path) -> None:
     mine = listen(home=home)
     result = look(ports=[port(mine.port)], service_backend="systemd")
     assert result["running"]
@@ -151,13 +151,13 @@ def test_services_under_systemd_are_no_left_overs(
 
 @pytest.mark.integration
 @pytest.mark.skipif(Path("/run/systemd/system").is_dir(), reason="this machine runs systemd")
-def test_a_host_whose_services_are_to_run_under_systemd_must_run_it(look: Look) -> None:
+def test_systemd_backend_requires_systemd(look: Look) -> None:
     problems = look(service_backend="systemd")["problems"]
     assert any("does not run systemd" in problem["what"] for problem in problems)
 
 
 @pytest.mark.parametrize(("ahead", "said"), [(120, "120 s ahead"), (-90, "90 s behind")])
-def test_a_clock_that_differs_is_told(look: Look, ahead: int, said: str) -> None:
+def test_reports_clock_skew(look: Look, ahead: int, said: str) -> None:
     assert not look(clock_ahead=ahead, clock_tolerance=0)["failed"]
     assert not look(clock_ahead=ahead / 4, clock_tolerance=60)["failed"]
     (problem,) = look(clock_ahead=ahead, clock_tolerance=60)["problems"]
@@ -169,9 +169,7 @@ def test_a_clock_that_differs_is_told(look: Look, ahead: int, said: str) -> None
     [("sleep 2; exec /bin/date +%s.%N", "SUCCESS"), ("/bin/date --date=-1hour +%s.%N", "s behind")],
     ids=["one that is slow to tell its time", "one with another time"],
 )
-def test_of_the_hosts_clock_the_difference_counts_and_not_the_delay(
-    tmp_path: Path, date: str, said: str
-) -> None:
+def test_clock_skew_excludes_round_trip_time(tmp_path: Path, date: str, said: str) -> None:
     (tmp_path / "date").write_text(f"#!/bin/sh\n{date}\n")
     (tmp_path / "date").chmod(0o755)
     limits = "disk_free_mb=1 memory_free_mb=1 processes_free=1"
@@ -204,7 +202,7 @@ def test_a_host_of_another_cluster_is_refused(look: Look, home: Path) -> None:
     assert not any("belongs to the cluster" in problem["what"] for problem in problems)
 
 
-def test_all_problems_are_told_at_once_and_numbered(look: Look, listen: Callable[..., Listener]) -> None:
+def test_reports_all_problems_in_one_numbered_list(look: Look, listen: Callable[..., Listener]) -> None:
     result = look(ports=[port(listen().port)], python_version="9.9", disk_free_mb=10**9, memory_free_mb=10**9)
     lines = result["msg"].splitlines()
     assert lines[0] == "4 problems found, nothing was changed:"
@@ -221,15 +219,13 @@ def test_all_problems_are_told_at_once_and_numbered(look: Look, listen: Callable
 
 
 @pytest.mark.parametrize(("letters", "name"), [(" ", "my cluster"), (":", "a:b"), ("%;", "100%;")])
-def test_a_path_that_scripts_stumble_over_is_refused(
-    look: Look, tmp_path: Path, letters: str, name: str
-) -> None:
+def test_rejects_home_with_special_characters(look: Look, tmp_path: Path, letters: str, name: str) -> None:
     (problem,) = look(home=str(tmp_path / name))["problems"]
     assert repr(letters) in problem["what"]
     assert problem["variable"] == "home"
 
 
-def test_letters_of_other_languages_are_no_problem(look: Look, tmp_path: Path) -> None:
+def test_accepts_non_ascii_home(look: Look, tmp_path: Path) -> None:
     assert look(home=str(tmp_path / "jürgen" / "céleri+a@b"))["failed"] is False
 
 
@@ -238,7 +234,7 @@ def test_a_home_that_cannot_be_made_is_refused(
 ) -> None:
     monkeypatch.setattr(preflight_host.os, "access", lambda *_: False)
     (problem,) = look(home=str(tmp_path / "a" / "home"))["problems"]
-    assert f"{tmp_path} cannot be written to" in problem["what"]
+    assert f"{tmp_path} is not writable" in problem["what"]
     assert problem["variable"] == "home"
 
 
@@ -249,7 +245,7 @@ def test_a_home_of_another_user_is_refused(look: Look, home: Path, monkeypatch: 
     assert f"{home} belongs to the user with id {home.stat().st_uid}" in problem["what"]
 
 
-def test_looking_leaves_nothing_behind(look: Look, tmp_path: Path) -> None:
+def test_check_leaves_no_files(look: Look, tmp_path: Path) -> None:
     look()
     assert list(tmp_path.iterdir()) == []
 
@@ -264,7 +260,7 @@ def packages(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     ]
 
 
-def test_missing_packages_are_left_to_the_roles_where_they_can_be_installed(
+def test_accepts_missing_packages_that_can_be_installed(
     look: Look, packages: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preflight_host, "can_become_root", lambda: True)
@@ -307,15 +303,17 @@ def test_missing_packages_on_another_distribution_name_it(
         ),
     ],
 )
-def test_whole_hosts_are_managed_on_the_releases_that_the_kit_was_run_on(
+def test_systemd_backend_requires_supported_release(
     release: dict[str, str], named: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preflight_host, "os_release", lambda: release)
-    problems = [problem.what for problem in preflight_host.check_systemd() if "the kit supports" in problem.what]
+    problems = [
+        problem.what for problem in preflight_host.check_systemd() if "the kit supports" in problem.what
+    ]
     assert [what.rpartition("this host is ")[2] for what in problems] == ([named] if named else [])
 
 
-def test_directories_to_write_to_may_be_missing_and_are_not_made_yet(look: Look, tmp_path: Path) -> None:
+def test_accepts_missing_writable_directory_without_creating_it(look: Look, tmp_path: Path) -> None:
     assert look(writable=[str(tmp_path), str(tmp_path / "a" / "b")])["problems"] == []
     assert not (tmp_path / "a").exists()
 
@@ -328,16 +326,14 @@ def test_a_directory_that_cannot_be_written_to_is_a_problem_with_the_command(
     file = tmp_path / "file"
     file.touch()
     first, second = look(writable=[str(file), "/srv/reports"])["problems"]
-    assert first["what"] == f"{file}, which worker nodes shall write to, is no directory"
-    assert second["what"].endswith("write to /srv/reports, and this user may not write to /srv")
+    assert first["what"] == f"worker nodes need to write to {file}, but it is not a directory"
+    assert second["what"].endswith("write to /srv/reports, but this user may not write to /srv")
     assert second["next"] == 'sudo install -d -o "$(id -un)" /srv/reports'
 
 
 @pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can ask for another user")
-def test_a_directory_of_somebody_else_is_a_problem_before_the_service_has_its_user(
-    look: Look, tmp_path: Path
-) -> None:
+def test_checks_write_access_before_service_user_exists(look: Look, tmp_path: Path) -> None:
     (problem,) = look(writable=[str(tmp_path)], writable_user="no-such-user")["problems"]
     assert problem["what"] == f"worker nodes run as no-such-user, who may not write to {tmp_path}"
 

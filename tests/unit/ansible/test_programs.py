@@ -1,4 +1,4 @@
-"""What is written for supervisor is read back by supervisor's own parser as it was meant."""
+"""Tests that supervisord's own parser reads the generated configuration as intended."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def read_back(tmp_path: Path, **more: Any) -> Any:
 
 
 @pytest.mark.parametrize("value", VALUES)
-def test_an_environment_value_arrives_as_it_was(tmp_path: Path, value: str) -> None:
+def test_environment_value_round_trips(tmp_path: Path, value: str) -> None:
     given = {"FIRST": "1", "VALUE": value}
     assert read_back(tmp_path, environment=given).environment == given | {"CLUSTERKIT_FINGERPRINT": ""}
 
@@ -61,19 +61,19 @@ def test_an_environment_value_arrives_as_it_was(tmp_path: Path, value: str) -> N
 @pytest.mark.parametrize(
     "value", ["two\nlines", "cut ; here", "cut # here", "50%(here)s", '"quoted"', "both ' and \""]
 )
-def test_a_value_that_supervisor_cannot_hold_is_refused_with_its_name(tmp_path: Path, value: str) -> None:
+def test_rejects_value_that_supervisord_cannot_represent(tmp_path: Path, value: str) -> None:
     with pytest.raises(ValueError, match=r"a: the value of VALUE .* put it into a file"):
         options_of(tmp_path, environment={"VALUE": value})
-    with pytest.raises(ValueError, match=r"holds|begins"):
+    with pytest.raises(ValueError, match=r"contains|starts"):
         quote(value)
 
 
-def test_a_name_that_is_no_variable_is_refused(tmp_path: Path) -> None:
+def test_rejects_invalid_variable_name(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="'NOT-ONE' is not the name"):
         options_of(tmp_path, environment={"NOT-ONE": "1"})
 
 
-def test_only_the_main_process_is_asked_to_stop_and_all_are_killed_after_that(tmp_path: Path) -> None:
+def test_signals_main_process_then_kills_group(tmp_path: Path) -> None:
     configuration = read_back(tmp_path, stop_timeout=61, stop_signal="QUIT")
     assert configuration.stopasgroup is False
     assert configuration.killasgroup is True
@@ -102,7 +102,7 @@ def test_a_directory_for_the_socket_is_made_private(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["open to others", "a link", "a file"])
-def test_a_directory_for_the_socket_that_somebody_else_made_is_refused(tmp_path: Path, kind: str) -> None:
+def test_rejects_socket_directory_of_another_user(tmp_path: Path, kind: str) -> None:
     place = tmp_path / "place"
     if kind == "a file":
         place.write_text("")

@@ -1,4 +1,4 @@
-"""A broker gets what it lacks of its definitions, and is told apart from one that has them."""
+"""Tests for the `rabbitmq_definitions` module, with a fake management API."""
 
 from __future__ import annotations
 
@@ -74,12 +74,12 @@ def changes(change: Callable[[dict[str, Any]], object]) -> Any:
     return rabbitmq_definitions.Difference(definitions(), actual, "operator")
 
 
-def test_a_broker_that_has_it_all_and_more_fields_differs_in_nothing() -> None:
+def test_ignores_extra_fields_on_broker() -> None:
     difference = changes(lambda _: None)
     assert (difference.changes, difference.missing, difference.obsolete) == ([], {}, [])
 
 
-def test_what_is_missing_is_named_and_imported_alone() -> None:
+def test_imports_only_missing_objects() -> None:
     def change(actual: dict[str, Any]) -> None:
         del actual["queues"][1]
         del actual["bindings"][1]
@@ -99,13 +99,13 @@ def test_another_password_permission_or_policy_is_a_difference() -> None:
         actual["policies"][0]["definition"] = {"delivery-limit": 20, "max-length": 1}
 
     assert changes(change).changes == [
-        "user worker has another password_hash",
-        "permission worker in / has another read",
-        "policy tasks in / has another definition",
+        "user worker has a different password_hash",
+        "permission worker in / has a different read",
+        "policy tasks in / has a different definition",
     ]
 
 
-def test_users_permissions_and_policies_that_are_not_wanted_go_and_queues_stay() -> None:
+def test_removes_unlisted_users_permissions_and_policies_but_not_queues() -> None:
     def change(actual: dict[str, Any]) -> None:
         actual["users"].append(user("guest", "administrator"))
         actual["permissions"].append(permission("guest"))
@@ -120,7 +120,7 @@ def test_users_permissions_and_policies_that_are_not_wanted_go_and_queues_stay()
     ]
 
 
-def test_an_old_queue_keeps_its_policy_without_which_its_dead_letters_would_be_dropped() -> None:
+def test_unlisted_queue_keeps_its_dead_letter_policy() -> None:
     def change(actual: dict[str, Any]) -> None:
         actual["queues"].append(queue("old"))
         actual["policies"].append({"vhost": "/", "name": "old"})
@@ -128,17 +128,17 @@ def test_an_old_queue_keeps_its_policy_without_which_its_dead_letters_would_be_d
     assert changes(change).changes == []
 
 
-def test_a_queue_that_is_wanted_again_gets_its_messages_alone(
-    call: Call, broker: Broker, tmp_path: Path
-) -> None:
+def test_removes_stale_binding_when_queue_returns(call: Call, broker: Broker, tmp_path: Path) -> None:
     audit = {**binding("cpu"), "destination": "audit"}
     broker.content["bindings"] += [audit, {**binding("cpu"), "destination": "io"}]
-    assert apply(call, broker, tmp_path)["changes"] == ["binding celery -> io with key 'cpu' is not in the definitions"]
+    assert apply(call, broker, tmp_path)["changes"] == [
+        "binding celery -> io with key 'cpu' is not in the definitions"
+    ]
     assert broker.requests == ["DELETE bindings ['/', 'e', 'celery', 'q', 'io', 'cpu']"]
     assert audit in broker.content["bindings"]
 
 
-def test_the_user_that_asks_is_never_removed() -> None:
+def test_never_removes_own_user() -> None:
     actual = as_exported(definitions())
     wanted = definitions()
     wanted["users"] = wanted["users"][1:]
@@ -154,7 +154,7 @@ def test_tags_are_compared_in_any_order_and_in_the_old_form() -> None:
     assert changes(change).changes == []
 
 
-def test_what_is_false_may_be_left_out() -> None:
+def test_accepts_omitted_false_values() -> None:
     wanted, actual = definitions(), as_exported(definitions())  # as RabbitMQ 4.3 exports it
     wanted["exchanges"][0]["internal"] = False
     assert rabbitmq_definitions.Difference(wanted, actual, "operator").conflicts == []
@@ -280,14 +280,14 @@ def test_a_second_run_changes_nothing(call: Call, broker: Broker, tmp_path: Path
     assert broker.requests == ["POST ['queues']"]
 
 
-def test_what_is_not_wanted_is_deleted(call: Call, broker: Broker, tmp_path: Path) -> None:
+def test_deletes_unlisted_objects(call: Call, broker: Broker, tmp_path: Path) -> None:
     broker.content["users"].append(user("guest"))
     broker.content["policies"].append({"vhost": "/", "name": "foreign one"})
     assert apply(call, broker, tmp_path)["changed"] is True
     assert broker.requests == ["DELETE policies ['/', 'foreign one']", "DELETE users ['guest']"]
 
 
-def test_check_mode_asks_and_changes_nothing(call: Call, broker: Broker, tmp_path: Path) -> None:
+def test_check_mode_changes_nothing(call: Call, broker: Broker, tmp_path: Path) -> None:
     del broker.content["queues"][0]
     broker.content["users"].append(user("guest"))
     result = apply(call, broker, tmp_path, check_mode=True)
@@ -304,10 +304,10 @@ def test_a_conflict_fails_before_anything_is_changed(call: Call, broker: Broker,
     assert broker.requests == []
 
 
-def test_an_import_that_did_not_take_is_noticed(call: Call, broker: Broker, tmp_path: Path) -> None:
+def test_detects_import_without_effect(call: Call, broker: Broker, tmp_path: Path) -> None:
     del broker.content["queues"][0]
     broker.deaf = True
-    assert "but still: queue cpu in / is missing" in apply(call, broker, tmp_path)["msg"]
+    assert "but differences remain: queue cpu in / is missing" in apply(call, broker, tmp_path)["msg"]
 
 
 def test_a_node_that_is_not_up_yet_is_waited_for(call: Call, broker: Broker, tmp_path: Path) -> None:
@@ -322,9 +322,7 @@ def test_a_node_that_does_not_come_up_fails_with_its_log(call: Call, broker: Bro
     assert "what the broker says" in message
 
 
-def test_a_node_that_listens_for_clients_and_refuses_the_password_is_not_waited_for(
-    call: Call, broker: Broker, tmp_path: Path
-) -> None:
+def test_fails_at_once_on_wrong_password(call: Call, broker: Broker, tmp_path: Path) -> None:
     message = apply(call, broker, tmp_path, username="nobody", port=broker.server_address[1])["msg"]
     assert "the broker rejected the user name or password" in message
     assert "401 Login failed" in message

@@ -1,4 +1,4 @@
-"""A broker's node is restarted or taken out of its cluster only when the others can do without it."""
+"""Tests that a broker node is restarted or removed only when that is safe."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_node_of_a_healthy_cluster_may_be_restarted(ask: Call, tmp_path: Path)
     assert (result["failed"], result["version"], result["changed"]) == (False, "4.0.5", False)
 
 
-def test_a_lone_node_may_be_restarted_without_asking_for_members(ask: Call, broker: Broker) -> None:
+def test_single_node_restart_skips_member_queries(ask: Call, broker: Broker) -> None:
     broker.members = [H1]
     broker.queues = [quorum("q0", [H1])]
     assert ask("restartable", members=[H1])["failed"] is False
@@ -58,9 +58,7 @@ def test_a_node_waits_for_queues_whose_members_are_behind(ask: Call, tmp_path: P
     assert evals.read_text().count("eval") == 2
 
 
-def test_members_that_do_not_answer_or_stay_behind_are_named_with_the_way_out(
-    ask: Call, tmp_path: Path
-) -> None:
+def test_reports_unresponsive_or_lagging_members_with_advice(ask: Call, tmp_path: Path) -> None:
     write_eval(tmp_path, f"[{{<<\"cpu\">>,'{H3}',down}},\n {{<<\"io\">>, '{H2}', 2000}}]")
     message = ask("restartable")["msg"]
     assert f"cpu on {H3} does not respond, io on {H2} is 2000 entries behind" in message
@@ -80,7 +78,7 @@ def test_a_node_is_restarted_when_its_queues_have_other_members(
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda broker: broker.down.add(H2), f"{H2} does not run (start it)"),
+        (lambda broker: broker.down.add(H2), f"{H2} is not running (start it)"),
         (lambda broker: broker.partitions.append(H2), f"{H2} is partitioned from other nodes"),
         (lambda broker: broker.alarmed.add(H3), f"{H3}: disk alarm, publishers are blocked"),
         (
@@ -107,7 +105,7 @@ def test_a_node_the_cluster_needs_is_not_restarted(
     ],
     ids=["the others are in step", "another has no users", "another member is stuck", "a wrong password"],
 )
-def test_a_node_that_has_lost_its_users_is_restarted_if_the_others_are_in_step(
+def test_restarts_node_without_users_if_others_are_in_sync(
     ask: Call, broker: Broker, tmp_path: Path, answers: tuple[str, ...], refusal: str
 ) -> None:
     broker.refuses_logins = True
@@ -185,16 +183,14 @@ def test_a_member_that_stays_down_is_rebuilt_only_if_the_other_members_work(
     assert commands.read_text().splitlines() == [f"delete_member q1 {H1}", f"add_member q1 {H1}"]
 
 
-def test_one_of_three_nodes_can_go_also_when_it_is_dead(ask: Call, broker: Broker) -> None:
+def test_allows_removing_one_of_three_nodes_even_if_dead(ask: Call, broker: Broker) -> None:
     expected = {"member": True, "queues": ["q0", "q1", "q2"]}
     assert ask("removable", leaving=H3).items() >= expected.items()
     broker.down.add(H3)
     assert ask("removable", leaving=H3).items() >= expected.items()
 
 
-def test_queues_are_taken_off_a_node_first_where_forgetting_it_does_not_do_that(
-    ask: Call, broker: Broker
-) -> None:
+def test_requests_shrink_on_versions_where_forget_does_not_shrink(ask: Call, broker: Broker) -> None:
     assert ask("removable", leaving=H3)["shrink"] is True
     broker.version = "4.3.6"
     assert ask("removable", leaving=H3)["shrink"] is False
@@ -202,29 +198,29 @@ def test_queues_are_taken_off_a_node_first_where_forgetting_it_does_not_do_that(
     assert ask("removable", leaving=H3)["shrink"] is True
 
 
-def test_a_node_that_is_no_member_can_go(ask: Call) -> None:
+def test_allows_removing_non_member(ask: Call) -> None:
     result = ask("removable", leaving=H4)
     assert (result["member"], result["queues"]) == (False, [])
 
 
-def test_the_last_node_stays(ask: Call, broker: Broker) -> None:
+def test_refuses_to_remove_last_node(ask: Call, broker: Broker) -> None:
     broker.members = [H1]
     assert "it is the only node" in ask("removable", leaving=H1)["msg"]
 
 
-def test_nodes_without_a_majority_cannot_let_another_go(ask: Call, broker: Broker) -> None:
+def test_refuses_removal_without_majority(ask: Call, broker: Broker) -> None:
     broker.down.add(H2)
-    assert "1 of 3, no majority" in ask("removable", leaving=H3)["msg"]
+    assert "1 of 3 nodes would keep running, which is not a majority" in ask("removable", leaving=H3)["msg"]
 
 
-def test_a_node_stays_when_queues_would_lose_their_quorum(ask: Call, broker: Broker) -> None:
+def test_refuses_removal_that_loses_quorum(ask: Call, broker: Broker) -> None:
     broker.queues = [quorum(f"q{number}", [H1, H3]) for number in range(5)]
     assert "queues would lose their quorum: q0, q1, q2 and 2 more" in ask("removable", leaving=H3)["msg"]
     broker.queues = [quorum("q", ALL, online=[H1, H3])]
     assert "queues would lose their quorum: q" in ask("removable", leaving=H3)["msg"]
 
 
-def test_a_node_stays_while_it_alone_holds_messages(ask: Call, broker: Broker) -> None:
+def test_refuses_removal_that_loses_messages(ask: Call, broker: Broker) -> None:
     lone = {"name": "old", "type": "classic", "durable": True, "node": H3, "messages": 7}
     broker.queues = [lone, {**lone, "name": "replies", "durable": False}]
     message = ask("removable", leaving=H3)["msg"]

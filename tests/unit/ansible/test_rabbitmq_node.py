@@ -1,4 +1,4 @@
-"""A broker's node starts only in its own cluster, and is waited for until that is whole."""
+"""Tests that a broker node starts only in its own cluster and waits for all members."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def write_data(directory: Path, node: str, members: list[str]) -> None:
 
 def found(node: str, **more: Any) -> dict[str, Any]:
     """Return what inspecting a host without data gives, but for what is said."""
-    return {**rabbitmq_node.Found(node).result(), **more}
+    return {**rabbitmq_node.NodeState(node).result(), **more}
 
 
 def with_data(node: str, known: list[str], **more: Any) -> dict[str, Any]:
     return found(node, data=True, known=known, **more)
 
 
-def test_a_host_is_inspected_by_its_data_and_by_asking_its_node(ask: Call, tmp_path: Path) -> None:
+def test_inspect_reads_data_and_queries_node(ask: Call, tmp_path: Path) -> None:
     write_data(tmp_path, H1, ALL)
     (tmp_path / ".erlang.cookie").write_text("COOKIE")
     result = ask("inspected")
@@ -52,7 +52,7 @@ def test_a_host_is_inspected_by_its_data_and_by_asking_its_node(ask: Call, tmp_p
     assert result["changed"] is False
 
 
-def test_the_data_of_rabbitmq_4_3_does_not_tell_the_cluster(ask: Call, tmp_path: Path) -> None:
+def test_rabbitmq_4_3_data_has_no_member_list(ask: Call, tmp_path: Path) -> None:
     (tmp_path / "data" / H1 / "rabbitmq_metadata").mkdir(parents=True)
     assert ask("inspected", url="http://127.0.0.1:9")["data"] is False  # it was ended before it had joined
     (tmp_path / "data" / H1 / "rabbit_serial").write_text("1.")
@@ -62,7 +62,7 @@ def test_the_data_of_rabbitmq_4_3_does_not_tell_the_cluster(ask: Call, tmp_path:
     assert ask("inspected")["strangers"] == [H2]
 
 
-def test_a_host_without_data_whose_node_does_not_run_is_blank(ask: Call) -> None:
+def test_inspect_reports_stopped_node_without_data(ask: Call) -> None:
     result = ask("inspected", url="http://127.0.0.1:9")
     assert {name: result[name] for name in found(H1)} == found(H1)
 
@@ -76,7 +76,7 @@ def test_data_of_another_node_and_another_cookie_are_noticed(ask: Call, tmp_path
     assert result["cookie_differs"] is True
 
 
-def test_a_node_is_ready_only_when_it_serves_and_its_cluster_is_whole(ask: Call, broker: Broker) -> None:
+def test_ready_requires_listener_and_complete_cluster(ask: Call, broker: Broker) -> None:
     broker.failing["port-listener/5672"] = "no listener"
     assert ask("inspected")["ready"] is False
     broker.failing.clear()
@@ -109,16 +109,16 @@ def test_a_host_that_lost_its_data_is_not_started_beside_its_cluster(ask: Call) 
         [with_data(H2, ALL), with_data(H3, ALL)],
     ):
         message = ask("startable", found=[found(H1), *others])["msg"]
-        assert f"the host has no data, but the cluster has {H1} as a member" in message
+        assert f"{H1} is a cluster member, but its host has no data" in message
         assert "replace h1" in message
 
 
-def test_what_a_running_node_says_counts_more_than_old_data(ask: Call) -> None:
+def test_prefers_running_nodes_member_list_to_data_on_disk(ask: Call) -> None:
     hosts = [found(H1), with_data(H2, [H2, H3], listed=[H2, H3]), with_data(H3, ALL)]
     assert ask("startable", found=hosts)["failed"] is False
 
 
-def test_a_node_that_came_up_apart_is_not_started_again(ask: Call) -> None:
+def test_refuses_node_that_formed_its_own_cluster(ask: Call) -> None:
     message = ask("startable", found=[with_data(H1, [H1]), with_data(H2, [H2, H3], listed=[H2, H3])])["msg"]
     assert f"{H1} has data but is not a member" in message
     assert "replace h1" in message
@@ -128,20 +128,21 @@ def test_the_first_node_of_a_growing_cluster_starts(ask: Call) -> None:
     assert ask("startable", found=[with_data(H1, [H1]), found(H2), found(H3)])["failed"] is False
 
 
-def test_members_that_are_not_in_the_inventory_are_named_with_the_way_out(ask: Call) -> None:
+def test_reports_members_missing_from_inventory(ask: Call) -> None:
     message = ask("startable", found=[with_data(H1, [*ALL, H4])])["msg"]
     assert H4 in message
     assert "remove h4" in message
 
 
-def test_without_remedies_of_the_caller_rabbitmq_s_own_commands_are_named(ask: Call) -> None:
+def test_default_remedies_name_rabbitmq_commands(ask: Call) -> None:
     message = ask("startable", found=[with_data(H1, [*ALL, H4])], remedies={})["msg"]
     assert message.endswith(f"rabbitmqctl forget_cluster_node {H4}")
 
 
 def test_data_of_another_cluster_is_refused(ask: Call) -> None:
     assert (
-        "contains the data of other nodes: rabbit-x@y" in ask("startable", found=[found(H1, strangers=["rabbit-x@y"])])["msg"]
+        "contains the data of other nodes: rabbit-x@y"
+        in ask("startable", found=[found(H1, strangers=["rabbit-x@y"])])["msg"]
     )
     other = ask("startable", found=[with_data(H1, ALL, cookie_differs=True)])
     assert "a different Erlang cookie" in other["msg"]
@@ -157,7 +158,7 @@ def test_a_missing_program_is_named(ask: Call) -> None:
     assert "/nowhere/rabbitmq-server does not exist" in message
 
 
-def test_a_whole_cluster_is_joined(ask: Call) -> None:
+def test_joined_succeeds_for_complete_cluster(ask: Call) -> None:
     result = ask("joined")
     assert (result["failed"], result["version"]) == (False, "4.0.5")
 
@@ -191,7 +192,7 @@ def test_a_node_that_does_not_come_up_fails_with_its_log(ask: Call, tmp_path: Pa
     assert "supervisor" not in message
 
 
-def test_a_node_tells_its_versions_and_the_flags_that_are_left(ask: Call, broker: Broker) -> None:
+def test_describe_returns_versions_and_disabled_flags(ask: Call, broker: Broker) -> None:
     broker.flags["stream_filtering"] = ("disabled", "stable")
     result = ask("described")
     assert (result["version"], result["erlang"]) == ("4.0.5", "27.3.4.1")

@@ -1,4 +1,4 @@
-"""Quorum queues get a member on every node, and the nodes lead equal shares of them."""
+"""Tests for growing quorum queues and rebalancing their leaders."""
 
 from __future__ import annotations
 
@@ -40,9 +40,7 @@ def test_queues_get_a_member_on_a_node_that_joined(settle: Call, broker: Broker,
     assert f"some on {H3}" in message
 
 
-def test_a_queue_that_refuses_another_member_for_now_is_asked_again(
-    settle: Call, broker: Broker, tmp_path: Path
-) -> None:
+def test_retries_temporarily_rejected_grow(settle: Call, broker: Broker, tmp_path: Path) -> None:
     broker.queues[0] |= {"members": [H1, H2], "online": [H1, H2]}
     grown = write_grow(tmp_path, broker, refuses="non_stable_members", times=1)
     settle()
@@ -60,7 +58,7 @@ def test_a_failing_command_is_shown(settle: Call, broker: Broker, tmp_path: Path
     assert f"cannot add quorum queue members on {H3}:\nno" in message
 
 
-def test_a_member_that_does_not_answer_is_named(settle: Call, broker: Broker) -> None:
+def test_reports_unresponsive_member(settle: Call, broker: Broker) -> None:
     broker.queues[1]["online"] = [H1, H2]
     message = settle()["msg"]
     assert f"q1 on {H3}" in message
@@ -79,7 +77,7 @@ def test_leaders_are_spread_when_one_node_has_most_of_them(settle: Call, broker:
     assert settle()["changed"] is False
 
 
-def test_check_mode_tells_and_changes_nothing(settle: Call, broker: Broker) -> None:
+def test_check_mode_reports_without_changing(settle: Call, broker: Broker) -> None:
     broker.flags["quorum_v2"] = ("disabled", "stable")
     broker.queues = [quorum(f"q{number}", [H1, H2], H1) for number in range(9)]
     assert settle(check_mode=True)["changes"] == [

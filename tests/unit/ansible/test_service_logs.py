@@ -1,4 +1,4 @@
-"""Logs are read in parts: first the end, then what came since, whatever happened to the file."""
+"""Tests for reading service logs incrementally."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def only(result: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
     return log["lines"], {log["service"]: log["cursor"]}
 
 
-def test_the_last_lines_come_first_and_then_what_was_added(read: Call, tmp_path: Path) -> None:
+def test_returns_tail_then_new_lines(read: Call, tmp_path: Path) -> None:
     log = tmp_path / "a.log"
     append(log, "one\ntwo\nthree\n")
     lines, cursors = only(read(lines=2))
@@ -46,7 +46,7 @@ def test_the_last_lines_come_first_and_then_what_was_added(read: Call, tmp_path:
     assert lines == ["four", "five"]
 
 
-def test_a_line_that_is_not_whole_yet_waits(read: Call, tmp_path: Path) -> None:
+def test_holds_back_incomplete_line(read: Call, tmp_path: Path) -> None:
     log = tmp_path / "a.log"
     append(log, "one\ntw")
     lines, cursors = only(read())
@@ -55,7 +55,7 @@ def test_a_line_that_is_not_whole_yet_waits(read: Call, tmp_path: Path) -> None:
     assert only(read(cursors=cursors))[0] == ["two"]
 
 
-def test_more_lines_than_are_wanted_at_once_are_left_for_the_next_time(read: Call, tmp_path: Path) -> None:
+def test_leaves_lines_over_limit_for_next_read(read: Call, tmp_path: Path) -> None:
     log = tmp_path / "a.log"
     append(log, "one\n")
     _, cursors = only(read())
@@ -79,13 +79,13 @@ def test_a_rotation_loses_no_line(read: Call, tmp_path: Path) -> None:
     assert only(read(cursors=cursors))[0] == []
 
 
-def test_of_a_long_log_only_the_end_is_read_and_begins_with_a_whole_line(read: Call, tmp_path: Path) -> None:
+def test_reads_only_whole_lines_from_end_of_long_log(read: Call, tmp_path: Path) -> None:
     lines = [f"{number:04} " + "x" * 95 for number in range(1000)]
     append(tmp_path / "a.log", "".join(line + "\n" for line in lines))
     assert only(read(lines=5))[0] == lines[-5:]
 
 
-def test_names_that_are_not_here_are_left_out(read: Call, tmp_path: Path) -> None:
+def test_ignores_unknown_services(read: Call, tmp_path: Path) -> None:
     append(tmp_path / "a.log", "one\n")
     append(tmp_path / "b.log", "two\n")
     result = read(services=["b", "c"])
@@ -93,9 +93,7 @@ def test_names_that_are_not_here_are_left_out(read: Call, tmp_path: Path) -> Non
     assert result["services"] == ["a", "b"]
 
 
-def test_what_became_of_a_task_is_read_from_all_that_is_kept_with_its_traceback(
-    read: Call, tmp_path: Path
-) -> None:
+def test_finds_task_entries_and_tracebacks_in_rotated_logs(read: Call, tmp_path: Path) -> None:
     at = "[2026-01-01 00:00:0{}: INFO/MainProcess]"
     received, other = f"{at.format('1,250')} Task a[7] received", f"{at.format('2,000')} Task a[8] received"
     failed = [f"{at.format('3,000')} Task a[7] raised:", "Traceback (most recent call last):", "KeyError: 7"]
@@ -110,16 +108,14 @@ def test_what_became_of_a_task_is_read_from_all_that_is_kept_with_its_traceback(
     assert [entry["lines"] for entry in log["entries"]] == [failed]
 
 
-def test_of_a_log_of_json_lines_the_dates_are_in_utc(read: Call, tmp_path: Path) -> None:
+def test_json_log_times_are_utc(read: Call, tmp_path: Path) -> None:
     line = '{"time": "1970-01-01T00:01:00.500+00:00", "message": "Task a[7] received"}'
     append(tmp_path / "a.log", f"{line}\n")
     (log,) = read(task_id="a[7]")["logs"]
     assert log["entries"] == [{"time": 60.5, "lines": [line]}]
 
 
-def test_under_systemd_the_journal_is_asked_for_what_comes_after_the_cursor(
-    tmp_path: Path, call: Call, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reads_journal_after_cursor(tmp_path: Path, call: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "clusterkit-a.service").write_text("X-ClusterkitSet=one\n", encoding="utf-8")
     asked = []
     answers = ["one\ntwo\n-- cursor: s=1;i=2\n", ""]

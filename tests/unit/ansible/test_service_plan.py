@@ -1,4 +1,4 @@
-"""What becomes of the services of a set, whatever an interrupted run left behind, and whatever runs them."""
+"""Tests for planning a service set's changes, including after an interrupted run."""
 
 from __future__ import annotations
 
@@ -93,17 +93,17 @@ def plan(found: Found, *names: str, handover: bool = True) -> dict[str, Any]:
         ),
     ],
 )
-def test_what_is_to_be_done_for_a_service_with_slots(found: Found, planned: dict[str, Any]) -> None:
+def test_plans_changes_for_service_with_slots(found: Found, planned: dict[str, Any]) -> None:
     assert plan(found, "w") == planned
 
 
-def test_a_service_that_leaves_its_set_is_waited_for_unless_it_has_slots() -> None:
+def test_removal_waits_unless_service_has_slots() -> None:
     found = Found(a=("", RUNNING, True), b=(ACTIVE, RUNNING, True), c=("", ENDED, True))
     assert plan(found) == {"removed": ["a", "c"], "retired": ["b"]}
 
 
 @pytest.mark.parametrize("backend", [Systemd, Supervisor])
-def test_a_back_end_has_what_is_asked_of_it(backend: type) -> None:
+def test_backends_implement_protocol(backend: type) -> None:
     for name, method in inspect.getmembers(Backend, inspect.isfunction):
         if not name.startswith("_"):
             wanted, there = inspect.signature(method), inspect.signature(getattr(backend, name))

@@ -97,7 +97,7 @@ def bodies(collector: Collector) -> list[Any]:
     return [entry["body"] for entry in collector.logs]
 
 
-def test_an_entry_says_what_it_is_about(
+def test_record_has_resource_and_attributes(
     journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     task = {"task": "shop.pay", "task_id": "7", "root_id": "5", "traceback": "KeyError: 7"}
@@ -121,7 +121,7 @@ def test_an_entry_says_what_it_is_about(
     assert (systemds["service.name"], systemds["body"], systemds["severity"]) == ("rabbitmq", "Started", 9)
 
 
-def test_each_entry_is_sent_once_and_none_of_others(
+def test_sends_each_kit_entry_once(
     journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     journals.log("one")
@@ -133,7 +133,7 @@ def test_each_entry_is_sent_once_and_none_of_others(
     assert bodies(collector[0]) == ["one", "two"]
 
 
-def test_what_was_logged_while_the_collector_was_away_follows(
+def test_resumes_after_collector_outage(
     journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     journals.log("before")
@@ -150,7 +150,7 @@ def test_what_was_logged_while_the_collector_was_away_follows(
 
 
 @pytest.mark.parametrize("refusal", [400, 413])
-def test_what_is_refused_for_good_keeps_nothing_else_back(
+def test_rejected_entries_do_not_block_later_ones(
     refusal: int,
     journals: Journals,
     look: Callable[..., None],
@@ -178,7 +178,7 @@ TROUBLES = {404: "is not accepting logs", 400: "permanently rejects log entries"
 
 
 @pytest.mark.parametrize("answer", TROUBLES)
-def test_while_the_collector_takes_none_a_file_says_why(
+def test_writes_problem_file_while_collector_fails(
     answer: int,
     journals: Journals,
     look: Callable[..., None],
@@ -198,7 +198,7 @@ def test_while_the_collector_takes_none_a_file_says_why(
     assert not trouble.exists()
 
 
-def test_what_is_too_large_is_sent_in_parts(ship: ModuleType, journals: Journals, tmp_path: Path) -> None:
+def test_splits_oversized_batch(ship: ModuleType, journals: Journals, tmp_path: Path) -> None:
     taken: list[str] = []
 
     def send(content: dict[str, Any]) -> None:
@@ -215,7 +215,7 @@ def test_what_is_too_large_is_sent_in_parts(ship: ModuleType, journals: Journals
     assert taken == [*map(str, range(7))]
 
 
-def test_trouble_with_one_journal_leaves_the_other_alone(
+def test_error_in_one_journal_does_not_block_the_other(
     journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     (journals.place / "host").write_text("no JSON\n")
@@ -225,7 +225,7 @@ def test_trouble_with_one_journal_leaves_the_other_alone(
     assert bodies(collector[0]) == ["of an app"]
 
 
-def test_a_page_that_one_is_sent_to_is_no_collector(
+def test_does_not_follow_redirects(
     journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     collector[0].answer = 302
@@ -237,7 +237,7 @@ def test_a_page_that_one_is_sent_to_is_no_collector(
     assert bodies(collector[0]) == ["one"]
 
 
-def test_whatever_an_app_prints_arrives(
+def test_ships_arbitrary_app_output(
     journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     deep = '{"time": ' + "[" * 20_000
@@ -250,7 +250,7 @@ def test_whatever_an_app_prints_arrives(
     assert sorted(bodies(collector[0])) == sorted(said)
 
 
-def test_who_runs_the_program_cannot_change_it() -> None:
+def test_service_user_cannot_modify_script() -> None:
     variables = yaml.safe_load((FILE.parents[1] / "vars" / "main.yml").read_text())
     program, state = variables["__logs_directories"]
     assert {program["owner"], variables["__logs_files"][0]["owner"]} == {"root"}

@@ -1,4 +1,4 @@
-"""What becomes of the slots of a service, whatever an interrupted run left behind."""
+"""Tests for choosing a service's slot, including after an interrupted run."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def ended(name: str, mark: str = RETIRED) -> Member:
         pytest.param([old("w"), member("w.b")], ("w.b", ""), id="interrupted between the two marks"),
     ],
 )
-def test_in_which_slot_a_service_runs(members: list[Member], place: tuple[str, str]) -> None:
+def test_chooses_slot(members: list[Member], place: tuple[str, str]) -> None:
     assert decide("w", members) == place
 
 
@@ -63,10 +63,12 @@ def test_a_service_may_be_named_without_its_slot() -> None:
     assert named(["worker-cpu"], marks) == ["worker-cpu.b"]
     assert named(["worker-cpu.b", "worker-cpu"], marks) == ["worker-cpu.b"]
     assert named([], marks) == ["worker-cpu.b", "flower"]
-    with pytest.raises(ValueError, match="there is no service worker-io; available services: flower, worker-cpu"):
+    with pytest.raises(
+        ValueError, match="there is no service worker-io; available services: flower, worker-cpu"
+    ):
         named(["worker-io"], marks)
 
 
-def test_the_slot_is_what_follows_the_name() -> None:
+def test_splits_name_into_service_and_slot() -> None:
     assert (base("worker-cpu.b"), slot("worker-cpu.b")) == ("worker-cpu", ".b")
     assert (base("worker-cpu"), slot("worker-cpu")) == ("worker-cpu", "")

@@ -64,9 +64,7 @@ def test_only_a_service_with_another_fingerprint_is_restarted(
     assert after["b"]["pid"] == before["b"]["pid"]
 
 
-def test_a_restart_that_is_not_wanted_stays_pending_over_runs_until_it_is(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_skipped_restart_stays_pending_across_runs(supervised: Call, call: Call, home: Path) -> None:
     supervised([service("a", fingerprint="1")])
     pid = states(call, home)["a"]["pid"]
     first = supervised([service("a", fingerprint="2")], restart=False)
@@ -80,9 +78,7 @@ def test_a_restart_that_is_not_wanted_stays_pending_over_runs_until_it_is(
     assert (third["restarted"], third["pending"]) == (["a"], [])
 
 
-def test_what_is_pending_is_restarted_by_name_as_it_is_described_by_now(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_restart_by_name_applies_pending_definition(supervised: Call, call: Call, home: Path) -> None:
     supervised([service("a")])
     supervised([service("a", "/bin/sleep 2000")], restart=False)
     control(call, home, "restarted", services=["a"])
@@ -126,7 +122,7 @@ def test_sets_do_not_touch_each_other(supervised: Call, call: Call, home: Path) 
     assert states(call, home)["a"]["pid"] == pid
     refused = supervised([service("a")], set_name="two")
     assert refused["failed"]
-    assert "the service a of the set two is in one too" in refused["msg"]
+    assert "the service a of the set two is already in the set one" in refused["msg"]
 
 
 @pytest.mark.parametrize("how", ["stopped by hand", "killed with its supervisor"])
@@ -147,7 +143,7 @@ def test_a_service_that_does_not_run_is_started_again(
     assert (result["changed"], result["started"]) == (True, expected)
 
 
-def test_a_service_that_was_killed_comes_back_by_itself(supervised: Call, call: Call, home: Path) -> None:
+def test_killed_service_restarts_automatically(supervised: Call, call: Call, home: Path) -> None:
     supervised([service("a")])
     pid = states(call, home)["a"]["pid"]
     os.kill(pid, signal.SIGKILL)
@@ -247,7 +243,7 @@ def test_files_are_written_before_the_services_start_and_only_when_they_differ(
     assert supervised([service("a", f"/usr/bin/tail -f {file}")], **more)["changed"] is False
 
 
-def test_check_mode_tells_and_does_nothing(supervised: Call, call: Call, home: Path) -> None:
+def test_check_mode_reports_without_changing(supervised: Call, call: Call, home: Path) -> None:
     planned = supervised([service("a")], check_mode=True)
     assert (planned["changed"], planned["started"]) == (True, ["a"])
     assert not home.exists()
@@ -258,9 +254,7 @@ def test_check_mode_tells_and_does_nothing(supervised: Call, call: Call, home: P
     assert supervised([service("a"), service("b")], check_mode=True)["changed"] is False
 
 
-def test_a_service_that_supervisor_cannot_hold_is_refused_before_anything_is_written(
-    supervised: Call, home: Path
-) -> None:
+def test_rejects_unrepresentable_service_before_writing(supervised: Call, home: Path) -> None:
     assert "the value of A" in supervised([service("a", environment={"A": "1\n2"})])["msg"]
     assert not home.exists()
 
@@ -324,9 +318,7 @@ def promote(call: Call, home: Path, *names: str) -> dict[str, Any]:
     return control(call, home, "promoted", services=list(names))
 
 
-def test_what_changed_runs_beside_the_old_one_until_it_is_promoted(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_new_slot_runs_next_to_old_until_promoted(supervised: Call, call: Call, home: Path) -> None:
     supervised([handed_over("a")])
     old = states(call, home)["a"]["pid"]
     joined = supervised([handed_over("a", "/bin/sleep 2000")])
@@ -344,7 +336,7 @@ def only(call: Call, home: Path, name: str) -> bool:
     return list(states(call, home)) == [name]
 
 
-def test_the_slot_called_as_the_service_is_takes_over_again(supervised: Call, call: Call, home: Path) -> None:
+def test_handover_can_return_to_first_slot(supervised: Call, call: Call, home: Path) -> None:
     supervised([handed_over("a")])
     for command, name, old in [("/bin/sleep 2000", "a.b", "a"), ("/bin/sleep 3000", "a", "a.b")]:
         assert supervised([handed_over("a", command)])["joining"] == [{"name": name, "replaces": old}]
@@ -352,9 +344,7 @@ def test_the_slot_called_as_the_service_is_takes_over_again(supervised: Call, ca
         wait_for(functools.partial(only, call, home, name), "the old one has ended")
 
 
-def test_nobody_waits_for_the_old_one_and_nothing_brings_it_back(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_retired_slot_is_not_awaited_or_restarted(supervised: Call, call: Call, home: Path) -> None:
     supervised([handed_over("a", STUBBORN, stop_timeout=1000)])
     old = states(call, home)["a"]["pid"]
     wait_for(lambda: ignores_sigterm(old), "it is stubborn")
@@ -371,9 +361,7 @@ def test_nobody_waits_for_the_old_one_and_nothing_brings_it_back(
     wait_for(lambda: "a" not in states(call, home), "the old one has ended")
 
 
-def test_a_new_one_that_does_not_stay_up_is_removed_and_the_old_one_goes_on(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_failed_new_slot_is_removed_and_old_keeps_running(supervised: Call, call: Call, home: Path) -> None:
     supervised([handed_over("a"), handed_over("b")])
     before = states(call, home)
     command = "/bin/sh -c 'echo what is wrong; exit 3'"
@@ -386,7 +374,7 @@ def test_a_new_one_that_does_not_stay_up_is_removed_and_the_old_one_goes_on(
     assert supervised([handed_over("a"), handed_over("b")])["joining"] == []
 
 
-def test_a_new_one_that_is_discarded_leaves_nothing_behind(supervised: Call, call: Call, home: Path) -> None:
+def test_discarded_slot_is_removed_completely(supervised: Call, call: Call, home: Path) -> None:
     supervised([handed_over("a")])
     pid = states(call, home)["a"]["pid"]
     (home / "log" / "a.b.log").write_text("of an earlier one\n")
@@ -400,9 +388,7 @@ def test_a_new_one_that_is_discarded_leaves_nothing_behind(supervised: Call, cal
     assert supervised([handed_over("a")])["changed"] is False
 
 
-def test_a_removed_service_keeps_serving_until_a_later_run_ends_it(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_removed_service_keeps_serving_until_later_run(supervised: Call, call: Call, home: Path) -> None:
     supervised([handed_over("a")])
     pid = states(call, home)["a"]["pid"]
     for _ in range(2):  # the second run follows an interrupted one
@@ -413,9 +399,7 @@ def test_a_removed_service_keeps_serving_until_a_later_run_ends_it(
     assert supervised([handed_over("b")])["retired"] == ["a"]
 
 
-def test_a_service_with_slots_that_left_the_set_ends_in_its_own_time(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_removed_service_with_slots_stops_in_background(supervised: Call, call: Call, home: Path) -> None:
     supervised([handed_over("a", STUBBORN, stop_timeout=1000), service("b")])
     wait_for(lambda: ignores_sigterm(states(call, home)["a"]["pid"]), "it is stubborn")
     left = supervised([service("b")])

@@ -1,4 +1,4 @@
-"""Sets of services under a stand-in for systemd: what is asked of it, and how often."""
+"""Tests for service sets under a fake systemd: which calls are made, and how often."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ def service(name: str, **more: Any) -> dict[str, Any]:
     return {"name": name, "command": "/bin/sleep 1000", **more}
 
 
-def test_a_second_run_asks_systemd_once_and_changes_nothing(apply: Call, systemd: Systemd) -> None:
+def test_unchanged_run_calls_systemctl_once(apply: Call, systemd: Systemd) -> None:
     first = apply([service("a"), service("b")])
     assert (first["changed"], first["started"]) == (True, ["a", "b"])
     assert systemd.verbs == ["show", "verify", "enable", "daemon-reload", "restart", "show"]
@@ -199,9 +199,7 @@ def test_only_a_service_with_another_fingerprint_is_restarted_and_needs_no_new_u
     assert systemd.asked[1:] == [["restart", "clusterkit-a.service"], systemd.asked[0]]
 
 
-def test_a_restart_that_is_not_wanted_stays_pending_over_runs_until_it_is(
-    apply: Call, systemd: Systemd
-) -> None:
+def test_skipped_restart_stays_pending_across_runs(apply: Call, systemd: Systemd) -> None:
     apply([service("a")])
     first = apply([service("a", fingerprint="2")], restart=False)
     assert (first["changed"], first["pending"], first["restarted"]) == (True, ["a"], [])
@@ -212,7 +210,7 @@ def test_a_restart_that_is_not_wanted_stays_pending_over_runs_until_it_is(
     assert apply([service("a", fingerprint="2")], restart=False)["pending"] == []
 
 
-def test_what_came_back_by_itself_runs_the_new_version(apply: Call, systemd: Systemd) -> None:
+def test_automatic_restart_picks_up_new_version(apply: Call, systemd: Systemd) -> None:
     apply([service("a")])
     apply([service("a", fingerprint="2")], restart=False)
     systemd.restart(["clusterkit-a.service"])
@@ -249,7 +247,7 @@ def test_sets_do_not_touch_each_other(apply: Call, systemd: Systemd) -> None:
     assert apply([service("b")], set_name="two")["removed"] == []
     refused = apply([service("a")], set_name="two")
     assert refused["failed"]
-    assert "the service a of the set two is in one too" in refused["msg"]
+    assert "the service a of the set two is already in the set one" in refused["msg"]
 
 
 @pytest.mark.parametrize(
@@ -286,7 +284,7 @@ def test_a_service_that_was_not_waited_for_fails_the_later_check_with_its_log(
     assert "  what is wrong" in checked["msg"]
 
 
-def test_a_service_that_has_just_come_back_has_to_stay_up_too(
+def test_recently_restarted_service_must_also_stay_up(
     apply: Call, systemd: Systemd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apply([service("a")])
@@ -321,7 +319,7 @@ def test_environments_are_private_and_contents_are_never_shown(apply: Call, syst
     assert environment.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_set_without_anything_needs_no_user(apply: Call, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_set_needs_no_user(apply: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     users: list[str] = []
     monkeypatch.setattr(clusterkit_systemd, "pwd", SimpleNamespace(getpwnam=users.append))
     apply([])
@@ -330,7 +328,7 @@ def test_a_set_without_anything_needs_no_user(apply: Call, monkeypatch: pytest.M
     assert users == ["clusterkit-worker"]
 
 
-def test_check_mode_tells_and_does_nothing(apply: Call, systemd: Systemd) -> None:
+def test_check_mode_reports_without_changing(apply: Call, systemd: Systemd) -> None:
     planned = apply([service("a")], check_mode=True)
     assert (planned["changed"], planned["started"]) == (True, ["a"])
     assert [path.name for path in systemd.place.rglob("*")] == ["units"]
@@ -391,12 +389,10 @@ def test_services_restart_one_after_the_other(apply: Call, control: Call, system
     restarts = [words[1:] for words in systemd.asked if words[0] == "restart"]
     assert restarts == [["clusterkit-a.service"], ["clusterkit-b.service"]]
     refused = control("restarted", services=["c"])
-    assert "there is no service c; there are: a, b" in refused["msg"]
+    assert "there is no service c; available services: a, b" in refused["msg"]
 
 
-def test_what_was_stopped_with_everything_comes_back_for_good_when_it_is_restarted(
-    apply: Call, control: Call, systemd: Systemd
-) -> None:
+def test_restart_reenables_services_after_full_stop(apply: Call, control: Call, systemd: Systemd) -> None:
     apply([service("a")])
     control("stopped")
     control("restarted", services=["a"])
@@ -404,7 +400,7 @@ def test_what_was_stopped_with_everything_comes_back_for_good_when_it_is_restart
     assert (unit.active, unit.enabled) == ("active", True)
 
 
-def test_what_is_pending_is_restarted_by_name(apply: Call, control: Call) -> None:
+def test_restart_by_name_applies_pending_definition(apply: Call, control: Call) -> None:
     apply([service("a")])
     assert apply([service("a", fingerprint="2")], restart=False)["pending"] == ["a"]
     control("restarted", services=["a"])
@@ -425,7 +421,7 @@ def test_removing_everything_leaves_nothing(apply: Call, control: Call, systemd:
     assert control("removed")["changed"] is False
 
 
-def test_a_list_tells_how_services_are(apply: Call, control: Call, systemd: Systemd) -> None:
+def test_lists_service_states(apply: Call, control: Call, systemd: Systemd) -> None:
     apply([service("a"), service("b")], set_name="workers")
     systemd.fails["clusterkit-b.service"] = 3
     systemd.restart(["clusterkit-b.service"])
@@ -459,9 +455,7 @@ def handed_over(name: str, **more: Any) -> dict[str, Any]:
     return service(name, handover=True, **more)
 
 
-def test_a_hand_over_enables_the_new_one_before_the_old_one_is_asked_to_end(
-    apply: Call, control: Call, systemd: Systemd
-) -> None:
+def test_handover_enables_new_slot_before_stopping_old(apply: Call, control: Call, systemd: Systemd) -> None:
     apply([handed_over("a", fingerprint="1")])
     joined = apply([handed_over("a", fingerprint="2")])
     assert joined["joining"] == [{"name": "a.b", "replaces": "a"}]
@@ -478,7 +472,7 @@ def test_a_hand_over_enables_the_new_one_before_the_old_one_is_asked_to_end(
     assert systemd.verbs == ["show"]
 
 
-def test_one_that_still_ends_is_no_obstacle(apply: Call, control: Call, systemd: Systemd) -> None:
+def test_stopping_slot_does_not_block_handover(apply: Call, control: Call, systemd: Systemd) -> None:
     apply([handed_over("a", fingerprint="1")])
     apply([handed_over("a", fingerprint="2")])
     control("promoted", services=["a.b"])
@@ -492,7 +486,7 @@ def test_one_that_still_ends_is_no_obstacle(apply: Call, control: Call, systemd:
     assert control("restarted", services=["a"])["affected"] == ["a.b", "a.c"]
 
 
-def test_a_new_one_that_fails_is_removed_and_the_old_one_goes_on(apply: Call, systemd: Systemd) -> None:
+def test_failed_new_slot_is_removed_and_old_keeps_running(apply: Call, systemd: Systemd) -> None:
     apply([handed_over("a", fingerprint="1")])
     pid = systemd.units["clusterkit-a.service"].pid
     systemd.fails["clusterkit-a.b.service"] = 3
@@ -504,9 +498,7 @@ def test_a_new_one_that_fails_is_removed_and_the_old_one_goes_on(apply: Call, sy
     assert apply([handed_over("a", fingerprint="1")])["changed"] is False
 
 
-def test_of_a_new_one_that_is_discarded_it_is_told_what_it_logged(
-    apply: Call, control: Call, systemd: Systemd
-) -> None:
+def test_discard_returns_log_of_new_slot(apply: Call, control: Call, systemd: Systemd) -> None:
     apply([handed_over("a", fingerprint="1")])
     joined = apply([handed_over("a", fingerprint="2")])
     assert joined["pids"] == {"a.b": systemd.units["clusterkit-a.b.service"].pid}

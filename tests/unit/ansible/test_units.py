@@ -40,14 +40,14 @@ def options(**more: Any) -> dict[str, str]:
     return dict(line.partition("=")[::2] for line in lines if "=" in line and line[0] != "#")
 
 
-def test_a_unit_asks_the_main_process_alone_to_stop_and_comes_back_for_ever() -> None:
+def test_unit_signals_only_main_process_and_always_restarts() -> None:
     said = options(stop_timeout=90, stop_signal="QUIT")
     assert said["KillMode"] == "mixed"
     assert (said["KillSignal"], said["TimeoutStopSec"]) == ("SIGQUIT", "90")
     assert (said["Restart"], said["RestartSec"], said["StartLimitIntervalSec"]) == ("always", "5", "0")
 
 
-def test_one_that_says_when_it_is_alive_is_watched_and_may_ask_for_time_when_it_stops() -> None:
+def test_watchdog_service_can_extend_stop_timeout() -> None:
     said = options(watchdog=40, stop_timeout=3630)
     assert (said["NotifyAccess"], said["TimeoutStopSec"], said["TimeoutAbortSec"]) == ("main", "60", "10")
     assert options(watchdog=40, stop_timeout=20)["TimeoutStopSec"] == "20"
@@ -61,7 +61,7 @@ def test_a_service_writes_its_own_paths_alone() -> None:
     assert said["ReadWritePaths"] == '"/opt/demo/cpu" "/data/a b"'
 
 
-def test_a_service_gains_nothing_unless_it_is_named() -> None:
+def test_service_has_only_listed_capabilities() -> None:
     plain = options()
     assert plain["NoNewPrivileges"] == "true"
     assert (plain["CapabilityBoundingSet"], plain["AmbientCapabilities"]) == ("", "")
@@ -80,7 +80,7 @@ def test_only_limits_that_are_given_are_written() -> None:
     assert "MemoryMax" not in said
 
 
-def test_an_app_logs_all_it_likes_to_a_journal_of_its_own_and_others_are_limited_as_the_host_says() -> None:
+def test_only_app_services_get_unthrottled_journal() -> None:
     apps = options(own_journal=True)
     assert (apps["LogNamespace"], apps["LogRateLimitBurst"]) == ("clusterkit", "100000000")
     assert not {"LogNamespace", "LogRateLimitBurst", "LogRateLimitIntervalSec"} & options().keys()
@@ -90,7 +90,7 @@ def test_a_unit_comes_after_the_kit_s_units_that_it_names() -> None:
     assert options(after=("epmd",))["After"] == "network-online.target clusterkit-epmd.service"
 
 
-def test_what_systemd_would_expand_in_a_command_is_doubled() -> None:
+def test_escapes_systemd_specifiers_in_command() -> None:
     assert options(command="/bin/echo 100% $HOME")["ExecStart"] == "/bin/echo 100%% $$HOME"
 
 
@@ -114,7 +114,7 @@ def test_an_environment_file_holds_the_values_as_they_are() -> None:
     assert lines[2:] == [r'ODD="a \"b\" \$c \`d\` \\e"', 'PLAIN="1"']
 
 
-def test_an_environment_file_holds_no_name_that_is_none() -> None:
+def test_rejects_invalid_variable_name() -> None:
     with pytest.raises(ValueError, match="'A B' is not the name"):
         units.environment_text(service(environment={"A B": "1"}))
 
@@ -122,7 +122,7 @@ def test_an_environment_file_holds_no_name_that_is_none() -> None:
 @pytest.mark.parametrize(
     "more", [{"fingerprint": "2"}, {"environment": {"A": "1"}}, {"stop_timeout": 11}, {"user": "other"}]
 )
-def test_another_service_is_another_version(more: dict[str, Any]) -> None:
+def test_version_changes_with_definition(more: dict[str, Any]) -> None:
     assert units.version(service(**more)) != units.version(service())
 
 
@@ -130,14 +130,12 @@ def test_a_secret_leaves_no_trace_in_the_unit_that_everybody_can_read() -> None:
     assert text(environment={"TOKEN": "xyzzy"}) == text(environment={"TOKEN": "other"})
 
 
-def test_a_service_that_nobody_is_to_run_is_refused() -> None:
+def test_rejects_service_without_user() -> None:
     with pytest.raises(ValueError, match="cpu has no user"):
         text(user="")
 
 
-def test_what_is_installed_is_told_from_the_units_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lists_installed_services_from_unit_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(units, "UNITS", tmp_path)
     (tmp_path / "clusterkit-cpu.service").write_text(text(priority=300, start_seconds=3), encoding="utf-8")
     (tmp_path / "clusterkit-own.service").write_text("[Service]\nExecStart=/bin/true\n", encoding="utf-8")

@@ -1,4 +1,4 @@
-"""What the result store's module makes of what servers and Sentinels answer."""
+"""Tests for the `valkey_cluster` module, with fake servers and Sentinels."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ def ask(call: Call, directory: Path, server: Fake, monkeypatch: pytest.MonkeyPat
     return run
 
 
-def test_a_server_alone_tells_its_version_and_is_the_master(ask: Call) -> None:
+def test_single_server_reports_version_and_is_master(ask: Call) -> None:
     result = ask()
     assert (result["failed"], result["changed"], result["version"], result["master"]) == (
         False,
@@ -181,9 +181,7 @@ def test_another_server_is_not_waited_for(ask: Call, server: Fake, tmp_path: Pat
     assert "it was started with a different configuration file" in ask(timeout=60)["msg"]
 
 
-def test_a_replica_of_a_host_that_is_gone_is_told_what_to_do(
-    ask: Call, server: Fake, directory: Path
-) -> None:
+def test_replica_of_removed_host_fails_with_advice(ask: Call, server: Fake, directory: Path) -> None:
     server.answers["INFO"] = info(directory, role="slave", master_host=THERE)
     assert f"replica of {THERE}" in ask(timeout=60)["msg"]
 
@@ -218,9 +216,7 @@ def write(directory: Path, made: pki.Pki) -> None:
         (directory / f"{name}.pem").write_text(text)
 
 
-def test_a_server_whose_certificate_has_ended_takes_the_new_one_over(
-    ask: Call, directory: Path, tmp_path: Path
-) -> None:
+def test_server_with_expired_certificate_reloads_new_one(ask: Call, directory: Path, tmp_path: Path) -> None:
     names = {"h1": pki.Identity(("h1",), (HERE,))}
     ended = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME - timedelta(days=2)
     write(directory / "tls", pki.ensure(tmp_path / "pki", names, now=ended))
@@ -235,7 +231,7 @@ def test_a_server_whose_certificate_has_ended_takes_the_new_one_over(
         assert "is not the expected server" in ask(port=fake.port, ca=other)["msg"]
 
 
-def test_a_sentinel_whose_certificate_has_ended_is_told(ask: Call, directory: Path, tmp_path: Path) -> None:
+def test_reports_expired_sentinel_certificate(ask: Call, directory: Path, tmp_path: Path) -> None:
     names = {"h1": pki.Identity(("h1",), (HERE,))}
     ended = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME - timedelta(days=2)
     write(directory / "tls", pki.ensure(tmp_path / "pki", names, now=ended))
@@ -281,7 +277,7 @@ def test_a_master_that_sentinel_agrees_with_is_ready(ask: Call, sentinel: Fake) 
         ),
     ],
 )
-def test_what_is_not_settled_yet_is_waited_for(
+def test_waits_for_sentinel_to_settle(
     ask: Call, sentinel: Fake, question: str, answer: Any, reason: str
 ) -> None:
     sentinel.answers[question] = answer
@@ -299,7 +295,7 @@ def test_a_replica_without_the_data_is_waited_for(
     assert ask(sentinel)["master"] == THERE
 
 
-def test_a_host_that_is_gone_is_forgotten(ask: Call, sentinel: Fake) -> None:
+def test_resets_sentinel_to_forget_removed_host(ask: Call, sentinel: Fake) -> None:
     three = [state(THERE), state(ELSEWHERE), state("127.0.0.9", flags="s_down")]
     sentinel.answers["SENTINEL SENTINELS"] = Turns([three, three[:2]])
     result = ask(sentinel, timeout=10)
@@ -307,13 +303,13 @@ def test_a_host_that_is_gone_is_forgotten(ask: Call, sentinel: Fake) -> None:
     assert "SENTINEL RESET results" in sentinel.asked
 
 
-def test_another_majority_is_told_to_the_running_sentinel(ask: Call, sentinel: Fake) -> None:
+def test_updates_quorum_of_running_sentinel(ask: Call, sentinel: Fake) -> None:
     sentinel.answers["SENTINEL MASTER results"] = state(HERE, quorum="3")
     assert ask(sentinel)["updated"] == ["quorum"]
     assert "SENTINEL SET results quorum 2" in sentinel.asked
 
 
-def test_without_any_answer_the_sentinels_own_file_tells_the_master(ask: Call, directory: Path) -> None:
+def test_falls_back_to_sentinel_conf_for_master(ask: Call, directory: Path) -> None:
     stopped = Fake()
     stopped.server_close()
     assert ask(stopped, state="asked")["master"] == ""
@@ -324,7 +320,7 @@ def test_without_any_answer_the_sentinels_own_file_tells_the_master(ask: Call, d
     assert (result["master"], result["epoch"], result["data"]) == (THERE, 7, False)
 
 
-def test_of_several_answers_the_latest_choice_counts(ask: Call, sentinel: Fake, directory: Path) -> None:
+def test_highest_epoch_wins(ask: Call, sentinel: Fake, directory: Path) -> None:
     (directory / "valkey.conf").touch()
     other = Fake(THERE, sentinel.port)
     other.answers["SENTINEL MASTER results"] = {**state(ELSEWHERE), "config-epoch": "2"}
@@ -333,15 +329,13 @@ def test_of_several_answers_the_latest_choice_counts(ask: Call, sentinel: Fake, 
         assert (result["master"], result["epoch"], result["changed"]) == (ELSEWHERE, 2, False)
 
 
-def test_a_blank_host_that_was_the_master_waits_until_another_one_is(ask: Call, sentinel: Fake) -> None:
+def test_former_master_without_data_waits_for_failover(ask: Call, sentinel: Fake) -> None:
     assert "it has no data" in ask(sentinel, state="asked")["msg"]
     sentinel.answers["SENTINEL MASTER results"] = Turns([state(HERE), state(THERE)])
     assert ask(sentinel, state="asked", timeout=10)["master"] == THERE
 
 
-def test_a_master_hands_over_when_its_replicas_have_caught_up(
-    ask: Call, server: Fake, sentinel: Fake
-) -> None:
+def test_master_fails_over_after_replicas_catch_up(ask: Call, server: Fake, sentinel: Fake) -> None:
     behind, equal = (f"master_repl_offset:9\r\nslave0:ip={THERE},offset={n},lag=0\r\n" for n in (8, 9))
     server.answers = {"INFO replication": Turns([behind, equal]), **server.answers}
     server.answers["ROLE"] = Turns([["master"], ["slave", THERE, "1", "connected"]])
@@ -361,7 +355,7 @@ def test_a_master_hands_over_when_its_replicas_have_caught_up(
     assert sentinel.asked.count("SENTINEL FAILOVER results") == 1
 
 
-def test_a_replica_needs_not_hand_over(ask: Call, server: Fake, sentinel: Fake) -> None:
+def test_replica_needs_no_failover(ask: Call, server: Fake, sentinel: Fake) -> None:
     sentinel.answers["SENTINEL GET-MASTER-ADDR-BY-NAME"] = [THERE, 1]
     server.answers["ROLE"] = ["slave", THERE, "1", "connected"]
     other = Fake(THERE, server.port)

@@ -1,4 +1,4 @@
-"""Two hosts that change together: what becomes of the new nodes of one when those of the other fail."""
+"""Tests for a handover on two hosts at once, where the new nodes of one host may fail."""
 
 from __future__ import annotations
 
@@ -119,20 +119,20 @@ def test_new_nodes_take_over_on_both(folder: Path) -> None:
     assert noted == {"started-h1", "started-h2", "promoted-h1", "promoted-h2"}
 
 
-def test_when_those_of_one_do_not_start_those_of_the_other_are_taken_back(folder: Path) -> None:
+def test_start_failure_on_one_host_rolls_back_the_other(folder: Path) -> None:
     noted, said = run(folder, "started")
     assert noted == {"started-h1", "discarded-h1"}
     assert "boom" not in said
 
 
-def test_when_those_of_one_do_not_serve_both_are_taken_back_and_its_log_is_shown(folder: Path) -> None:
+def test_readiness_failure_rolls_back_both_and_shows_log(folder: Path) -> None:
     noted, said = run(folder, "waited")
     assert noted == {"started-h1", "started-h2", "discarded-h1", "discarded-h2"}
     assert "boom on h2" in said
     assert "boom on h1" not in said
 
 
-def test_what_took_over_is_never_taken_back(folder: Path) -> None:
+def test_promoted_nodes_are_never_rolled_back(folder: Path) -> None:
     noted, _ = run(folder, "promoted")
     assert noted == {"started-h1", "started-h2", "promoted-h1"}
 
@@ -155,7 +155,7 @@ def test_a_removed_node_is_stopped_only_after_the_new_nodes_of_all_hosts_serve(
         ("nothing", [2, 2], {"h1", "h2", "h3", "h4"}),
     ],
 )
-def test_a_batch_that_fails_on_one_host_ends_the_rollout(
+def test_failed_batch_aborts_rollout(
     folder: Path, failing: str, sizes: list[int], promoted: set[str]
 ) -> None:
     batches, _, switch = yaml.safe_load((ANSIBLE / "playbooks/rollout.yml").read_text())

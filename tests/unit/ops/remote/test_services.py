@@ -85,10 +85,7 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
 
 
 def test_groups_hosts_by_log_shipping_error(inventory: Inventory) -> None:
-    output = (
-        "/opt/clusterkit/logs/state/trouble:is not accepting logs: HTTP Error 404\r\n"
-        + OUTPUT
-    )
+    output = "/opt/clusterkit/logs/state/trouble:is not accepting logs: HTTP Error 404\r\n" + OUTPUT
     cluster = inventory.load()
     answers = Outcome({Task.QUERY_UNITS: {host: {"stdout": output} for host in cluster.hosts}})
     assert services.of_systemd(cluster, answers).unsent == {}, "the inventory has no collector any more"
