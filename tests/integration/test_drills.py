@@ -33,7 +33,7 @@ def drill(cluster: LocalCluster, name: str, *options: str) -> dict[str, Any]:
     return found
 
 
-def test_a_cluster_that_is_not_marked_is_not_hurt(cluster: LocalCluster) -> None:
+def test_refuses_a_cluster_without_drills_enabled(cluster: LocalCluster) -> None:
     cluster.settings(drills=False)
     try:
         refused = cluster.make("drill", "DRILL=worker-killed", code=4)

@@ -189,6 +189,4 @@ def test_upgrade_and_rollback_across_the_module_rename_lose_no_task(
     assert dead_letters(kit) == dead
     assert report["kit"].startswith(str(tmp_path / "client"))
     assert report["lost"] == []
-    FIGURES.append(
-        f"upgrade across the rename and back: {report['confirmed']} tasks confirmed, 0 lost"
-    )
+    FIGURES.append(f"upgrade across the rename and back: {report['confirmed']} tasks confirmed, 0 lost")

@@ -1,7 +1,4 @@
-"""The account of a drill: what became of every task, from what was noted down alone.
-
-Pure functions over the producers' log, the workers' notes, the dead letters and the results.
-"""
+"""Compute the fate of every task of a drill from the publish log, executions, dead letters and results."""
 
 from __future__ import annotations
 
@@ -19,21 +16,21 @@ if TYPE_CHECKING:
     from clusterkit.ops.drills.executions import Execution
     from clusterkit.ops.drills.publish_log import Sent
 
-#: A task counts as late when it waits longer than this times what 95 % waited before the fault, ...
+#: A task is late if it waits more than this multiple of the p95 wait before the fault, ...
 _LATE_FACTOR: Final = 3
-#: ... and longer than so many seconds.
+#: ... and more than this many seconds.
 _LATE_AT_LEAST: Final = 1.0
 
 RECOVERY: Final = (
-    "Time to recover: seconds from the end of the fault until the last late task was through and the last"
-    " error reached a producer; late is a task that ends, its own work not counted, more than 1 s after it"
-    " was sent, and more than 3 times what 95 % waited before the fault."
+    "Recovery: seconds from the end of the fault until the last late task finished and the last publish"
+    " failed. A task is late if its latency, without its own run time, exceeds both 1 s and 3 times the p95"
+    " before the fault."
 )
 
 
 @dataclass(frozen=True)
 class Window:
-    """From when to when the fault lasted, in seconds since the epoch; equal if it was instantaneous."""
+    """The start and end of a fault, in seconds since the epoch; equal if it was instantaneous."""
 
     begin: float
     end: float
@@ -41,7 +38,7 @@ class Window:
 
 @dataclass(frozen=True)
 class Delays:
-    """Seconds from sending to the first begin of an execution, over ``count`` tasks."""
+    """Seconds from publish to the start of the first execution, over ``count`` tasks."""
 
     count: int
     p50: float
@@ -51,35 +48,35 @@ class Delays:
 
 @dataclass(frozen=True)
 class Account:
-    """What became of the tasks. Numbers of tasks, unless said otherwise."""
+    """The outcome of a drill's tasks. Fields are task counts unless their docstring differs."""
 
     sent: int
     confirmed: int
-    """The producer was told that the broker has it (stock Celery: that nothing went wrong)."""
+    """Confirmed by the broker (with stock Celery: published without an error)."""
     once: int
     """Executed once."""
     begun_again: int
-    """Begun more than once, for instance because its worker died in the middle."""
+    """Started more than once, for example because the worker died during the task."""
     completed_again: int
-    """Completed more than once: what tasks have to be idempotent for."""
+    """Completed more than once; the reason that tasks must be idempotent."""
     lost: tuple[int, ...]
-    """Numbers of those that were confirmed, never completed, and are not in the dead letters."""
+    """Numbers of the tasks that were confirmed but neither completed nor dead-lettered."""
     dead: tuple[int, ...]
-    """Numbers of those in the dead letters."""
+    """Numbers of the dead-lettered tasks."""
     refused: int
     """The producer got an error."""
     errors: dict[str, int]
-    """Which errors, and how often."""
+    """Publish error type -> count."""
     refused_but_ran: int
     unknown: int
     """Neither confirmed nor refused: the producer was killed in between."""
     unknown_but_ran: int
     results_missing: int
-    """Completed, revoked or in the dead letters, and without a result: who waits for it is not told."""
+    """Completed, revoked or dead-lettered without a stored result, so a caller would wait forever."""
     waiting: int
-    """Messages that were still in the queues at the end: the drill gave up waiting for them."""
+    """Messages still queued when the drill stopped waiting."""
     delays: dict[str, Delays]
-    """Of tasks sent before the fault, during it (until all had recovered), and after."""
+    """Delays of the tasks sent `before` the fault, `during` it (including recovery) and `after` it."""
     late_after: float
     """Seconds of waiting after which a task counts as late."""
     recovery: float
@@ -91,7 +88,7 @@ class Account:
 
     @property
     def well(self) -> bool:
-        """Whether nothing is lost, wrong or left, nothing revoked ran, and only a fault's messages died."""
+        """Whether no task is lost, wrong, queued or run after a revoke, and none of the load died."""
         return not (self.lost or self.results_wrong or self.waiting or self.revoked_but_ran) and all(
             number >= SPECIAL for number in self.dead
         )
@@ -102,14 +99,14 @@ class Account:
 
     @classmethod
     def of_json(cls, values: dict[str, Any]) -> Account:
-        """Read it from what `to_json` returned."""
+        """Build an account from the output of `to_json`."""
         delays = {name: Delays(**each) for name, each in values["delays"].items()}
         return cls(
             **{**values, "lost": tuple(values["lost"]), "dead": tuple(values["dead"]), "delays": delays}
         )
 
 
-def make(  # noqa: PLR0913 - what a drill left behind, each of another origin
+def make(  # noqa: PLR0913 - one argument per data source
     drill: str,
     sent: Mapping[int, Sent],
     executions: Iterable[Execution],
@@ -120,10 +117,10 @@ def make(  # noqa: PLR0913 - what a drill left behind, each of another origin
     work: Callable[[int], float] = lambda _: 0.0,
     waiting: int = 0,
 ) -> Account:
-    """Draw up the account of the drill ``drill``.
+    """Return the account of the drill with the id ``drill``.
 
-    ``dead_letters`` are task ids, and ``results`` maps task ids to stored results; ``work`` returns for how
-    many seconds a task works; ``waiting`` is the number of messages left in queues.
+    ``dead_letters`` are task ids, ``results`` maps task ids to stored results, ``work`` returns a task's run
+    time in seconds, and ``waiting`` is the number of messages left in the queues.
     """
     runs: dict[int, list[Execution]] = defaultdict(list)
     for execution in executions:
@@ -132,13 +129,13 @@ def make(  # noqa: PLR0913 - what a drill left behind, each of another origin
     completed = {
         number: count for number in sent if (count := sum(run.end is not None for run in runs[number]))
     }
-    letters, there = set(dead_letters), set(results)
-    dead = tuple(sorted(number for number in sent if task_id(drill, number) in letters))
+    dead_ids, there = set(dead_letters), set(results)
+    dead = tuple(sorted(number for number in sent if task_id(drill, number) in dead_ids))
     confirmed = {number for number, one in sent.items() if one.confirmed}
     refused = {number for number, one in sent.items() if one.error}
     unknown = {number for number, one in sent.items() if one.answered is None}
     revoked = {number for number, one in sent.items() if one.revoked}
-    ended = completed.keys() | set(dead) | revoked
+    finished = completed.keys() | set(dead) | revoked
     late_after = max(_LATE_AT_LEAST, _LATE_FACTOR * _delays(sent, runs, window)["before"].p95)
     recovery = _recovery(sent, runs, window, late_after, work)
     return Account(
@@ -147,14 +144,14 @@ def make(  # noqa: PLR0913 - what a drill left behind, each of another origin
         once=sum(len(runs[number]) == 1 for number in completed),
         begun_again=sum(len(each) > 1 for each in runs.values()),
         completed_again=sum(count > 1 for count in completed.values()),
-        lost=tuple(sorted(confirmed - ended)),
+        lost=tuple(sorted(confirmed - finished)),
         dead=dead,
         refused=len(refused),
         errors=dict(Counter(sent[number].error for number in sorted(refused)).most_common()),
         refused_but_ran=len(refused & completed.keys()),
         unknown=len(unknown),
         unknown_but_ran=len(unknown & completed.keys()),
-        results_missing=sum(task_id(drill, number) not in there for number in ended),
+        results_missing=sum(task_id(drill, number) not in there for number in finished),
         waiting=waiting,
         # An instantaneous fault has no length of its own: its effect lasts until all have recovered.
         delays=_delays(sent, runs, Window(window.begin, window.end + recovery)),
@@ -202,7 +199,7 @@ def _summary(values: list[float]) -> Delays:
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """Return the smallest of ``ordered`` that ``share`` of them do not exceed; 0 for none."""
+    """Return the nearest-rank percentile ``share`` (0 to 1) of the sorted values; 0 if there are none."""
     if not ordered:
         return 0.0
     return round(ordered[max(math.ceil(share * len(ordered)) - 1, 0)], 3)
@@ -219,10 +216,10 @@ def _recovery(
     for number, one in sent.items():
         if one.error and one.answered is not None:
             last = max(last, one.answered)
-        ends = [run.end for run in runs[number] if run.end is not None]
-        # What was sent before is late, too, when the fault interrupted it.
-        if one.special or not ends or min(ends) < window.begin:
+        finishes = [run.end for run in runs[number] if run.end is not None]
+        # A task sent before the fault is late too if the fault interrupted it.
+        if one.special or not finishes or min(finishes) < window.begin:
             continue
-        if min(ends) - one.sent - work(number) > late_after:
-            last = max(last, min(ends))
+        if min(finishes) - one.sent - work(number) > late_after:
+            last = max(last, min(finishes))
     return round(last - window.end, 1)

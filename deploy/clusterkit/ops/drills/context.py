@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
 
 
-#: Seconds a host has to shut down.
+#: Seconds that a host may take to shut down.
 _SHUTDOWN: Final = 60
 
 
 @dataclass
 class FaultContext:
-    """What a fault acts on; it sets ``begin`` and ``end``, in seconds since the epoch."""
+    """The cluster and load that a fault acts on. ``begin`` and ``end`` are seconds since the epoch."""
 
     cluster: Cluster
     drill: str
@@ -40,33 +40,33 @@ class FaultContext:
     hosts: Hosts
     producer: Producer
     sender: Sender
-    tell: Callable[[str], None]
+    report: Callable[[str], None]
     done: list[str] = field(default_factory=list)
     begin: float | None = None
     end: float | None = None
 
-    def say(self, what: str) -> None:
-        """Note down what was done, for the report."""
+    def log(self, what: str) -> None:
+        """Log an action of the fault, and record it for the report."""
         self.done.append(what)
-        self.tell(what)
+        self.report(what)
 
-    def began(self, run: ScriptRun | None = None) -> None:
-        """Note down that the fault is there."""
+    def mark_start(self, run: ScriptRun | None = None) -> None:
+        """Record the start of the fault."""
         if self.begin is None:
             self.begin = run.begin if run else time.time()
 
-    def ended(self, run: ScriptRun | None = None) -> None:
-        """Note down that the fault is over."""
+    def mark_end(self, run: ScriptRun | None = None) -> None:
+        """Record the end of the fault."""
         self.end = run.end if run else time.time()
 
     @cached_property
     def app(self) -> Celery:
-        """A Celery app as the operator."""
+        """A Celery app with the operator's credentials."""
         return session.operator_app(self.cluster)
 
     @cached_property
     def lab(self) -> Lab:
-        """The lab that the hosts are."""
+        """The lab whose containers are the cluster's hosts."""
         return Lab(self.cluster.name, self.cluster.root)
 
     def node(self) -> tuple[str, WorkerNode]:
@@ -78,18 +78,18 @@ class FaultContext:
         return self.chance.choice(self.cluster.group("brokers"))
 
     def worker_host(self) -> str:
-        """Choose a host that runs worker nodes, and no server where there are such."""
+        """Choose a worker host, preferably one without a broker or result store."""
         servers = {*self.cluster.group("brokers"), *self.cluster.group("results")}
         workers = self.cluster.group("workers")
         return self.chance.choice([host for host in workers if host not in servers] or list(workers))
 
     def switch_off(self, host: str, *, politely: bool) -> None:
-        """Stop a lab's host, or cut its power."""
+        """Shut down a lab host, or simulate a power loss."""
         name = self.lab.container(host)
         if politely:
             docker("stop", "--time", str(_SHUTDOWN), name, deadline=_SHUTDOWN + 30)
         else:
-            # Off the network first: the kernel goes on, and would close its processes' connections.
+            # Disconnect first, or the shared kernel would close the host's connections cleanly.
             docker("network", "disconnect", "--force", self.lab.network, name)
             docker("kill", name)
 
@@ -105,7 +105,7 @@ def prefork_nodes(cluster: Cluster) -> list[tuple[str, WorkerNode]]:
 
 
 def prefork_queue(cluster: Cluster) -> str | None:
-    """Return a queue that nodes with pool processes alone consume."""
+    """Return a queue that only prefork nodes consume, or None."""
     for queue in cluster.queues:
         pools = {node.pool for node in cluster.worker_nodes if queue in node.queues}
         if pools == {"prefork"}:
@@ -114,7 +114,7 @@ def prefork_queue(cluster: Cluster) -> str | None:
 
 
 def pool_queues(cluster: Cluster) -> dict[str, str]:
-    """Return pool -> a queue that nodes of this pool consume, for each pool (and way to run it) there is."""
+    """Return one consumed queue for each pool in the cluster, and for each profile of prefork."""
     found: dict[str, str] = {}
     for node in cluster.worker_nodes:
         for queue in node.queues:
@@ -124,7 +124,7 @@ def pool_queues(cluster: Cluster) -> dict[str, str]:
 
 
 def is_lab(cluster: Cluster) -> bool:
-    """Whether the cluster's hosts are a lab's, which this machine can stop and start."""
+    """Return whether all hosts of the cluster are containers of a lab on this machine."""
     try:
         if images.engine_problem():
             return False

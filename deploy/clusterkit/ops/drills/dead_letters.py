@@ -1,4 +1,4 @@
-"""The dead letters of a drill: found by their ids among everybody's, and taken out when they are counted."""
+"""Find a drill's messages in the dead-letter queue by their task ids."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ if TYPE_CHECKING:
 
 
 def take(cluster: Cluster, drill: str, *, keep: bool) -> set[str]:
-    """Return the ids of the drill's messages among the dead letters; take them out unless ``keep``.
+    """Return the task ids of the drill's dead letters, and remove these messages unless ``keep``.
 
-    All others go back to the queue, in their place.
+    Other messages keep their place in the queue.
 
     Raises:
-        BadInputError: somebody else is reading them.
-        ClusterUnreachableError: the broker does not answer.
+        BadInputError: another command is reading the queue.
+        ClusterUnreachableError: the broker does not respond.
     """
     found: set[str] = set()
     prefix = id_prefix(drill)

@@ -101,10 +101,10 @@ def full(context: FaultContext, server: Server, host: str) -> Iterator[None]:
     scripts = _Scripts(context.cluster, server)
     undo = {host: scripts.free()}
     try:
-        context.began(context.hosts.run({host: scripts.fill()}, undo))
+        context.mark_start(context.hosts.run({host: scripts.fill()}, undo))
         yield
     finally:
-        context.ended(context.hosts.undo(undo))
+        context.mark_end(context.hosts.undo(undo))
 
 
 class _Scripts:

@@ -1,4 +1,4 @@
-"""One drill: load, fault, the wait for the end, the accounting."""
+"""Run one drill: start the load, inject the fault, wait for the tasks, and account for them."""
 
 from __future__ import annotations
 
@@ -35,29 +35,26 @@ if TYPE_CHECKING:
     from clusterkit.ops.drills.outcome import Outcome
     from clusterkit.ops.inventory.model import Cluster
 
-LOAD, FAULT, END, HEALTH, ACCOUNT = "Load", "Fault", "Wait for the end", "Wait for health", "Account"
+LOAD, FAULT, END, HEALTH, ACCOUNT = "Load", "Fault", "Wait for tasks", "Wait for health", "Account"
 PHASES: Final = (LOAD, FAULT, END, HEALTH, ACCOUNT)
 
-#: The fault comes when this share of the tasks is sent, but not before or after so many seconds.
+#: The fault starts once this share of the tasks is sent, within these bounds in seconds.
 _BEFORE, _BEFORE_SECONDS = 0.25, (3.0, 15.0)
-#: Seconds for which the load goes on after the fault, at least: or nobody sees what it left behind.
+#: Minimum seconds of load after the fault, to reveal lasting damage.
 _AFTER: Final = 5.0
-#: Seconds that tasks may take to be through once the load has ended, poison among them.
+#: Seconds that tasks, poison messages included, may take to finish after the load stops.
 _SETTLE: Final = 300.0
-#: Seconds without a new note, with empty queues, after which nothing more is to come; what the broker counts
-#: is up to five seconds old.
+#: Seconds without a new execution, with empty queues, after which the drill stops waiting. The broker's
+#: counts are up to five seconds old.
 _QUIET: Final = 15.0
 #: Seconds until the cluster has to be healthy again.
 _HEALTHY: Final = 300.0
-_LOOK: Final = 0.5
+_POLL: Final = 0.5
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How much load: ``tasks`` at ``rate`` a second; ``seed`` decides about targets.
-
-    ``bulk``: sent as ``submit_many`` does.
-    """
+    """A load of ``tasks`` at ``rate`` per second, pipelined if ``bulk``. ``seed`` selects the targets."""
 
     tasks: int
     rate: float
@@ -66,13 +63,11 @@ class Plan:
 
 
 def run(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: Progress) -> Outcome:
-    """Cause ``fault`` under load, undo it, wait for the end, and return what became of the tasks.
-
-    The cluster must be healthy, and nobody else may be changing it. The publish log is kept in ``directory``.
+    """Inject ``fault`` under load, undo it, and return the outcome. ``directory`` gets the publish log.
 
     Raises:
-        ClusterUnhealthyError: it is not healthy to begin with.
-        DeployError: the fault could not be caused or undone.
+        ClusterUnhealthyError: the cluster is unhealthy before the fault.
+        DeployError: the fault could not be injected or undone.
     """
     progress.start(LOAD)
     _must_be_healthy(cluster, progress.doing)
@@ -83,9 +78,9 @@ def run(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: P
         cluster, server, lambda: after_moves.append(_wait_for_health(cluster, progress.doing))
     ):
         _must_be_healthy(cluster, progress.doing)
-        ended = _under_load(cluster, fault, plan, directory, progress)
+        result = _under_load(cluster, fault, plan, directory, progress)
     # Moving the data back restarts the server, and damaged files may show only then.
-    return replace(ended, healthy=None, problems=after_moves[-1]) if after_moves[-1] else ended
+    return replace(result, healthy=None, problems=after_moves[-1]) if after_moves[-1] else result
 
 
 def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: Progress) -> Outcome:
@@ -100,15 +95,15 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
         rate=plan.rate,
         bulk=plan.bulk,
     )
-    with PublishLog(path) as notes, Producer(options, directory / f"{fault.title}.log") as producer:
+    with PublishLog(path) as log, Producer(options, directory / f"{fault.title}.log") as producer:
         context = FaultContext(
             cluster=cluster,
             drill=drill,
             chance=random.Random(f"{plan.seed} {fault.title}"),  # noqa: S311 - to be repeated, not secret
             hosts=Hosts(cluster),
             producer=producer,
-            sender=Sender(options, notes, connections=2),
-            tell=progress.done,
+            sender=Sender(options, log, connections=2),
+            report=progress.done,
         )
         _load_until(path, producer, plan, progress.doing)
         progress.start(FAULT)
@@ -128,7 +123,7 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
     )
 
 
-def _account(  # noqa: PLR0913 - all that is known at the end
+def _account(  # noqa: PLR0913
     fault: Fault,
     context: FaultContext,
     options: Options,
@@ -169,12 +164,8 @@ def _account(  # noqa: PLR0913 - all that is known at the end
     )
 
 
-def _load_until(path: Path, producer: Producer, plan: Plan, tell: Callable[[str], None]) -> None:
-    """Wait until enough was confirmed before the fault.
-
-    Raises:
-        DeployError: nothing is.
-    """
+def _load_until(path: Path, producer: Producer, plan: Plan, report: Callable[[str], None]) -> None:
+    """Wait until enough tasks are confirmed to start the fault; raise DeployError on a timeout."""
     shortest, longest = _BEFORE_SECONDS
     enough = min(max(plan.tasks * _BEFORE, plan.rate * shortest), plan.rate * longest)
     give_up_at = time.monotonic() + 60 + longest
@@ -182,23 +173,24 @@ def _load_until(path: Path, producer: Producer, plan: Plan, tell: Callable[[str]
         producer.check()
         if time.monotonic() > give_up_at:
             raise DeployError(
-                f"only {count} tasks were confirmed before the fault: the rate is too high here"
+                f"only {count} tasks were confirmed before the fault",
+                next_step="run the drill with a lower RATE",
             )
-        tell(f"{count} confirmed")
-        time.sleep(_LOOK)
+        report(f"{count} confirmed")
+        time.sleep(_POLL)
 
 
-def _hold(seconds: float, path: Path, tell: Callable[[str], None]) -> None:
+def _hold(seconds: float, path: Path, report: Callable[[str], None]) -> None:
     give_up_at = time.monotonic() + seconds
     while (left := give_up_at - time.monotonic()) > 0:
         sent = publish_log.read(path).values()
         refused = sum(bool(one.error) for one in sent)
-        tell(f"{left:.0f} s, {sum(one.confirmed for one in sent)} confirmed, {refused} refused")
-        time.sleep(min(_LOOK, left))
+        report(f"{left:.0f} s, {sum(one.confirmed for one in sent)} confirmed, {refused} refused")
+        time.sleep(min(_POLL, left))
 
 
-def _settle(cluster: Cluster, drill: str, path: Path, tell: Callable[[str], None]) -> tuple[int, set[str]]:
-    """Wait until all that was confirmed is through; return what is left in queues, and the dead letters."""
+def _settle(cluster: Cluster, drill: str, path: Path, report: Callable[[str], None]) -> tuple[int, set[str]]:
+    """Wait until all confirmed tasks finish; return the queued message count and the dead letters' ids."""
     store = Store(cluster.state_dir / "operator.json", drill)
     sent = publish_log.read(path)
     confirmed = {number for number, one in sent.items() if one.confirmed and not one.revoked}
@@ -209,22 +201,22 @@ def _settle(cluster: Cluster, drill: str, path: Path, tell: Callable[[str], None
             executions = store.executions()
             left = _left(drill, confirmed, executions, dead)
             waiting = _waiting(cluster)
-            tell(f"{len(left)} of {len(confirmed)} left, {waiting} in the queues")
+            report(f"{len(left)} of {len(confirmed)} left, {waiting} in the queues")
             if len(executions) != seen or waiting:
                 seen, changed = len(executions), time.monotonic()
             if left and len(left) <= _FEW:
                 dead = dead_letters.take(cluster, drill, keep=True)
             quiet = time.monotonic() - changed
-            # What is through may still be running for a second time, or about to.
+            # A finished task may still be redelivered and run again.
             if not waiting and (quiet > _QUIET or (not left and quiet > _QUIET / 3)):
                 break
-        time.sleep(_LOOK)
+        time.sleep(_POLL)
     return waiting, dead
 
 
-#: So few tasks that they may all be dead letters.
+#: With at most this many unfinished tasks, check whether they were dead-lettered.
 _FEW: Final = 200
-#: What asking raises while servers come and go.
+#: Errors that a query may raise while servers restart.
 AWAY: Final = (
     ClusterUnreachableError,
     redis.exceptions.RedisError,
@@ -240,18 +232,18 @@ def _left(drill: str, confirmed: set[int], executions: list[Execution], dead: se
 
 
 def _waiting(cluster: Cluster) -> int:
-    """Return how many tasks have not ended, and of how many dead letters the callers are not told."""
+    """Return the number of unfinished tasks plus pending dead-letter notifications."""
     with session.monitor(cluster) as broker:
         queues = broker.queues()
     names = {*cluster.queues, NOTIFICATIONS} & queues.keys()
     return sum(queues[name].ready + queues[name].unacknowledged for name in names)
 
 
-def _must_be_healthy(cluster: Cluster, tell: Callable[[str], None]) -> None:
-    if problems := _wait_for_health(cluster, tell):
+def _must_be_healthy(cluster: Cluster, report: Callable[[str], None]) -> None:
+    if problems := _wait_for_health(cluster, report):
         raise ClusterUnhealthyError(
-            f"cluster {cluster.name!r} is not healthy, so nothing can be said about a fault: {problems[0]}",
-            next_step=f"{cluster.make('cluster-up')} starts what is down; cluster-logs says why",
+            f"cluster {cluster.name!r} must be healthy for a drill: {problems[0]}",
+            next_step=f"{cluster.make('cluster-up')} starts stopped services; cluster-logs shows the cause",
         )
 
 
@@ -262,12 +254,12 @@ def _problems(cluster: Cluster) -> tuple[str, ...]:
         return (str(error),)
 
 
-def _wait_for_health(cluster: Cluster, tell: Callable[[str], None]) -> tuple[str, ...]:
-    """Wait until the status has no problem; return those it still has."""
+def _wait_for_health(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
+    """Wait until the cluster is healthy; return the problems that remain at the timeout."""
     give_up_at = time.monotonic() + _HEALTHY
     while problems := _problems(cluster):
         if time.monotonic() > give_up_at:
             break
-        tell(problems[0])
+        report(problems[0])
         time.sleep(1)
     return problems

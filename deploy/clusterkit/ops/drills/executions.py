@@ -1,4 +1,4 @@
-"""What the workers noted down of a drill's tasks, and which of its results are there."""
+"""Read the execution records and results of a drill's tasks from the result store."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-#: Seconds a fail-over of the store may take while it is asked.
-_PATIENCE: Final = 60.0
-#: Notes and results asked for at once.
+#: Seconds that a query waits for a failover of the store.
+_TIMEOUT: Final = 60.0
+#: Records or results per query.
 _SLICE: Final = 2_000
 
 
 @dataclass(frozen=True)
 class Execution:
-    """One run of a task, by the clock of its worker; ``end`` is None while it runs, or for ever."""
+    """One run of a task, timed by its worker's clock. ``end`` is None if the run has not finished."""
 
     number: int
     task: str
@@ -37,37 +37,39 @@ class Execution:
     end: float | None = None
 
 
-def collect(notes: Iterable[dict[str, Any]]) -> list[Execution]:
-    """Return the executions that ``notes`` tell of, in order; a note that is there twice counts once."""
+def collect(records: Iterable[dict[str, Any]]) -> list[Execution]:
+    """Pair start and end records into executions, ordered by start. Duplicate records count once."""
     found: dict[str, Execution] = {}
-    for note in notes:
-        known = found.get(note["run"])
-        if note["what"] == "end" and known:
-            found[note["run"]] = replace(known, end=note["at"])
+    for record in records:
+        known = found.get(record["run"])
+        if record["what"] == "end" and known:
+            found[record["run"]] = replace(known, end=record["at"])
             continue
-        values = {name: note[name] for name in ("number", "task", "run", "node", "pid", "release")}
-        # The note of a begin may be lost with a master; that of an end is not.
-        end = note["at"] if note["what"] == "end" else (known.end if known else None)
-        found[note["run"]] = Execution(**values, redelivered=note["redelivered"], begin=note["at"], end=end)
+        values = {name: record[name] for name in ("number", "task", "run", "node", "pid", "release")}
+        # A failover may lose a start record, but not an end record.
+        end = record["at"] if record["what"] == "end" else (known.end if known else None)
+        found[record["run"]] = Execution(
+            **values, redelivered=record["redelivered"], begin=record["at"], end=end
+        )
     return sorted(found.values(), key=lambda execution: execution.begin)
 
 
 class Store:
-    """The result store, as the operator reads it."""
+    """Reads a drill's data from the result store with the operator's credentials."""
 
     def __init__(self, operator_file: Path, drill_id: str) -> None:
-        self._client = store_client(ClusterFile.load(operator_file), retry_for=_PATIENCE)
+        self._client = store_client(ClusterFile.load(operator_file), retry_for=_TIMEOUT)
         self._drill = drill_id
-        self._notes: list[dict[str, Any]] = []
+        self._records: list[dict[str, Any]] = []
 
     def executions(self) -> list[Execution]:
-        """Return every execution noted down so far; asks only for what is new since the last time."""
+        """Return all executions recorded so far, fetching only new records."""
         name = drill.key(self._drill)
-        if self._client.llen(name) < len(self._notes):
-            self._notes = []  # a new master that does not have the last of them: all from the start
-        while found := self._client.lrange(name, len(self._notes), len(self._notes) + _SLICE - 1):
-            self._notes += [json.loads(note) for note in found]
-        return collect(self._notes)
+        if self._client.llen(name) < len(self._records):
+            self._records = []  # a new master lacks the last records, so reread all
+        while found := self._client.lrange(name, len(self._records), len(self._records) + _SLICE - 1):
+            self._records += [json.loads(record) for record in found]
+        return collect(self._records)
 
     def results(self, tasks: list[str]) -> dict[str, dict[str, Any]]:
         """Return task id -> stored result (``status``, ``result``, ...) for the ``tasks`` that have one."""

@@ -1,7 +1,4 @@
-"""What each fault does: context managers whose body runs while the fault lasts, and whose end undoes it.
-
-Those that are messages are in `message_faults`.
-"""
+"""Process, host and network faults, as context managers that inject on entry and undo on exit."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ if TYPE_CHECKING:
 
 #: How many pool processes are killed: a single one may have been idle.
 _CHILDREN: Final = 8
-#: Seconds a producer is gone, and how often it is killed at most until a publish was under way.
+#: Seconds until a killed producer restarts, and the maximum attempts to kill it during a publish.
 _PRODUCER_AWAY: Final = 3.0
 _PRODUCER_KILLS: Final = 10
 #: Seconds that a broker node may take to start: `rabbitmq_start_timeout` of the role.
@@ -40,16 +37,16 @@ _BROKER_BACK: Final = 300
 
 
 def _at_once(context: FaultContext, run: ScriptRun) -> None:
-    """Note down a fault that is over as soon as it is there."""
-    context.began(run)
-    context.ended(run)
+    """Record an instantaneous fault."""
+    context.mark_start(run)
+    context.mark_end(run)
 
 
 @contextlib.contextmanager
 def pool_child(context: FaultContext) -> Iterator[None]:
     """Kill pool processes of a worker node."""
     host, node = context.node()
-    context.say(f"kill -9 of {_CHILDREN} pool processes of {node.name}@{host}, one after the other")
+    context.log(f"kill -9 of {_CHILDREN} pool processes of {node.name}@{host}, one after the other")
     script = context.hosts.kill_children(f"worker-{node.name}", _CHILDREN)
     _at_once(context, context.hosts.run({host: script}))
     yield
@@ -59,7 +56,7 @@ def pool_child(context: FaultContext) -> Iterator[None]:
 def worker_node(context: FaultContext) -> Iterator[None]:
     """Kill all processes of a worker node."""
     host, node = context.node()
-    context.say(f"kill -9 of all processes of {node.name}@{host}")
+    context.log(f"kill -9 of all processes of {node.name}@{host}")
     _at_once(context, context.hosts.run({host: context.hosts.kill(f"worker-{node.name}")}))
     yield
 
@@ -68,7 +65,7 @@ def worker_node(context: FaultContext) -> Iterator[None]:
 def broker_node(context: FaultContext) -> Iterator[None]:
     """Kill a broker node."""
     host = context.broker()
-    context.say(f"kill -9 of the broker node on {host}")
+    context.log(f"kill -9 of the broker node on {host}")
     _at_once(context, context.hosts.run({host: context.hosts.kill("rabbitmq")}))
     yield
 
@@ -76,18 +73,16 @@ def broker_node(context: FaultContext) -> Iterator[None]:
 @contextlib.contextmanager
 def _host_away(context: FaultContext, host: str, *, politely: bool) -> Iterator[None]:
     if politely:
-        context.say(f"host {host} shut down (docker stop), and started again later")
+        context.log(f"host {host} shut down (docker stop), and started again later")
     else:
-        context.say(
-            f"host {host} powered off (off the network, docker kill): no goodbye; started again later"
-        )
-    context.began()
+        context.log(f"host {host} powered off (network disconnect, docker kill), and started again later")
+    context.mark_start()
     try:
         context.switch_off(host, politely=politely)
         yield
     finally:
         context.switch_on(host)
-        context.ended()
+        context.mark_end()
 
 
 def worker_host_stopped(context: FaultContext) -> AbstractContextManager[None]:
@@ -108,16 +103,16 @@ def broker_host_stopped(context: FaultContext) -> AbstractContextManager[None]:
 @contextlib.contextmanager
 def brokers_one_by_one(context: FaultContext) -> Iterator[None]:
     """Restart the broker nodes one after the other, as `make cluster-restart` does."""
-    context.say("make cluster-restart SERVICE=rabbitmq")
-    context.began()
+    context.log("make cluster-restart SERVICE=rabbitmq")
+    context.mark_start()
     restart.restart_services(context.cluster, ["rabbitmq"])
-    context.ended()
+    context.mark_end()
     yield
 
 
 @contextlib.contextmanager
 def rolling_release(context: FaultContext) -> Iterator[None]:
-    """Roll the release that runs out once more under another name, and back again."""
+    """Roll out a copy of the current release under another id, then roll back."""
     record = releases.Record.load(context.cluster)
     current = record.current
     if current is None:
@@ -126,37 +121,37 @@ def rolling_release(context: FaultContext) -> Iterator[None]:
             next_step="make cluster-up",
         )
     twin = release.twin(context.cluster, current.id)
-    context.began()
+    context.mark_start()
     try:
         _roll(context, twin)
     finally:
         _roll(context, current.id)
         record.restore()
-        context.ended()
+        context.mark_end()
     yield
 
 
 def _roll(context: FaultContext, release_id: str) -> None:
-    context.say(f"release {release_id} rolled out")
+    context.log(f"release {release_id} rolled out")
     rollout.roll(context.cluster, Console(file=io.StringIO()), release_id)
 
 
 @contextlib.contextmanager
 def scale_down(context: FaultContext) -> Iterator[None]:
-    """Scale a worker node up, then down to one process a host; the inventory is left alone."""
+    """Scale a worker node up, then down to one process per host, without editing the inventory."""
     _, node = context.node()
-    context.began()
+    context.mark_start()
     try:
         for size in (8, 1):
             found = scale.resize(_with_size(context.cluster, node, size), node.name, size, timeout=120)
             sizes = ", ".join(f"{one.node}: {one.processes}" for one in found)
-            context.say(f"worker node {node.name} scaled to {size}; processes {sizes}")
+            context.log(f"worker node {node.name} scaled to {size}; processes {sizes}")
             if not all(one.done for one in found):
                 raise DeployError(f"worker node {node.name} is not at {size} processes: {sizes}")
         yield
     finally:
         scale.write_sizes(context.cluster, node.name)
-        context.ended()
+        context.mark_end()
 
 
 def _with_size(cluster: Cluster, node: WorkerNode, size: int) -> Cluster:
@@ -171,10 +166,10 @@ def _with_size(cluster: Cluster, node: WorkerNode, size: int) -> Cluster:
 def brokers_all_at_once(context: FaultContext) -> Iterator[None]:
     """Restart all broker nodes at the same time."""
     hosts = context.cluster.group("brokers")
-    context.say(f"broker nodes on {', '.join(hosts)} restarted at the same time")
+    context.log(f"broker nodes on {', '.join(hosts)} restarted at the same time")
     run = context.hosts.run(dict.fromkeys(hosts, context.hosts.restart("rabbitmq")))
-    context.began(run)
-    context.ended(run)
+    context.mark_start(run)
+    context.mark_end(run)
     yield
 
 
@@ -183,17 +178,17 @@ def _cut_off(context: FaultContext, host: str, others: list[str]) -> Iterator[No
     addresses = [context.cluster.hosts[other].address for other in others]
     undo = {host: context.hosts.join_again()}
     try:
-        context.began(context.hosts.run({host: context.hosts.cut_off(addresses)}, undo))
+        context.mark_start(context.hosts.run({host: context.hosts.cut_off(addresses)}, undo))
         yield
     finally:
-        context.ended(context.hosts.undo(undo))
+        context.mark_end(context.hosts.undo(undo))
 
 
 def broker_partition(context: FaultContext) -> AbstractContextManager[None]:
     """Cut a broker host off from all other hosts; clients elsewhere still reach it."""
     host = context.broker()
     others = [other for other in context.cluster.hosts if other != host]
-    context.say(f"{host} cut off from {', '.join(others)} (packets dropped); the producer still reaches it")
+    context.log(f"{host} cut off from {', '.join(others)} (packets dropped); the producer still reaches it")
     return _cut_off(context, host, others)
 
 
@@ -201,20 +196,20 @@ def worker_partition(context: FaultContext) -> AbstractContextManager[None]:
     """Cut a worker host off from the brokers."""
     host = context.worker_host()
     brokers = list(context.cluster.group("brokers"))
-    context.say(f"{host} cut off from the brokers {', '.join(brokers)} (packets dropped)")
+    context.log(f"{host} cut off from the brokers {', '.join(brokers)} (packets dropped)")
     return _cut_off(context, host, brokers)
 
 
 @contextlib.contextmanager
 def _alarm(context: FaultContext, resource: Literal["memory", "disk"]) -> Iterator[None]:
     host = context.broker()
-    context.say(f"{resource} alarm on the broker node of {host}")
+    context.log(f"{resource} alarm on the broker node of {host}")
     undo = {host: context.hosts.alarm(resource, on=False)}
     try:
-        context.began(context.hosts.run({host: context.hosts.alarm(resource, on=True)}, undo))
+        context.mark_start(context.hosts.run({host: context.hosts.alarm(resource, on=True)}, undo))
         yield
     finally:
-        context.ended(context.hosts.undo(undo))
+        context.mark_end(context.hosts.undo(undo))
 
 
 def memory_alarm(context: FaultContext) -> AbstractContextManager[None]:
@@ -231,7 +226,7 @@ def disk_alarm(context: FaultContext) -> AbstractContextManager[None]:
 def broker_disk_full(context: FaultContext) -> Iterator[None]:
     """Fill a broker's disk, free it, and restart the node, as docs/howto/brokers.md advises."""
     (host,) = disks.hosts_of(context.cluster, "brokers")
-    context.say(f"the disk of the broker node on {host} is filled, and freed later")
+    context.log(f"the disk of the broker node on {host} is filled, and freed later")
     with disks.full(context, "brokers", host):
         yield
     give_up_at = time.monotonic() + _BROKER_BACK
@@ -248,7 +243,7 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
             )
         time.sleep(1)
     # Also if none is down: a member with a corrupt log works until its next start, and this rebuilds it.
-    context.say(f"members of {len(down)} queues stayed down; make broker-restart HOST={host}")
+    context.log(f"members of {len(down)} queues stayed down; make broker-restart HOST={host}")
     brokers.restart_locked(context.cluster, host)
 
 
@@ -256,7 +251,7 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
 def store_master(context: FaultContext) -> Iterator[None]:
     """Kill the result store's master."""
     host = session.store_master(context.cluster)
-    context.say(f"kill -9 of the result store's master on {host}")
+    context.log(f"kill -9 of the result store's master on {host}")
     _at_once(context, context.hosts.run({host: context.hosts.kill("valkey")}))
     yield
 
@@ -264,7 +259,7 @@ def store_master(context: FaultContext) -> Iterator[None]:
 def store_disk_full(context: FaultContext) -> AbstractContextManager[None]:
     """Fill the disk of the result store's master, and free it."""
     host = session.store_master(context.cluster)
-    context.say(f"the disk of the result store's master on {host} is filled, and freed later")
+    context.log(f"the disk of the result store's master on {host} is filled, and freed later")
     return disks.full(context, "results", host)
 
 
@@ -276,8 +271,8 @@ def scheduler_host(context: FaultContext) -> Iterator[None]:
         printed = context.hosts.run(dict.fromkeys(hosts, context.hosts.last_lock())).printed
         times = {host: float(text) for host, text in printed.items() if text}
         if not times:
-            raise DeployError("no scheduler says in its log that it has the schedule's lock")
-        time.sleep(5)  # for a while as it always is
+            raise DeployError("no scheduler's log shows that it holds the schedule lock")
+        time.sleep(5)  # a baseline before the fault
         with _host_away(context, max(times, key=lambda host: times[host]), politely=True):
             yield
 
@@ -285,18 +280,18 @@ def scheduler_host(context: FaultContext) -> Iterator[None]:
 @contextlib.contextmanager
 def producer_killed(context: FaultContext) -> Iterator[None]:
     """Kill the producer between sending and confirm, and start another."""
-    context.began()
+    context.mark_start()
     try:
         for _ in range(_PRODUCER_KILLS):
-            context.say(f"kill -9 of the producer's process; another one {_PRODUCER_AWAY:g} s later")
+            context.log(f"kill -9 of the producer's process; another one {_PRODUCER_AWAY:g} s later")
             caught = context.producer.kill_while_sending()
             time.sleep(_PRODUCER_AWAY)
             if caught:
                 break
             context.producer.start_again()
         else:
-            raise DeployError("the producer was never killed between send and confirm")
+            raise DeployError("could not kill the producer between a publish and its confirm")
         yield
     finally:
         context.producer.start_again()
-        context.ended()
+        context.mark_end()

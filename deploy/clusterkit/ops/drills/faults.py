@@ -1,4 +1,4 @@
-"""Every fault a drill can cause: what is done, what should be seen, how long, and where it is possible."""
+"""The catalog of faults, each with its action, expected effect, duration and requirements."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.drills.disks import Server
     from clusterkit.ops.inventory.model import Cluster
 
-#: Fewest brokers of which one may be cut off: the others have to be the majority.
+#: The fewest brokers that keep a majority without one of them.
 _MAJORITY: Final = 3
 
 
@@ -33,7 +33,7 @@ def _on_lab(cluster: Cluster) -> str:
 
 def _schedulers_on_lab(cluster: Cluster) -> str:
     few = len(cluster.group("schedulers")) < 2  # noqa: PLR2004
-    return _on_lab(cluster) or ("there is one scheduler: nobody could take over" if few else "")
+    return _on_lab(cluster) or ("needs two schedulers, so that one can take over" if few else "")
 
 
 def _brokers_on_lab(cluster: Cluster) -> str:
@@ -41,7 +41,11 @@ def _brokers_on_lab(cluster: Cluster) -> str:
 
 
 def _several_brokers(cluster: Cluster) -> str:
-    return "" if len(cluster.group("brokers")) >= _MAJORITY else "needs three brokers: two have to go on"
+    return (
+        ""
+        if len(cluster.group("brokers")) >= _MAJORITY
+        else "needs three brokers, so that a majority remains"
+    )
 
 
 def _broker_disk(cluster: Cluster) -> str:
@@ -68,7 +72,7 @@ def _hosts_with_nftables(cluster: Cluster) -> str:
 
 
 def _prefork(cluster: Cluster) -> str:
-    return "" if context.prefork_queue(cluster) else "needs a queue that prefork nodes alone take tasks from"
+    return "" if context.prefork_queue(cluster) else "needs a queue that only prefork nodes consume"
 
 
 def _no_loss(cluster: Cluster) -> str:
@@ -77,7 +81,7 @@ def _no_loss(cluster: Cluster) -> str:
 
 @dataclass(frozen=True)
 class Spec:
-    """One fault. ``lasts`` is for how many seconds it stays before it is undone; 0 if it is instantaneous."""
+    """One fault. ``lasts`` is its duration in seconds; 0 if it is instantaneous."""
 
     name: str
     does: str
@@ -91,34 +95,34 @@ class Spec:
 
 
 class Fault(Enum):
-    """The faults, in the order in which `all` causes them."""
+    """All faults, in the order in which `DRILL=all` runs them."""
 
     POOL_CHILD = Spec(
         "child-killed",
         "kill -9 of pool processes of a worker node",
-        "what they ran is delivered again and completes once; the node stays up",
+        "their tasks are redelivered and complete once; the node stays up",
         fault_actions.pool_child,
         obstacle=_prefork,
     )
     WORKER_NODE = Spec(
         "worker-killed",
         "kill -9 of all processes of a worker node",
-        "what it had goes to other nodes at once; it is back within seconds",
+        "its messages are requeued at once; the node restarts within seconds",
         fault_actions.worker_node,
         obstacle=_prefork,
     )
     WORKER_HOST_STOPPED = Spec(
         "worker-host-stopped",
         "a worker host is shut down and started again",
-        "its nodes finish what they run; nothing begins twice",
+        "its nodes finish their running tasks; no task starts twice",
         fault_actions.worker_host_stopped,
         lasts=10,
         obstacle=_on_lab,
     )
     WORKER_HOST_OFF = Spec(
         "worker-host-off",
-        "a worker host loses its power: no goodbye, half-open connections",
-        "what it had is late by up to two heartbeats of 30 s, or until it is back, and completes elsewhere",
+        "a worker host loses power and leaves half-open connections",
+        "its messages are redelivered after two missed heartbeats (60 s), or when the host is back",
         fault_actions.worker_host_off,
         lasts=20,
         obstacle=_on_lab,
@@ -126,13 +130,13 @@ class Fault(Enum):
     BROKER_NODE = Spec(
         "broker-killed",
         "kill -9 of a broker node",
-        "clients go to another node; what was delivered through the dead one is delivered again",
+        "clients reconnect to another node; unacknowledged messages are redelivered",
         fault_actions.broker_node,
     )
     BROKER_HOST = Spec(
         "broker-host-stopped",
         "a broker host is shut down and started again",
-        "clients go to another node; queues go on with two members of three",
+        "clients reconnect to another node; queues continue with two members of three",
         fault_actions.broker_host_stopped,
         lasts=15,
         obstacle=_brokers_on_lab,
@@ -140,19 +144,19 @@ class Fault(Enum):
     BROKERS_ONE_BY_ONE = Spec(
         "brokers-one-by-one",
         "every broker node is restarted, one after the other",
-        "clients move twice or more; with one broker node, producers wait or get an error",
+        "clients reconnect twice or more; with one broker node, producers wait or get an error",
         fault_actions.brokers_one_by_one,
     )
     BROKERS_AT_ONCE = Spec(
         "brokers-at-once",
         "all broker nodes are restarted at the same time",
-        "nothing is accepted meanwhile: producers wait or get an error; what was confirmed is there later",
+        "producers wait or get an error; confirmed messages survive",
         fault_actions.brokers_all_at_once,
     )
     BROKER_PARTITION = Spec(
         "broker-partition",
         "a broker host is cut off from all others for 45 s; the producer still reaches it",
-        "publishes through it hang until its clients are sent away: after 6 s, up to RabbitMQ 4.2 after 30 s",
+        "publishes through it hang until it disconnects its clients: after 6 s (30 s up to RabbitMQ 4.2)",
         fault_actions.broker_partition,
         lasts=45,
         obstacle=_broker_network,
@@ -160,7 +164,7 @@ class Fault(Enum):
     WORKER_PARTITION = Spec(
         "worker-partition",
         "a worker host is cut off from the brokers for 75 s",
-        "what it had is delivered again after two heartbeats; what it still ran runs twice",
+        "its messages are redelivered after two missed heartbeats; its running tasks run twice",
         fault_actions.worker_partition,
         lasts=75,
         obstacle=_worker_network,
@@ -168,7 +172,7 @@ class Fault(Enum):
     MEMORY_ALARM = Spec(
         "memory-alarm",
         "a broker node has a memory alarm for 25 s",
-        "workers go on; producers get an error after 15 s, and what they sent may run all the same",
+        "workers continue; producers get an error after 15 s, but their tasks may still run",
         fault_actions.memory_alarm,
         lasts=25,
     )
@@ -191,7 +195,7 @@ class Fault(Enum):
     STORE_MASTER = Spec(
         "store-killed",
         "kill -9 of the result store's master",
-        "tasks end later, as results have to be stored first; none is lost where there is a replica",
+        "tasks wait to store their results; with a replica, no result is lost",
         fault_actions.store_master,
     )
     STORE_DISK_FULL = Spec(
@@ -206,7 +210,7 @@ class Fault(Enum):
     SCHEDULER_HOST = Spec(
         "scheduler-host-stopped",
         "the host of the active scheduler is shut down for 45 s; a task is due every second",
-        "the other takes over when the lock is 30 s old; nothing is sent twice",
+        "the standby takes over when the lock is 30 s old; nothing is sent twice",
         fault_actions.scheduler_host,
         lasts=45,
         obstacle=_schedulers_on_lab,
@@ -214,13 +218,13 @@ class Fault(Enum):
     ROLLING_RELEASE = Spec(
         "rolling-release",
         "the release is rolled out over all worker hosts under another name, and back",
-        "new worker nodes take over beside the old ones; nothing begins twice",
+        "new worker nodes take over beside the old ones; no task starts twice",
         fault_actions.rolling_release,
     )
     SCALE_DOWN = Spec(
         "scale-down",
         "a worker node is scaled to 8 processes on each of its hosts, then to 1",
-        "only idle processes go; nothing begins twice",
+        "only idle processes exit; no task starts twice",
         fault_actions.scale_down,
         obstacle=_prefork,
     )
@@ -232,47 +236,47 @@ class Fault(Enum):
     )
     TASK_EXITS = Spec(
         "task-exits",
-        "tasks raise SystemExit or KeyboardInterrupt, in each pool, or end their pool process with os._exit",
-        "what they raise is their result, after one run; those that end their process are dead letters",
+        "tasks raise SystemExit or KeyboardInterrupt, in each pool, or exit their pool process with os._exit",
+        "the exception becomes the result after one run; tasks that call os._exit are dead-lettered",
         message_faults.task_exits,
         obstacle=_no_loss,
     )
     POISON = Spec(
         "poison",
         "tasks kill -9 the process that runs them, each time",
-        "they are in the dead letters when the delivery limit is reached",
+        "they are dead-lettered when the delivery limit is reached",
         message_faults.poison,
         obstacle=_prefork,
     )
     UNDECODABLE = Spec(
         "undecodable",
         "messages that cannot be decoded",
-        "they are in the dead letters; the worker node stays up",
+        "they are dead-lettered; the worker node stays up",
         message_faults.undecodable,
     )
     MALFORMED = Spec(
         "malformed",
-        "messages that are wrong in one field, of each kind, to nodes of each pool",
-        "they are in the dead letters, with the field's name; the worker nodes stay up",
+        "messages with one invalid field each are sent to every pool",
+        "they are dead-lettered, with the field's name; the worker nodes stay up",
         message_faults.malformed,
     )
     UNKNOWN_TASK = Spec(
         "unknown-task",
-        "tasks of a name that no worker knows",
-        "they are in the dead letters",
+        "tasks with an unregistered name",
+        "they are dead-lettered",
         message_faults.unknown_task,
     )
     NOTIFIER = Spec(
         "notifier-killed",
-        "kill -9 of the process that tells callers of dead letters, again and again while letters come",
-        "another goes on: each letter's task has a result, and its error callback is called",
+        "kill -9 of the dead-letter notifier, repeatedly, while dead letters arrive",
+        "a new notifier starts; every dead-lettered task gets a result and its error callback runs",
         message_faults.notifier,
         obstacle=_no_loss,
     )
     REVOKES = Spec(
         "many-revokes",
         "100,000 tasks are revoked, some of them delayed, and all worker nodes replaced",
-        "no task is held up, no worker node waits for the list; nothing that was revoked runs",
+        "no task is delayed, new nodes start without loading the list, and no revoked task runs",
         message_faults.revokes,
         obstacle=_no_loss,
     )
@@ -286,27 +290,23 @@ class Fault(Enum):
     PRODUCER = Spec(
         "producer-killed",
         "kill -9 of the producer between sending and confirm",
-        "of what it was sending nobody knows, except that it ran or did not; what was confirmed ran",
+        "the unconfirmed task may or may not run; every confirmed task runs",
         fault_actions.producer_killed,
     )
 
     @property
     def title(self) -> str:
-        """The fault's name, as one writes it."""
+        """The fault's name on the command line."""
         return self.value.name
 
     @classmethod
     def of(cls, name: str) -> Fault:
-        """Return the fault ``name``.
-
-        Raises:
-            BadInputError: there is none; says which was probably meant.
-        """
+        """Return the fault called ``name``; raise BadInputError with a suggestion if there is none."""
         for fault in cls:
             if fault.title == name:
                 return fault
         names = [*(fault.title for fault in cls), "all", "random"]
         raise BadInputError(
             f"there is no drill {name!r}. {did_you_mean(name, names, otherwise='Drills')}",
-            next_step="make drill LIST=yes says what each does",
+            next_step="make drill LIST=yes describes each drill",
         )

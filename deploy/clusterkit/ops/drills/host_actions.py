@@ -1,4 +1,4 @@
-"""What a drill does on hosts, as shell scripts that Ansible runs: kill, restart, cut off, raise alarms."""
+"""Build and run the shell scripts that inject faults on hosts: kill, restart, partition, raise alarms."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SAFETY: Final = Timer("fault", 300)
 
 @dataclass(frozen=True)
 class ScriptRun:
-    """When scripts did their work, on the first host and on the last, and what each printed."""
+    """The earliest start and latest end of a script across hosts, and each host's output."""
 
     begin: float
     end: float
@@ -43,7 +43,7 @@ class ScriptRun:
 
 
 class Hosts:
-    """The hosts of a cluster, for scripts."""
+    """Builds fault scripts for a cluster and runs them on its hosts."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -73,7 +73,7 @@ class Hosts:
         outcome = session.query(self._cluster, "fault", {"fault_scripts": whole})
         if outcome.failures:
             raise DeployError(
-                "a drill could not do what it should:\n" + "\n".join(map(str, outcome.failures)),
+                "a drill script failed:\n" + "\n".join(map(str, outcome.failures)),
                 next_step=self._cluster.make("cluster-status"),
             )
         lines = {
@@ -87,7 +87,7 @@ class Hosts:
         )
 
     def undo(self, scripts: dict[str, str], timer: Timer = SAFETY) -> ScriptRun:
-        """Run scripts that undo a fault, and take back what the hosts would do by themselves."""
+        """Run scripts that undo a fault, and cancel the hosts' undo timers."""
         return self.run({host: f"{script}\n{self._no_safety_net(timer)}" for host, script in scripts.items()})
 
     def _safety_net(self, script: str, timer: Timer) -> str:
@@ -109,7 +109,7 @@ class Hosts:
         return quote(str(self._cluster.home / f"{timer.name}.pid"))
 
     def _serving(self, service: str) -> str:
-        """Return what a shell turns into the slot of a service that serves: worker-cpu.b for worker-cpu."""
+        """Return a shell expression for the active slot of a service, such as worker-cpu.b."""
         if self._cluster.tls:
             units = f"clusterkit-{service}.service 'clusterkit-{service}.?.service'"
             found = (
@@ -135,12 +135,12 @@ class Hosts:
         return f"kill -s KILL -- -$({self._main_process(service)})"  # the supervisor gives each its own group
 
     def kill_children(self, service: str, times: int) -> str:
-        """Return a script that kills a pool process of a worker node, again and again, another each time."""
+        """Return a script that kills a different pool process of a worker node ``times`` times."""
         return f"""\
 for turn in $(seq {times}); do
   main=$({self._main_process(service)})
   # A pool of one has none until the dead one is replaced.
-  for look in $(seq 50); do
+  for try in $(seq 50); do
     set -- $(cat /proc/"$main"/task/*/children)
     [ $# = 0 ] || break
     sleep 0.2
@@ -161,11 +161,11 @@ done"""
         return f"""\
 killed=
 for turn in $(seq {times}); do
-  for look in $(seq 50); do
+  for try in $(seq 50); do
     for found in $(grep -lsxz -e {current} -e {before_0_3} /proc/[0-9]*/cmdline); do
       process=${{found%/cmdline}}
       grep -qsz {ours} "$process/environ" || continue
-      sleep 1  # it has begun to work
+      sleep 1  # let it start working
       kill -KILL "${{process#/proc/}}" || continue
       killed="$killed ${{process#/proc/}}"
       break 2
@@ -189,7 +189,7 @@ echo "killed$killed"
         return f"{self._command('supervisorctl')} {verb} {' '.join(services)}"
 
     def cut_off(self, addresses: list[str]) -> str:
-        """Return a script that drops whatever comes from or goes to ``addresses``, without a word."""
+        """Return a script that silently drops all packets from and to ``addresses``."""
         rules: dict[str, list[str]] = {"input": [], "output": []}
         for address in addresses:
             family = "ip6" if ipaddress.ip_address(address).version == 6 else "ip"  # noqa: PLR2004
@@ -208,7 +208,7 @@ echo "killed$killed"
     def alarm(self, resource: Literal["memory", "disk"], *, on: bool) -> str:
         """Return a script that sets or clears an alarm of the host's broker node, as its own monitors do."""
         alarm = f"{{resource_limit, {resource}, node()}}"
-        # With a blank: two braces would be a template to Ansible.
+        # With a space: Ansible would read two braces as a template.
         do = f"set_alarm({{ {alarm}, []}})" if on else f"clear_alarm({alarm})"
         return f"{self._command('rabbitmqctl')} --quiet eval 'rabbit_alarm:{do}.'"
 

@@ -1,9 +1,8 @@
-"""The load of a drill, as a process of its own: numbered tasks at a steady rate until told to end.
+"""The producer process of a drill: publish numbered tasks at a steady rate.
 
     python -m clusterkit.ops.drills.load OPTIONS-AS-JSON
 
-It reads one line from its standard input: `end` means that it may stop once all its tasks are sent. Without
-anybody at the other end it stops at once.
+The line `end` on standard input lets the process exit once all its tasks are sent. EOF stops it at once.
 """
 
 from __future__ import annotations
@@ -32,19 +31,19 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._builtin.drill import Kind
 
-#: Publishes a thread does in a second at most: one takes a few milliseconds, on a busy machine up to 50.
+#: Maximum publishes per thread and second: one takes a few milliseconds, up to 50 on a busy machine.
 _PER_THREAD: Final = 10
 _THREADS: Final = (4, 32)
-#: Milliseconds a task works, and a few of them: or a fault would hardly ever meet a task that runs.
+#: Task run times in milliseconds. Without some long tasks, a fault would rarely hit a running one.
 SHORT: Final = 10
 LONG: Final = 1_000
-#: How many tasks of a second's are long ones.
+#: Long tasks per second of load.
 _LONG_A_SECOND: Final = 3
 
 
 @dataclass(frozen=True)
 class Options:
-    """What the load is told; ``rate`` is in tasks a second, ``first`` the number of the first task."""
+    """Options of the producer process. ``rate`` is in tasks per second; ``first`` is the first number."""
 
     drill: str
     client_file: str
@@ -54,21 +53,21 @@ class Options:
     rate: float
     first: int = 0
     bulk: bool = False
-    """Send as ``submit_many`` does, many publishes under way, instead of one after the other."""
+    """Pipeline the publishes, as ``submit_many`` does."""
 
     def to_json(self) -> str:
-        """Return it as an argument for the process."""
+        """Serialize the options as a command-line argument."""
         return json.dumps(asdict(self))
 
     @classmethod
     def of(cls, text: str) -> Options:
-        """Read it from an argument."""
+        """Parse the output of `to_json`."""
         values: dict[str, Any] = json.loads(text)
         return cls(**{**values, "queues": tuple(values["queues"])})
 
 
 def milliseconds(options: Options, number: int) -> int:
-    """Return for how long the task ``number`` works: some of the load for long, on each queue in turn."""
+    """Return the run time of task ``number`` in milliseconds. Long tasks rotate over the queues."""
     if number >= SPECIAL:
         return SHORT
     every = max(round(options.rate / _LONG_A_SECOND), 1)
@@ -78,19 +77,19 @@ def milliseconds(options: Options, number: int) -> int:
 
 
 def seconds(options: Options, number: int) -> float:
-    """Return for how long the task ``number`` works, in seconds; 0 for what a fault sent."""
+    """Return the run time of task ``number`` in seconds; 0 for a message that a fault sent."""
     return milliseconds(options, number) / 1_000 if number < SPECIAL else 0.0
 
 
 def connected(options: Options, connections: int) -> Celery:
-    """Return an app with the producer's identity, and at most so many connections to the broker."""
+    """Return an app with the producer's credentials and at most ``connections`` broker connections."""
     app = configure(Celery("drill", set_as_current=False))
     app.conf.broker_pool_limit = connections
     return client.connect(app, path=Path(options.client_file), timeout=30)
 
 
 class Sender:
-    """Publishes tasks of a drill with the producer's identity, and notes down what came of each."""
+    """Publishes a drill's tasks one at a time, and logs the outcome of each publish."""
 
     def __init__(self, options: Options, log: PublishLog, connections: int) -> None:
         self._options = options
@@ -98,8 +97,8 @@ class Sender:
         self._app = connected(options, connections)
 
     def send(self, number: int, queue: str, kind: Kind = "ok", name: str = DRILL, **options: Any) -> None:
-        """Publish the task ``number``; what it raises is in the log, not here."""
-        with self._noted(queue, number):
+        """Publish task ``number``. Errors go to the publish log instead of being raised."""
+        with self._logged(queue, number):
             self._app.send_task(name, **self._call(number, queue, kind), **options)
 
     def use_id(self, number: int, queue: str) -> str:
@@ -113,18 +112,18 @@ class Sender:
         return str(call["task_id"])
 
     def send_with_callback(self, number: int, queue: str, name: str) -> None:
-        """Publish the task ``number``; its error callback is the task of the next number, sent with it."""
+        """Publish task ``number`` with task ``number + 1`` as its error callback."""
         callback = self._app.signature(DRILL, immutable=True, **self._call(number + 1, queue))
-        with self._noted(queue, number, number + 1):
+        with self._logged(queue, number, number + 1):
             self._app.send_task(name, **self._call(number, queue), link_error=callback)
 
     def publish(self, number: int, queue: str, body: bytes, **properties: Any) -> None:
-        """Publish a message that Celery would not make."""
-        with self._noted(queue, number), self._app.producer_pool.acquire(block=True) as producer:
+        """Publish a raw message, bypassing Celery's protocol."""
+        with self._logged(queue, number), self._app.producer_pool.acquire(block=True) as producer:
             producer.publish(body, exchange="celery", routing_key=queue, mandatory=True, **properties)
 
     def revoked(self, number: int) -> None:
-        """Note that the task ``number`` was revoked: a producer may not do that itself."""
+        """Record that the operator revoked task ``number``."""
         self._log.revoked(number)
 
     def _call(self, number: int, queue: str, kind: Kind = "ok") -> dict[str, Any]:
@@ -136,12 +135,12 @@ class Sender:
         }
 
     @contextlib.contextmanager
-    def _noted(self, queue: str, *numbers: int) -> Iterator[None]:
+    def _logged(self, queue: str, *numbers: int) -> Iterator[None]:
         for number in numbers:
             self._log.intent(number, queue)
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - whatever a producer gets is what the drill is about
+        except Exception as error:  # noqa: BLE001 - the drill records every publish error
             for number in numbers:
                 self._log.refused(number, error)
         else:
@@ -150,7 +149,7 @@ class Sender:
 
 
 class Pipelined:
-    """Publishes tasks of a drill as ``submit_many`` does, and notes down what the broker says of each."""
+    """Publishes a drill's tasks as ``submit_many`` does, and logs each confirm or error."""
 
     def __init__(self, options: Options, log: PublishLog) -> None:
         self._options = options
@@ -170,38 +169,34 @@ class Pipelined:
         self._log.intent(number, queue)
         self._try(self._pipeline.send, message)
 
-    def look(self) -> None:
-        """Take note of what the broker has said."""
+    def poll(self) -> None:
+        """Process the confirms that have arrived."""
         self._try(self._pipeline.poll)
 
     def finish(self) -> None:
-        """Wait until the broker has said what became of all."""
+        """Wait until the broker has confirmed or rejected every message."""
         self._try(self._pipeline.finish)
 
     def _try(self, action: Callable[..., None], *args: Any) -> None:
         try:
             action(*args)
-        except Exception as error:  # noqa: BLE001 - whatever a producer gets is what the drill is about
+        except Exception as error:  # noqa: BLE001 - the drill records every publish error
             for message in self._pipeline.unconfirmed:
                 self._log.refused(message.number, error)
             self._pipeline.close()
             self._pipeline = self._opened()
 
     def confirmed(self, message: Message) -> None:
-        """Note that the broker has a task."""
+        """Log the broker's confirm of ``message``."""
         self._log.confirmed(message.number)
 
     def refused(self, message: Message, reason: str) -> None:
-        """Note that the broker does not have a task."""
+        """Log the broker's rejection of ``message``."""
         self._log.refused(message.number, RefusedError(reason))
 
 
 class Load:
-    """Threads that take the next number and publish it when it is due.
-
-    What could not be sent in its time is sent when a thread is free again, and the others later: the rate is
-    never exceeded to make up for an outage.
-    """
+    """Publishes numbered tasks from several threads, never exceeding the rate to catch up after an outage."""
 
     def __init__(self, options: Options, sender: Sender | Pipelined, threads: int) -> None:
         self._options = options
@@ -214,7 +209,7 @@ class Load:
         self._stop = threading.Event()
 
     def run(self) -> None:
-        """Send until all is sent and the load may end, or until nobody listens any more."""
+        """Publish until all tasks are sent and `end` was read, or until standard input closes."""
         threading.Thread(target=self._listen, daemon=True).start()
         threads = [threading.Thread(target=self._work, daemon=True) for _ in range(self._count)]
         for thread in threads:
@@ -247,7 +242,7 @@ class Load:
 
 
 class BulkLoad(Load):
-    """One thread, with many publishes under way."""
+    """A load from one thread with pipelined publishes."""
 
     def __init__(self, options: Options, sender: Pipelined) -> None:
         super().__init__(options, sender, threads=1)
@@ -258,7 +253,7 @@ class BulkLoad(Load):
         self._pipelined.finish()
 
     def _take(self) -> int | None:
-        self._pipelined.look()
+        self._pipelined.poll()
         return super()._take()
 
 
@@ -273,7 +268,7 @@ def main() -> None:
         else:
             Load(options, Sender(options, log, threads), threads).run()
     sys.stdout.flush()
-    os._exit(0)  # results that are still alive print tracebacks otherwise (clusterkit.runtime.script.run)
+    os._exit(0)  # a normal exit prints tracebacks from the finalizers of pending results
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""The malformed messages of the drill of that name: each wrong in one field, and none harms a stock worker.
+"""Messages for the drill `malformed`, each with one invalid field.
 
-Celery as it comes refuses these, ignores what is wrong with them, or fails the task. What would end a stock
-worker is in no drill, for a drill may be run on one: the kit's own check is tested with that
-(``clusterkit.runtime._worker.validation``).
+Stock Celery rejects them, ignores the field or fails the task. None crashes a stock worker, because a drill
+may run against one.
 """
 
 from __future__ import annotations
@@ -36,21 +35,21 @@ def _protocol_1(**wrong: Any) -> Callable[[Content], Content]:
     return change
 
 
-#: What is wrong -> how a right message becomes it.
+#: Description of the defect -> function that applies it to a valid message.
 KINDS: Final[Mapping[str, Callable[[Content], Content]]] = {
-    "an ETA that is no time": _header(eta="soon"),
-    "an expiry that is no time": _header(expires="soon"),
-    "retries that are no number": _header(retries="many"),
-    "nesting that is no number": _header(replaced_task_nesting="deep"),
-    "time limits that are no numbers": _header(timelimit=[True, None]),
-    "a group index that is no number": _header(group_index="first"),
-    "stamped headers that are no list": _header(stamped_headers="on"),
-    "callbacks that are no list": _embedded(callbacks=5),
-    "errbacks that are no list": _embedded(errbacks=5),
-    "a chain that is no list": _embedded(chain=5),
-    "a chord that is no signature": _embedded(chord=5),
-    "protocol 1, keywords that are no object": _protocol_1(kwargs=[]),
-    "protocol 1, an ETA that is no time": _protocol_1(eta="soon"),
+    "an ETA that is not a time": _header(eta="soon"),
+    "an expiry that is not a time": _header(expires="soon"),
+    "retries that are not a number": _header(retries="many"),
+    "nesting that is not a number": _header(replaced_task_nesting="deep"),
+    "time limits that are not numbers": _header(timelimit=[True, None]),
+    "a group index that is not a number": _header(group_index="first"),
+    "stamped headers that are not a list": _header(stamped_headers="on"),
+    "callbacks that are not a list": _embedded(callbacks=5),
+    "errbacks that are not a list": _embedded(errbacks=5),
+    "a chain that is not a list": _embedded(chain=5),
+    "a chord that is not a signature": _embedded(chord=5),
+    "protocol 1, keywords that are not an object": _protocol_1(kwargs=[]),
+    "protocol 1, an ETA that is not a time": _protocol_1(eta="soon"),
 }
 
 

@@ -1,4 +1,4 @@
-"""The faults that are messages, or that befall who deals with them: as in `fault_actions`."""
+"""Faults caused by messages, and faults of the dead-letter notifier. See `fault_actions` for the form."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 _MESSAGES: Final = 3
 #: The name of a task that no worker knows.
 _UNKNOWN: Final = "clusterkit.drill.unknown"
-#: How often the process that tells callers is killed, and seconds between two dead letters meanwhile.
+#: How often the notifier is killed, and seconds between two dead letters meanwhile.
 _KILLS, _BETWEEN = 3, 0.05
-#: How many ids are revoked, those of tasks that wait among them, and seconds that these are delayed.
+#: Revoked ids, delayed tasks among them, and their countdown in seconds.
 _REVOKED, _DELAYED, _DELAY = 100_000, 20, 60.0
 #: Task ids that are used twice, and seconds that their first use may take.
 _REUSED, _FIRST_USE = 200, 300.0
@@ -39,11 +39,11 @@ _REUSED, _FIRST_USE = 200, 300.0
 
 @contextlib.contextmanager
 def _messages(context: FaultContext, what: str, send: Callable[[int], None]) -> Iterator[None]:
-    context.say(f"{_MESSAGES} messages: {what}")
-    context.began()
+    context.log(f"{_MESSAGES} messages: {what}")
+    context.mark_start()
     for number in range(SPECIAL, SPECIAL + _MESSAGES):
         send(number)
-    context.ended()
+    context.mark_end()
     yield
 
 
@@ -70,26 +70,26 @@ def unknown_task(context: FaultContext) -> AbstractContextManager[None]:
 
 
 def undecodable(context: FaultContext) -> AbstractContextManager[None]:
-    """Send messages whose body is no JSON, although it says so."""
+    """Send messages with a JSON content type and an invalid JSON body."""
 
     def send(number: int) -> None:
         headers: dict[str, Any] = {"task": DRILL, "id": task_id(context.drill, number)}
         _publish(context, number, _queue(context), b"{", headers)
 
-    return _messages(context, "of a known task, with a body that is no JSON", send)
+    return _messages(context, "of a known task, with a body that is not JSON", send)
 
 
 @contextlib.contextmanager
 def malformed(context: FaultContext) -> Iterator[None]:
-    """Send messages that are wrong in one field, of each kind, to nodes of each pool."""
+    """Send every kind of malformed message to each pool."""
     queues, numbers = pool_queues(context.cluster), itertools.count(SPECIAL)
-    context.say(f"messages that are wrong in one of {len(KINDS)} ways each, to {len(queues)} pools")
-    context.began()
+    context.log(f"messages that are wrong in one of {len(KINDS)} ways each, to {len(queues)} pools")
+    context.mark_start()
     for queue in queues.values():
         for kind, number in zip(KINDS, numbers, strict=False):
             headers, body = content(context.drill, number, task_id(context.drill, number), kind)
             _publish(context, number, queue, body, headers)
-    context.ended()
+    context.mark_end()
     yield
 
 
@@ -111,23 +111,23 @@ def _queue(context: FaultContext) -> str:
 
 @contextlib.contextmanager
 def task_exits(context: FaultContext) -> Iterator[None]:
-    """Send tasks that exit, to nodes of each pool; what ends its process goes to pool processes alone."""
+    """Send tasks that raise SystemExit or KeyboardInterrupt to each pool, and `os._exit` to prefork."""
     raised: tuple[Kind, ...] = ("system_exit", "keyboard_interrupt")
     found = [(queue, kind) for queue in pool_queues(context.cluster).values() for kind in raised]
     if queue := prefork_queue(context.cluster):
         found.append((queue, "os_exit"))
     sent = found * _MESSAGES
-    context.say(f"{len(sent)} tasks that exit: {', '.join(f'{kind} to {queue}' for queue, kind in found)}")
-    context.began()
+    context.log(f"{len(sent)} tasks that exit: {', '.join(f'{kind} to {queue}' for queue, kind in found)}")
+    context.mark_start()
     for number, (queue, kind) in enumerate(sent, SPECIAL):
         context.sender.send(number, queue, kind)
-    context.ended()
+    context.mark_end()
     yield
 
 
 @contextlib.contextmanager
 def notifier(context: FaultContext) -> Iterator[None]:
-    """Kill the processes that tell callers of dead letters, while there are always some to tell of."""
+    """Kill the dead-letter notifiers repeatedly while dead letters keep arriving."""
     hosts, over = context.cluster.group("workers"), threading.Event()
 
     def send() -> None:
@@ -136,7 +136,7 @@ def notifier(context: FaultContext) -> Iterator[None]:
             if over.wait(_BETWEEN):
                 break
 
-    context.say(f"kill -9 of the process that tells callers, {_KILLS} times on each of {', '.join(hosts)}")
+    context.log(f"kill -9 of the dead-letter notifier, {_KILLS} times on each of {', '.join(hosts)}")
     with ThreadPoolExecutor(1) as thread:
         sending = thread.submit(send)
         try:
@@ -144,35 +144,35 @@ def notifier(context: FaultContext) -> Iterator[None]:
         finally:
             over.set()
     sending.result()
-    context.began(run)
-    context.ended(run)
+    context.mark_start(run)
+    context.mark_end(run)
     yield
 
 
 @contextlib.contextmanager
 def revokes(context: FaultContext) -> Iterator[None]:
-    """Revoke very many tasks, of which some are delayed, and then replace all worker nodes."""
+    """Revoke 100,000 task ids, some of delayed tasks, then replace all worker nodes."""
     ids = [task_id(context.drill, number) for number in range(SPECIAL, SPECIAL + _REVOKED)]
     store = context.app.backend.client
     delayed = range(SPECIAL, SPECIAL + _DELAYED)
     for number in delayed:
         context.sender.send(number, context.cluster.default_queue, countdown=_DELAY)
-    context.began()
-    began = time.time()
+    context.mark_start()
+    start = time.time()
     try:
         context.app.control.revoke(ids)
-        context.say(f"{_REVOKED:,} ids revoked in {time.time() - began:.1f} s")
+        context.log(f"{_REVOKED:,} ids revoked in {time.time() - start:.1f} s")
         for number in delayed:
             context.sender.revoked(number)
         with rolling_release(context):
-            time.sleep(max(began + _DELAY - time.time(), 0))
+            time.sleep(max(start + _DELAY - time.time(), 0))
             yield
     finally:
-        # The notes of the delayed ones stay: those are only now about to run.
+        # Keep the revokes of the delayed tasks, which are only now due.
         for at in range(_DELAYED, _REVOKED, revoked.BATCH):
             store.zrem(
                 revoked.KEY,
-                *(note for one in ids[at : at + revoked.BATCH] for note in revoked.members_of(one)),
+                *(entry for one in ids[at : at + revoked.BATCH] for entry in revoked.members_of(one)),
             )
 
 
@@ -181,8 +181,8 @@ def reused_ids(context: FaultContext) -> Iterator[None]:
     """Send tasks whose ids have succeeded before, to nodes of each pool; each is requeued once."""
     numbers = range(SPECIAL, SPECIAL + _REUSED)
     queues = dict(zip(numbers, itertools.cycle(pool_queues(context.cluster).values())))
-    context.say(f"{_REUSED} tasks succeed; their ids are then reused by tasks that are redelivered")
-    context.began()
+    context.log(f"{_REUSED} tasks succeed; their ids are then reused by tasks that are redelivered")
+    context.mark_start()
     ids = [context.sender.use_id(number, queue) for number, queue in queues.items()]
     store = Store(context.cluster.state_dir / "operator.json", context.drill)
     give_up_at = time.monotonic() + _FIRST_USE
@@ -195,5 +195,5 @@ def reused_ids(context: FaultContext) -> Iterator[None]:
         time.sleep(0.5)
     for number, queue in queues.items():
         context.sender.send(number, queue, "requeue")
-    context.ended()
+    context.mark_end()
     yield

@@ -1,4 +1,4 @@
-"""What one drill found, and the files of a run."""
+"""The results of a drill and of a run of drills, and their JSON file."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ RESULT: Final = "run.json"
 
 @dataclass(frozen=True)
 class Timeline:
-    """The drill by the second, from ``begin`` (s since the epoch) on."""
+    """Per-second counts of a drill, starting at ``begin`` (seconds since the epoch)."""
 
     begin: float
     confirmed: tuple[int, ...]
     executed: tuple[int, ...]
     refused: tuple[int, ...]
     delay: tuple[float | None, ...]
-    """By when a task was sent: seconds that 95 % of them waited to begin; None where nothing was sent."""
+    """The p95 delay in seconds of the tasks sent in each second; None if none was sent."""
 
 
 def timeline(sent: Mapping[int, Sent], executions: Iterable[Execution]) -> Timeline:
-    """Count by the second."""
+    """Count confirms, errors and executions for each second of a drill."""
     begin = min((one.sent for one in sent.values()), default=0.0)
     runs = list(executions)
     confirmed: Counter[int] = Counter()
@@ -61,20 +61,20 @@ def timeline(sent: Mapping[int, Sent], executions: Iterable[Execution]) -> Timel
 
 @dataclass(frozen=True)
 class Outcome:
-    """One fault, and what became of the tasks."""
+    """The result of one drill: its fault, task account and timeline."""
 
     fault: str
     does: str
     sees: str
     done: tuple[str, ...]
-    """What was done, with which targets."""
+    """The actions of the fault, with their targets."""
     window: Window
     ledger: Account
     timeline: Timeline
     healthy: float | None
-    """Seconds from the end of the fault until `cluster-status` had no problem; None when it still had."""
+    """Seconds from the end of the fault until the cluster was healthy; None if it did not recover."""
     problems: tuple[str, ...]
-    """What it then complained about."""
+    """The status problems that remained."""
     beats: ScheduleCheck | None = None
 
     @property
@@ -97,12 +97,12 @@ class Run:
     started: float
     """Seconds since the epoch."""
     machine: str
-    """What it ran on, in words."""
+    """A description of the hosts, such as `7 hosts`."""
     outcomes: tuple[Outcome, ...] = ()
     skipped: dict[str, str] = field(default_factory=dict)
     """Faults that are not possible on the cluster, and why."""
     failed: dict[str, str] = field(default_factory=dict)
-    """Drills that could not do what they should, and why."""
+    """Drill name -> error, for drills that could not inject their fault."""
     planned: tuple[str, ...] = ()
     """The faults of the run, in their order."""
     bulk: bool = False
@@ -110,13 +110,13 @@ class Run:
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """Faults that were planned and not come to: the run was ended."""
+        """The planned faults that did not run because the run stopped early."""
         known = {*self.failed, *(outcome.fault for outcome in self.outcomes)}
         return tuple(fault for fault in self.planned if fault not in known)
 
     @property
     def well(self) -> bool:
-        """Whether all drills were done and went well."""
+        """Whether every planned drill ran and passed."""
         return not self.failed and not self.missing and all(outcome.well for outcome in self.outcomes)
 
     def to_json(self) -> dict[str, Any]:
@@ -125,17 +125,13 @@ class Run:
         return {**asdict(self), "well": self.well, "outcomes": outcomes}
 
     def write(self, directory: Path) -> None:
-        """Write it to ``directory``."""
+        """Write the run to `run.json` in ``directory``."""
         text = json.dumps(self.to_json(), indent=1)
         (directory / RESULT).write_text(text + "\n", encoding="utf-8")
 
 
 def read(directory: Path) -> Run:
-    """Read the run in ``directory``.
-
-    Raises:
-        BadInputError: there is none.
-    """
+    """Read a run from its directory or JSON file; raise BadInputError if it is missing or invalid."""
     path = directory if directory.suffix == ".json" else directory / RESULT
     try:
         values = json.loads(path.read_text(encoding="utf-8"))
@@ -144,7 +140,8 @@ def read(directory: Path) -> Run:
         return Run(**{**values, "outcomes": outcomes, "planned": tuple(values["planned"])})
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise BadInputError(
-            f"{path} is no run of drills: {error}", next_step="make drill writes it below .cluster/"
+            f"cannot read drill results from {path}: {error}",
+            next_step="pass a directory that make drill wrote, below .cluster/<cluster>/drills/",
         ) from error
 
 

@@ -1,4 +1,4 @@
-"""The load's process, seen from the drill: started, told to end, killed, started again."""
+"""Start, stop, kill and restart the producer process of a drill."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from clusterkit.ops.drills import publish_log
 if TYPE_CHECKING:
     from clusterkit.ops.drills.load import Options
 
-#: Seconds the load may take to send what is left, beyond what its rate needs.
+#: Seconds that the producer may take to finish, in addition to what its rate requires.
 _END: Final = 600.0
 
-#: Seconds within which the load must begin to publish the next task.
+#: Seconds within which the producer must start its next publish.
 _SENDS_WITHIN: Final = 30.0
 
 
 class Producer:
-    """The process that sends the load ``options``; errors of its own are in ``log``."""
+    """The process that publishes the load. Its own output goes to ``log``."""
 
     def __init__(self, options: Options, log: Path) -> None:
         self._options = options
@@ -52,21 +52,21 @@ class Producer:
                 stdout=log,
                 stderr=log,
                 text=True,
-                # Ctrl-C is for the drill, which undoes its fault while the load goes on.
+                # Ctrl-C must reach only the drill, which undoes its fault while the load continues.
                 start_new_session=True,
             )
 
     def check(self) -> None:
-        """Raise DeployError if the process has ended by itself."""
+        """Raise DeployError if the process has exited."""
         if self._process.poll() is not None:
-            said = self._log.read_text(encoding="utf-8").strip().splitlines()[-15:]
-            raise DeployError("\n".join(["the load of the drill ended by itself", *said]))
+            output = self._log.read_text(encoding="utf-8").strip().splitlines()[-15:]
+            raise DeployError("\n".join(["the drill's producer exited unexpectedly", *output]))
 
     def kill_while_sending(self) -> bool:
-        """Kill the process as soon as it begins a publish; tell whether that one got no answer.
+        """Kill the process as soon as it starts a publish; return whether that publish was unconfirmed.
 
         Raises:
-            DeployError: it sends nothing.
+            DeployError: the process publishes nothing.
         """
         path = Path(self._options.log)
         before = publish_log.unanswered(path)
@@ -75,13 +75,13 @@ class Producer:
             give_up_at = time.monotonic() + _SENDS_WITHIN
             while not publish_log.is_intent(lines.readline()):
                 if time.monotonic() > give_up_at:
-                    raise DeployError(f"the load of the drill sent nothing for {_SENDS_WITHIN:g} s")
+                    raise DeployError(f"the drill's producer sent nothing for {_SENDS_WITHIN:g} s")
         self._process.kill()
         self._process.wait()
         return bool(publish_log.unanswered(path) - before)
 
     def start_again(self) -> None:
-        """Go on with another process after the last number that the killed one noted down."""
+        """Start a new process that continues after the last logged task number."""
         self._process.kill()
         self._process.wait()
         sent = [
@@ -92,11 +92,7 @@ class Producer:
         self._process = self._start(self._options)
 
     def end(self) -> None:
-        """Let the load end once its tasks are sent, and wait for it.
-
-        Raises:
-            DeployError: it did not end in time, or failed.
-        """
+        """Wait until the process has sent its tasks and exited; raise DeployError if it fails or hangs."""
         assert self._process.stdin  # noqa: S101 - a pipe
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write("end\n")
@@ -104,6 +100,6 @@ class Producer:
         try:
             code = self._process.wait(_END + self._options.tasks / self._options.rate)
         except subprocess.TimeoutExpired as error:
-            raise DeployError("the load of the drill did not end in time") from error
+            raise DeployError(f"the drill's producer did not finish within {error.timeout:.0f} s") from error
         if code:
             self.check()

@@ -1,11 +1,11 @@
-"""What a producer of a drill did, noted down as it does it: one line of JSON an event, appended at once.
+"""The log of a drill's publishes: one JSON line per event, written immediately.
 
     ["intent", 17, 1763800000.12, "cpu"]      about to publish task 17
     ["confirmed", 17, 1763800000.13]          the publish came back without an error
     ["refused", 17, 1763800015.2, "PublishTimeoutError", "the broker did not confirm ..."]
     ["revoked", 17, 1763800016.5]             after its confirm: the task must not run
 
-An intent that nothing follows is a task of which nobody knows: the producer was killed in between.
+An intent without a later event has an unknown outcome: the producer was killed during the publish.
 """
 
 from __future__ import annotations
@@ -25,21 +25,17 @@ SPECIAL = 1_000_000_000
 
 
 def id_prefix(drill: str) -> str:
-    """Return what the ids of the drill's tasks begin with."""
+    """Return the prefix shared by all task ids of the drill."""
     return str(uuid.uuid5(uuid.NAMESPACE_OID, drill))[:24]
 
 
 def task_id(drill: str, number: int) -> str:
-    """Return the id of the drill's task ``number``, as long as Celery's are: bulk submission needs that."""
+    """Return the id of task ``number``. It has a UUID's length, which bulk submission requires."""
     return f"{id_prefix(drill)}{number:012d}"
 
 
 class PublishLog:
-    """Appends to the file at ``path``.
-
-    A line is one system call, so that what was claimed is in the file even when the process is killed, and
-    lines of several threads and processes do not mix.
-    """
+    """Appends events to a file, one system call per line, so that lines survive a kill and never mix."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -51,19 +47,19 @@ class PublishLog:
         os.close(self._file)
 
     def intent(self, number: int, queue: str) -> None:
-        """Say that a task is about to be published."""
+        """Log that a task is about to be published."""
         self._write("intent", number, time.time(), queue)
 
     def confirmed(self, number: int) -> None:
-        """Say that its publish came back without an error."""
+        """Log that a publish succeeded."""
         self._write("confirmed", number, time.time())
 
     def refused(self, number: int, error: Exception) -> None:
-        """Say that the producer got an error instead."""
+        """Log that a publish raised ``error``."""
         self._write("refused", number, time.time(), type(error).__name__, str(error))
 
     def revoked(self, number: int) -> None:
-        """Say that the task, which was confirmed, was revoked before its turn."""
+        """Log that a confirmed task was revoked before it started."""
         self._write("revoked", number, time.time())
 
     def _write(self, *event: Any) -> None:
@@ -72,7 +68,7 @@ class PublishLog:
 
 @dataclass(frozen=True)
 class Sent:
-    """One task as its producer saw it; times in s since the epoch, ``answered`` None without an answer."""
+    """One publish. Times are seconds since the epoch; ``answered`` is None without a confirm or error."""
 
     number: int
     queue: str
@@ -81,7 +77,6 @@ class Sent:
     error: str = ""
     message: str = ""
     revoked: bool = False
-    """It must not run."""
 
     @property
     def confirmed(self) -> bool:
@@ -95,12 +90,12 @@ class Sent:
 
 
 def is_intent(line: bytes) -> bool:
-    """Whether a line of the log says that a task is about to be published."""
+    """Return whether ``line`` is an `intent` event."""
     return line.startswith(b'["intent"')
 
 
 def unanswered(path: Path) -> set[int]:
-    """Return the numbers of the tasks whose publish has no answer yet, or never got one."""
+    """Return the numbers of the tasks whose publish has neither a confirm nor an error."""
     return {number for number, one in read(path).items() if one.answered is None}
 
 

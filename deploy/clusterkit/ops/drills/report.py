@@ -1,4 +1,4 @@
-"""A run of drills as one HTML page that needs nothing else: what was done, should be seen, was seen."""
+"""Render a run of drills as a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -51,15 +51,15 @@ _LEGEND: Final = (
 
 
 def write(run: Run, directory: Path) -> None:
-    """Write the page into ``directory``."""
+    """Write the HTML report into ``directory``."""
     (directory / REPORT).write_text(page(run), encoding="utf-8")
 
 
 def page(run: Run) -> str:
-    """Return the page of ``run``."""
+    """Return the HTML report of ``run``."""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(run.started))
     lost = sum(len(outcome.ledger.lost) for outcome in run.outcomes)
-    unwell = "" if run.well or lost else ", and not all is well"
+    unwell = "" if run.well or lost else ", but a drill failed"
     verdict = f'<span class="{"good" if run.well else "bad"}">{lost} tasks lost{unwell}</span>'
     stock = (
         '<p class="bad">With Celery\'s own settings on classic queues, to compare with.</p>'
@@ -75,10 +75,10 @@ def page(run: Run) -> str:
             f"<h1>Drills on {escape(run.cluster)}: {verdict}</h1>",
             f'<p class="soft">{when}; {escape(tables.caption(run))}</p>{stock}',
             _summary(run),
-            f'<p class="soft">{escape(accounting.RECOVERY)} Delay: from sending to the first begin.</p>',
+            f'<p class="soft">{escape(accounting.RECOVERY)} Delay: from sending to the first start.</p>',
             *map(_section, run.outcomes),
-            _list("Could not be done", run.failed),
-            _list("Not come to", dict.fromkeys(run.missing, "the run was ended before")),
+            _list("Failed to run", run.failed),
+            _list("Not run", dict.fromkeys(run.missing, "the run stopped early")),
             _list("Not possible here", run.skipped),
             "</body></html>",
             "",
@@ -105,8 +105,8 @@ def _section(outcome: Outcome) -> str:
     facts = {
         "Fault": outcome.does,
         "Done": "; ".join(outcome.done),
-        "Should be seen": outcome.sees,
-        "Seen": _seen(outcome),
+        "Expected": outcome.sees,
+        "Observed": _seen(outcome),
     }
     items = "".join(f"<dt>{name}</dt><dd>{escape(text)}</dd>" for name, text in facts.items())
     return (
@@ -116,33 +116,33 @@ def _section(outcome: Outcome) -> str:
 
 
 def _seen(outcome: Outcome) -> str:
-    """Return what was seen, in sentences."""
-    book = outcome.ledger
-    said = [
-        f"{book.sent} sent, {book.confirmed} confirmed, {book.once} executed once",
-        f"{len(book.lost)} lost" + (f" ({_numbers(book.lost)})" if book.lost else ""),
+    """Return the observed outcome as one sentence."""
+    account = outcome.ledger
+    parts = [
+        f"{account.sent} sent, {account.confirmed} confirmed, {account.once} executed once",
+        f"{len(account.lost)} lost" + (f" ({_numbers(account.lost)})" if account.lost else ""),
     ]
     for count, what in (
-        (book.begun_again, "begun more than once"),
-        (book.completed_again, "completed more than once"),
-        (len(book.dead), "in the dead letters"),
-        (book.refused, f"refused with an error, of which {book.refused_but_ran} ran"),
-        (book.unknown, f"of unknown fate to the producer, of which {book.unknown_but_ran} ran"),
-        (book.results_missing, "completed without a result"),
-        (book.results_wrong, "completed with a wrong result"),
-        (book.waiting, "still in the queues when the drill gave up"),
+        (account.begun_again, "started more than once"),
+        (account.completed_again, "completed more than once"),
+        (len(account.dead), "dead-lettered"),
+        (account.refused, f"refused with an error, of which {account.refused_but_ran} ran"),
+        (account.unknown, f"of unknown fate to the producer, of which {account.unknown_but_ran} ran"),
+        (account.results_missing, "completed without a result"),
+        (account.results_wrong, "completed with a wrong result"),
+        (account.waiting, "still in the queues when the drill gave up"),
     ):
         if count:
-            said.append(f"{count} {what}")
+            parts.append(f"{count} {what}")
     if outcome.beats:
-        said.append(tables.schedule(outcome))
-    said.append(f"recovered after {book.recovery:g} s (late: more than {book.late_after:g} s)")
-    said.append(
+        parts.append(tables.schedule(outcome))
+    parts.append(f"recovered after {account.recovery:g} s (late: more than {account.late_after:g} s)")
+    parts.append(
         f"healthy after {outcome.healthy:g} s"
         if outcome.healthy is not None
         else f"not healthy: {'; '.join(outcome.problems)}"
     )
-    return "; ".join(said) + "."
+    return "; ".join(parts) + "."
 
 
 def _numbers(numbers: tuple[int, ...]) -> str:

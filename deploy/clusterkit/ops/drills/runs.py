@@ -1,4 +1,4 @@
-"""A run of one drill, all of them, or some by chance: refused or made, kept on disk, told."""
+"""Select and run drills (one, all or a random sample), and save their results."""
 
 from __future__ import annotations
 
@@ -30,20 +30,16 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 ALL, RANDOM = "all", "random"
-#: Drills of a random run.
+#: The number of drills in a random run.
 _SOME: Final = 5
 
 
 def refuse_unless_marked(cluster: Cluster) -> None:
-    """Raise unless the cluster may be hurt.
-
-    Raises:
-        PreflightError: it may not.
-    """
+    """Raise PreflightError unless the inventory has `drills: true`."""
     if not cluster.drills:
         raise PreflightError(
-            f"a drill kills processes and hosts of cluster {cluster.name!r}, and it is not marked for that",
-            next_step=f"drills: true in {cluster.directory}/group_vars/all.yml, if nobody needs its tasks",
+            f"drills kill processes and hosts, and cluster {cluster.name!r} does not allow them",
+            next_step=f"if it is a test cluster, set drills: true in {cluster.directory}/group_vars/all.yml",
         )
 
 
@@ -53,7 +49,7 @@ def obstacles(cluster: Cluster) -> dict[Fault, str]:
 
 
 def chosen(name: str, seed: int, impossible: dict[Fault, str]) -> list[Fault]:
-    """Return the faults that ``name`` means: a fault, `all`, or `random`, which the same seed repeats.
+    """Return the faults for ``name``: one fault, `all`, or `random` (repeatable with the same seed).
 
     Raises:
         BadInputError: there is no such drill.
@@ -71,15 +67,14 @@ def chosen(name: str, seed: int, impossible: dict[Fault, str]) -> list[Fault]:
 
 
 def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run, Path]:
-    """Run the drills that ``name`` means, one after the other; return the run and its directory.
+    """Run the drills selected by ``name`` in sequence; return the run and its directory.
 
-    Each is kept as soon as it has ended. One that went wrong is among the run's ``failed``. After one that
-    left the cluster unhealthy there are no more.
+    Results are saved after each drill. The run stops early only if the cluster stays unhealthy.
 
     Raises:
-        PreflightError: the cluster may not be hurt, or a drill is not possible on it.
-        ClusterUnhealthyError: it is not healthy to begin with.
-        InterruptedByUserError: Ctrl-C, or the terminal is gone; the fault was undone.
+        PreflightError: the cluster does not allow drills, or does not support this one.
+        ClusterUnhealthyError: the cluster is unhealthy before the first drill.
+        InterruptedByUserError: Ctrl-C or a closed terminal; the fault was undone.
     """
     refuse_unless_marked(cluster)
     cluster = addresses.resolved(cluster)
@@ -108,20 +103,20 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
         skipped={fault.title: why for fault, why in impossible.items()} if name == ALL else {},
     )
     found.write(directory)
-    with cluster_lock(cluster), _ends_as_by_ctrl_c():
+    with cluster_lock(cluster), _signals_interrupt():
         for number, fault in enumerate(faults, 1):
             title = f"drill {number} of {len(faults)} on {cluster.name}: {fault.title}"
             unhealthy = False
             try:
                 with Progress(title, drill.PHASES, console) as progress:
-                    ended = drill.run(cluster, fault, plan, directory, progress)
-                found = replace(found, outcomes=(*found.outcomes, ended))
+                    result = drill.run(cluster, fault, plan, directory, progress)
+                found = replace(found, outcomes=(*found.outcomes, result))
             except (KeyboardInterrupt, InterruptedByUserError):
                 raise InterruptedByUserError(
                     f"interrupted in drill {number} of {len(faults)}, {fault.title}; its fault was undone",
-                    next_step=f"{directory / report.REPORT} has the {number - 1} before it",
+                    next_step=f"{directory / report.REPORT} has the {number - 1} earlier drills",
                 ) from None
-            except (ClusterkitError, *drill.AWAY) as error:  # the next may be possible all the same
+            except (ClusterkitError, *drill.AWAY) as error:  # the next drill may still work
                 unhealthy = isinstance(error, ClusterUnhealthyError)
                 if unhealthy and not found.outcomes:
                     raise
@@ -135,8 +130,8 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
 
 
 @contextlib.contextmanager
-def _ends_as_by_ctrl_c() -> Iterator[None]:
-    """Have a drill whose terminal is gone, or that is told to end, undo its fault first."""
+def _signals_interrupt() -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the drill undoes its fault before exiting."""
     before = {
         number: signal.signal(number, signal.default_int_handler)
         for number in (signal.SIGTERM, signal.SIGHUP)

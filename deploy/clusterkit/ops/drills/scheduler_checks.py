@@ -1,4 +1,4 @@
-"""A task that is due every second, to see what a scheduler's death does to the schedule."""
+"""Schedule a task every second, to measure gaps and duplicates during a scheduler failover."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 #: The number of the tasks that the scheduler sends; they are no part of the load.
 SCHEDULED: Final = -1
 _INTERVAL: Final = 1.0
-#: Seconds after which the task is gone in any case.
+#: Seconds after which the schedule entry expires.
 _LEFT_AFTER: Final = 1_800
 
 
 @dataclass(frozen=True)
 class ScheduleCheck:
-    """How the schedule was kept; ``longest_gap`` is in seconds, and 1 when nothing happens."""
+    """Statistics of the scheduled tasks. ``longest_gap`` is in seconds, and 1 without a fault."""
 
     count: int
     longest_gap: float
@@ -40,12 +40,12 @@ class ScheduleCheck:
 
 @contextlib.contextmanager
 def every_second(app: Celery, drill: str) -> Iterator[None]:
-    """Have the cluster's scheduler send a task every second."""
+    """Schedule the drill task every second for the duration of the block."""
     entry = RedBeatSchedulerEntry(
         drill, DRILL, schedule(run_every=_INTERVAL, app=app), args=[drill, SCHEDULED, 0], app=app
     )
     entry.save()
-    # Of a drill that was killed nobody takes it back: redbeat then drops it from the schedule.
+    # If the drill is killed, the entry expires and RedBeat drops it.
     get_redis(app).expire(entry.key, _LEFT_AFTER)
     try:
         yield
@@ -54,12 +54,12 @@ def every_second(app: Celery, drill: str) -> Iterator[None]:
 
 
 def count(executions: Iterable[Execution]) -> ScheduleCheck:
-    """Return how the schedule was kept."""
+    """Return the count, longest gap and duplicates of the scheduled tasks among ``executions``."""
     first: dict[str, float] = {}
     for each in executions:
         if each.number == SCHEDULED:  # of one that ran twice, the first run
             first[each.task] = min(each.begin, first.get(each.task, each.begin))
-    begins = sorted(first.values())
-    gaps = [later - earlier for earlier, later in itertools.pairwise(begins)]
+    starts = sorted(first.values())
+    gaps = [later - earlier for earlier, later in itertools.pairwise(starts)]
     due = math.ceil(sum(gaps) / _INTERVAL) + 1
-    return ScheduleCheck(len(begins), round(max(gaps, default=0), 1), max(len(begins) - due, 0))
+    return ScheduleCheck(len(starts), round(max(gaps, default=0), 1), max(len(starts) - due, 0))

@@ -19,25 +19,25 @@ _WIDTH: Final = 225
 
 
 def _errors(outcome: Outcome) -> str:
-    book = outcome.ledger
-    names = ", ".join(f"{count} {name}" for name, count in book.errors.items())
-    ran = f" ({book.refused_but_ran} ran)" if book.refused_but_ran else ""
+    account = outcome.ledger
+    names = ", ".join(f"{count} {name}" for name, count in account.errors.items())
+    ran = f" ({account.refused_but_ran} ran)" if account.refused_but_ran else ""
     return f"{names}{ran}" if names else _NOTHING
 
 
 def _lost(outcome: Outcome) -> str:
-    book = outcome.ledger
-    return f"{len(book.lost)} ({book.waiting} may wait)" if book.waiting else str(len(book.lost))
+    account = outcome.ledger
+    return f"{len(account.lost)} ({account.waiting} may wait)" if account.waiting else str(len(account.lost))
 
 
 def _unknown(outcome: Outcome) -> str:
-    book = outcome.ledger
-    return f"{book.unknown} ({book.unknown_but_ran} ran)" if book.unknown else _NOTHING
+    account = outcome.ledger
+    return f"{account.unknown} ({account.unknown_but_ran} ran)" if account.unknown else _NOTHING
 
 
 def _revoked(outcome: Outcome) -> str:
-    book = outcome.ledger
-    return f"{book.revoked} ({book.revoked_but_ran} ran)" if book.revoked else _NOTHING
+    account = outcome.ledger
+    return f"{account.revoked} ({account.revoked_but_ran} ran)" if account.revoked else _NOTHING
 
 
 def _delays(outcome: Outcome) -> str:
@@ -59,7 +59,7 @@ COLUMNS: Final[dict[str, Callable[[Outcome], str]]] = {
     "confirmed": lambda outcome: str(outcome.ledger.confirmed),
     "ran once": lambda outcome: str(outcome.ledger.once),
     "lost": _lost,
-    "begun twice": lambda outcome: _count(outcome.ledger.begun_again),
+    "started twice": lambda outcome: _count(outcome.ledger.begun_again),
     "done twice": lambda outcome: _count(outcome.ledger.completed_again),
     "dead letters": lambda outcome: _count(len(outcome.ledger.dead)),
     "revoked": _revoked,
@@ -71,7 +71,7 @@ COLUMNS: Final[dict[str, Callable[[Outcome], str]]] = {
     "recovery, s": lambda outcome: f"{outcome.ledger.recovery:.0f}",
     "healthy, s": _healthy,
 }
-#: What colour a column has when it is not 0: a lost result is no lost task.
+#: The color of a column that is not 0. A missing result is less severe than a lost task.
 _COLORS: Final = {"lost": "bold red", "wrong result": "bold red", "no result": "yellow"}
 
 
@@ -91,7 +91,7 @@ def show(run: Run, console: Console) -> None:
     for outcome in run.outcomes:
         cells = [_colored(name, cell(outcome)) for name, cell in COLUMNS.items()]
         table.add_row(f"[{'green' if outcome.well else 'red'}]{outcome.fault}[/]", *cells)
-    # Never folded: in a log there is room for it.
+    # Never wrap: a log has no width limit.
     Console(file=console.file, width=max(console.width, _WIDTH)).print(table)
     for outcome in run.outcomes:
         if outcome.beats:
@@ -101,9 +101,9 @@ def show(run: Run, console: Console) -> None:
     for name, why in run.failed.items():
         _line(console, "[red]not done[/]", name, why)
     for name in run.missing:
-        _line(console, "[red]not done[/]", name, "the run was ended before")
+        _line(console, "[red]not done[/]", name, "the run stopped early")
     for name, why in run.skipped.items():
-        _line(console, "[dim]not here[/]", name, why)
+        _line(console, "[dim]skipped[/]", name, why)
 
 
 def _line(console: Console, what: str, fault: str, why: str) -> None:
@@ -111,7 +111,7 @@ def _line(console: Console, what: str, fault: str, why: str) -> None:
 
 
 def schedule(outcome: Outcome) -> str:
-    """Return how the schedule was kept, in words."""
+    """Return the scheduler statistics as one line; empty if the drill has none."""
     kept = outcome.beats
     if not kept:
         return ""
@@ -125,7 +125,7 @@ def _colored(name: str, text: str) -> str:
 
 
 def markdown(runs: list[Run]) -> str:
-    """Return the table of one run, or of two with what differs side by side."""
+    """Return a Markdown table of one run, or a comparison of two."""
     return _single(runs[0]) if len(runs) == 1 else _beside(runs)
 
 
@@ -136,7 +136,7 @@ def _single(run: Run) -> str:
     return "\n".join(lines) + "\n"
 
 
-#: What two runs are compared by.
+#: The columns of a comparison.
 _COMPARED: Final = ("lost", "done twice", "dead letters", "no result", "producer's errors")
 
 
@@ -153,7 +153,7 @@ def _beside(runs: list[Run]) -> str:
 
 
 def caption(run: Run) -> str:
-    """Return what a run was made with."""
+    """Return the settings, load, seed and hosts of a run as one line."""
     how = " in bulk" if run.bulk else ""
     return (
         f"{run.settings}: {run.tasks} tasks a drill{how} at {run.rate:g} a second, seed {run.seed};"

@@ -1,7 +1,4 @@
-"""The picture of a drill: confirmed and executed by the second, the delay below, the fault as a band.
-
-Inline SVG without a script or an outside resource; its colours are the page's variables.
-"""
+"""Draw a drill's throughput, delay and fault window as inline SVG, colored by the report's CSS."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ _TICKS: Final = 8
 
 
 def svg(outcome: Outcome) -> str:
-    """Return the picture of ``outcome``."""
+    """Return the timeline of ``outcome`` as an SVG element."""
     line = outcome.timeline
     seconds = max(len(line.confirmed), 1)
     rate = _nice(max([*line.confirmed, *line.executed, *line.refused, 1]))

@@ -63,7 +63,7 @@ def book(
     )
 
 
-def test_a_task_that_ran_once_is_nothing_else() -> None:
+def test_a_task_that_ran_once_is_counted_only_as_such() -> None:
     made = book([confirmed(1)], run(1))
     assert (made.sent, made.confirmed, made.once) == (1, 1, 1)
     assert not any((made.lost, made.dead, made.begun_again, made.completed_again, made.results_missing))
@@ -94,7 +94,7 @@ def test_a_confirmed_task_that_never_ran_is_lost() -> None:
     assert not made.well
 
 
-def test_a_task_that_began_and_never_ended_is_lost() -> None:
+def test_a_task_that_started_and_never_finished_is_lost() -> None:
     assert book([confirmed(1)], run(1, end=None)).lost == (1,)
 
 
@@ -104,7 +104,7 @@ def test_a_task_in_the_dead_letters_is_not_lost() -> None:
     assert not made.lost
 
 
-def test_begun_twice_and_completed_twice_are_told_apart() -> None:
+def test_distinguishes_started_twice_from_completed_twice() -> None:
     notes = [
         *run(1, end=None, run_id="a"),
         *run(1, run_id="b"),
@@ -115,17 +115,17 @@ def test_begun_twice_and_completed_twice_are_told_apart() -> None:
     assert (made.begun_again, made.completed_again, made.once) == (2, 1, 0)
 
 
-def test_a_note_that_was_written_twice_counts_once() -> None:
+def test_a_duplicate_record_counts_once() -> None:
     notes = run(1)
     made = book([confirmed(1)], [*notes, notes[1]])
     assert (made.once, made.completed_again) == (1, 0)
 
 
-def test_an_end_without_its_begin_counts() -> None:
+def test_an_end_record_without_a_start_record_counts() -> None:
     assert book([confirmed(1)], run(1)[1:]).once == 1
 
 
-def test_a_producers_error_is_counted_with_what_ran_all_the_same() -> None:
+def test_counts_failed_publishes_whose_task_ran_anyway() -> None:
     refused = [Sent(number, "cpu", 50.0, 65.0, "PublishTimeoutError", "no") for number in (1, 2)]
     made = book(refused, run(2))
     assert (made.refused, made.errors, made.refused_but_ran) == (2, {"PublishTimeoutError": 2}, 1)
@@ -144,7 +144,7 @@ def test_a_lost_result_is_no_lost_task() -> None:
     assert not made.lost
 
 
-def test_who_waits_for_a_dead_letter_and_is_not_told_is_seen() -> None:
+def test_counts_dead_letters_without_a_result() -> None:
     assert book([confirmed(1), confirmed(2)], [], dead=(1, 2), without_result=(2,)).results_missing == 1
 
 
@@ -162,12 +162,12 @@ def test_a_result_without_an_execution_does_not_save_a_task() -> None:
     assert book([confirmed(1)], []).lost == (1,)
 
 
-def test_messages_that_are_left_are_not_well() -> None:
+def test_leftover_messages_fail_the_drill() -> None:
     made = accounting.make(DRILL, {}, [], dead_letters=[], results={}, window=BLOW, waiting=1)
     assert not made.well
 
 
-def test_what_others_ran_is_not_counted() -> None:
+def test_ignores_tasks_outside_the_drill() -> None:
     assert book([confirmed(1)], [*run(1), *run(-1)]).once == 1
 
 
@@ -179,13 +179,13 @@ def test_delays_are_those_of_the_tasks_sent_before_during_and_after() -> None:
     assert [delays[part].longest for part in ("before", "during", "after")] == [0.5, 2.0, 0.1]
 
 
-def test_recovery_ends_with_the_last_late_task() -> None:
+def test_recovery_includes_the_last_late_task() -> None:
     sent = [confirmed(1, 50.0), confirmed(2, 99.0), confirmed(3, 101.0)]
     notes = [*run(1), *run(2, 99.1, 107.0), *run(3, 101.1, 101.2)]
     assert book(sent, notes).recovery == 7.0
 
 
-def test_recovery_ends_with_the_last_error_too() -> None:
+def test_recovery_includes_the_last_publish_error() -> None:
     sent = [confirmed(1, 50.0), Sent(2, "cpu", 99.0, 114.0, "OperationalError", "gone")]
     assert book(sent, run(1)).recovery == 14.0
 
@@ -204,7 +204,7 @@ def test_a_task_that_works_for_long_is_not_late_for_that() -> None:
     assert made.recovery == 0
 
 
-def test_a_task_of_the_load_in_the_dead_letters_is_not_well() -> None:
+def test_a_dead_lettered_task_of_the_load_fails_the_drill() -> None:
     assert not book([confirmed(1)], [], dead=(1,)).well
     assert book([confirmed(publish_log.SPECIAL)], [], dead=(publish_log.SPECIAL,)).well
 
@@ -223,7 +223,7 @@ def test_percentiles_are_values_that_were_seen(share: float, value: float) -> No
     assert accounting.percentile([1, 2, 3, 4], share) == value
 
 
-def test_the_publish_log_says_what_became_of_each_task(tmp_path: Path) -> None:
+def test_the_publish_log_records_each_outcome(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     with PublishLog(path) as notes:
         for number in range(3):

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.parametrize("fault", Fault, ids=lambda fault: fault.title)
-def test_every_fault_says_what_it_does_and_what_should_be_seen(fault: Fault) -> None:
+def test_every_fault_describes_its_action_and_expected_effect(fault: Fault) -> None:
     assert re.fullmatch("[a-z]+(-[a-z]+)*", fault.title)
     assert fault.value.does
     assert fault.value.sees
@@ -50,7 +50,7 @@ def test_no_two_faults_have_one_name() -> None:
     assert len({fault.title for fault in Fault}) == len(Fault)
 
 
-def test_a_misspelt_drill_is_told_what_was_meant() -> None:
+def test_suggests_a_name_for_a_misspelled_drill() -> None:
     with pytest.raises(BadInputError, match="Did you mean 'poison'"):
         Fault.of("poisson")
 
@@ -68,8 +68,8 @@ def test_what_is_not_possible_is_left_out_or_refused_with_the_reason() -> None:
         runs.chosen("poison", 1, impossible)
 
 
-def test_a_cluster_that_is_not_marked_is_not_hurt(inventory: Inventory) -> None:
-    with pytest.raises(PreflightError, match="not marked"):
+def test_refuses_a_cluster_without_drills_enabled(inventory: Inventory) -> None:
+    with pytest.raises(PreflightError, match="does not allow them"):
         runs.refuse_unless_marked(inventory.load())
     inventory.settings(drills="drills: true")
     runs.refuse_unless_marked(inventory.load())
@@ -98,7 +98,7 @@ def test_what_a_fault_sends_holds_no_slot_for_long() -> None:
     assert {milliseconds(options, publish_log.SPECIAL + number) for number in range(9)} == {SHORT}
 
 
-def test_a_host_is_cut_off_from_what_it_should_not_reach_alone(inventory: Inventory) -> None:
+def test_a_partition_blocks_only_the_given_addresses(inventory: Inventory) -> None:
     script = Hosts(inventory.load()).cut_off(["192.0.2.1", "2001:db8::1"])
     assert "ip saddr 192.0.2.1 drop" in script
     assert "ip6 daddr 2001:db8::1 drop" in script
@@ -145,7 +145,7 @@ def test_kills_only_the_clusters_own_dead_letter_notifier(
             process.wait()
 
 
-def test_stock_settings_are_refused_where_nothing_may_be_hurt(inventory: Inventory) -> None:
+def test_stock_settings_require_drills_enabled(inventory: Inventory) -> None:
     inventory.settings(celery_settings="celery_settings: stock")
     assert any("drills: true" in problem for problem in inventory.problems)
 
@@ -192,7 +192,7 @@ def run() -> Run:
     return Run("all", "lab", "no-loss", 4, 1.0, 7, began, "7 hosts", (made,), {"other": "not here"})
 
 
-def test_the_report_needs_nothing_but_itself(run: Run) -> None:
+def test_the_report_is_self_contained(run: Run) -> None:
     page = report.page(run)
     assert "<svg" in page
     assert not re.search(r"""(src|href)=["'](?!#)|@import|url\(""", page)
@@ -207,11 +207,11 @@ def test_a_run_can_be_read_again(run: Run, tmp_path: Path) -> None:
     assert not run.well, "two of its tasks are lost"
 
 
-def test_a_run_that_was_ended_before_all_drills_is_not_well(run: Run) -> None:
+def test_a_run_that_stopped_early_fails(run: Run) -> None:
     ended = replace(run, outcomes=(), planned=("poison", "malformed"))
     assert ended.missing == ("poison", "malformed")
     assert not ended.well
-    assert "not all is well" in report.page(ended)
+    assert "but a drill failed" in report.page(ended)
 
 
 @pytest.mark.parametrize("problems", [(), ("a replica is down",)])
@@ -234,8 +234,8 @@ def test_an_error_with_brackets_is_printed_as_it_is(run: Run) -> None:
     assert "no such file [/usr/sbin/nft]" in console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_a_drill_that_is_told_to_end_undoes_its_fault() -> None:
-    with pytest.raises(KeyboardInterrupt), runs._ends_as_by_ctrl_c():
+def test_a_terminated_drill_undoes_its_fault() -> None:
+    with pytest.raises(KeyboardInterrupt), runs._signals_interrupt():
         signal.raise_signal(signal.SIGTERM)
     assert signal.getsignal(signal.SIGTERM) is not signal.default_int_handler
 
@@ -272,7 +272,7 @@ def test_a_producer_is_killed_as_soon_as_a_publish_begins(
 
 
 def test_a_directory_that_is_no_run_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(BadInputError, match="no run of drills"):
+    with pytest.raises(BadInputError, match="cannot read drill results"):
         outcome.read(tmp_path)
 
 
