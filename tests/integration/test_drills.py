@@ -39,7 +39,7 @@ def test_refuses_a_cluster_without_drills_enabled(cluster: LocalCluster) -> None
         refused = cluster.make("drill", "DRILL=worker-killed", code=4)
     finally:
         cluster.settings()
-    assert "not marked" in refused.stderr
+    assert "does not allow them" in refused.stderr
 
 
 def test_drill_task_is_registered_only_with_drills_enabled(cluster: LocalCluster, tmp_path: Path) -> None:

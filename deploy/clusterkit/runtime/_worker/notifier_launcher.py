@@ -1,4 +1,4 @@
-"""Keeps one process on each host that tells callers of dead letters (`clusterkit.runtime.services.deadletter_notifier`).
+"""Keep one dead-letter notifier running on each host (`clusterkit.runtime.services.deadletter_notifier`).
 
 Each worker node starts one beside its main process. The first takes a lock of the host and gets to work; the
 others wait for the lock, which costs next to nothing, for until then they are this file and standard modules

@@ -23,7 +23,7 @@ DIRECTORY: Final = "BENCH_SAMPLES"
 _TICK, _WRITE = 0.002, 0.02
 #: Each step, and how the files or functions that do it end. The innermost frame that is named decides.
 STEPS: Final = {
-    "read": ("reading.py",),
+    "read": ("buffered_reads.py",),
     "check": ("validation.py",),
     "request": ("on_task_received", "on_accepted", "on_success"),
     "pool": ("batches.py", "greenlets.py", "slots.py", "asynpool.py", "pool.py"),
@@ -31,7 +31,7 @@ STEPS: Final = {
     "task": ("benchwork/kit.py",),
     "result": ("_store/backend.py", "_store/chords.py", "backends/base.py"),
     "events": ("dispatcher.py", "events.py", "send_event"),
-    "log": ("tasklog.py", "logging/__init__.py"),
+    "log": ("task_log.py", "logging/__init__.py"),
     "acks": ("acks.py",),
     "loop": (),
 }
