@@ -111,7 +111,7 @@ def test_events_leave_again_after_a_connection_was_lost_at_the_worst_moment() ->
     def acknowledge(number: int) -> None:
         raise ConnectionResetError(number)
 
-    for number in range(99):  # the hub calls them in any order: one of these is the first
+    for number in range(9_999):  # the hub calls them in any order: one of these is the first
         hub.call_soon(acknowledge, number)
     consumer.on_send_event_buffered()
     with pytest.raises(ConnectionResetError):
