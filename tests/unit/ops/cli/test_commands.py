@@ -95,7 +95,7 @@ def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
 
 
 def test_drill_requires_drills_enabled(call: Call) -> None:
-    assert "not marked" in str(refused(call("drill", "poison"), PreflightError))
+    assert "does not allow them" in str(refused(call("drill", "poison"), PreflightError))
 
 
 def test_tune_rejects_args_without_task(call: Call, inventory: Inventory) -> None:

@@ -83,13 +83,13 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
     ):
         listener.handle(one)
     assert watcher.calls == [
-        ("end", "h4"),
-        ("begin", "h4", "Look at something", ""),
-        ("end", "h4"),
-        ("end", "h4"),
-        ("begin", "h4", "Stop the services", stopping.hint(cluster, ["flower"])),
-        ("end", "h4"),
-        ("begin", "h4", "Remove the services", ""),
+        ("finish_step", "h4"),
+        ("start_step", "h4", "Look at something", ""),
+        ("finish_step", "h4"),
+        ("finish_step", "h4"),
+        ("start_step", "h4", "Stop the services", stopping.hint(cluster, ["flower"])),
+        ("finish_step", "h4"),
+        ("start_step", "h4", "Remove the services", ""),
     ]
 
 

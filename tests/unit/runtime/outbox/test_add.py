@@ -109,7 +109,7 @@ def test_a_message_that_is_too_large_is_refused_at_once(app: Celery, engine: Eng
 
 def test_an_app_without_the_kits_settings_is_refused(engine: Engine) -> None:
     other = Celery("other", broker="memory://", set_as_current=False)
-    with engine.begin() as connection, pytest.raises(BadInputError, match="'other' does not have"):
+    with engine.begin() as connection, pytest.raises(BadInputError, match="'other' is not configured"):
         outbox.add(signature("unit.take", app=other), connection)
 
 
