@@ -13,7 +13,7 @@ from pathlib import Path
 
 import longruns
 import pytest
-from labcluster import FIGURES
+from labcluster import MEASUREMENTS
 from progress import Progress
 from tiers import COLLECTED, TIER, is_selected
 from xdist.scheduler import LoadScopeScheduling
@@ -128,19 +128,19 @@ def pytest_sessionfinish(session: pytest.Session) -> Iterator[None]:
     """Hand the figures of one of several processes to the one that prints."""
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
-        output[_KEY] = FIGURES
+        output[_KEY] = MEASUREMENTS
     yield
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: object) -> None:
     """Take them over."""
-    FIGURES.extend(getattr(node, "workeroutput", {}).get(_KEY, ()))
+    MEASUREMENTS.extend(getattr(node, "workeroutput", {}).get(_KEY, ()))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Say what was measured."""
-    if FIGURES:
+    if MEASUREMENTS:
         terminalreporter.section("measured")
-        for line in FIGURES:
+        for line in MEASUREMENTS:
             terminalreporter.line(line)

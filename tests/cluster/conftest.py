@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from celery import Celery
 from harness import ROOT
-from labcluster import FIGURES, HOSTS, KEPT_LAB, LAB, LabCluster, needs_docker, new_lab
+from labcluster import HOSTS, KEPT_LAB, LAB, MEASUREMENTS, LabCluster, needs_docker, new_lab
 from tiers import TIER
 
 #: What the app gets; systemd, too, would read these variables otherwise if it could.
@@ -29,7 +29,7 @@ def cluster() -> Iterator[LabCluster]:
     with new_lab(LAB, f"HOSTS={HOSTS}") as lab:
         with lab.variables.open("a") as file:
             file.write(APP_SETTINGS)
-        FIGURES.append(f"{HOSTS} hosts from blank to serving: {lab.up()['seconds']} s")
+        MEASUREMENTS.append(f"{HOSTS} hosts from blank to serving: {lab.up()['seconds']} s")
         yield lab
 
 

@@ -11,7 +11,7 @@ import httpx
 import pytest
 import redis
 from brokerrights import ACTS, WORKS
-from harness import PATIENCE, ROOT
+from harness import ROOT, WAIT_TIMEOUT
 from labcluster import LabCluster
 
 from clusterkit.ops.inventory.model import Group
@@ -49,7 +49,7 @@ def lab(request: pytest.FixtureRequest) -> LabCluster:
 def test_who_does_not_speak_tls_gets_no_answer(lab: LabCluster, server: str) -> None:
     _, greeting, answer = SERVERS[server]
     for address in _addresses(lab, server):
-        with socket.create_connection(address, timeout=PATIENCE) as plain:
+        with socket.create_connection(address, timeout=WAIT_TIMEOUT) as plain:
             plain.sendall(greeting)
             assert answer not in _read(plain)
 
@@ -59,7 +59,7 @@ def test_certificates_are_the_private_authoritys_and_for_this_server(lab: LabClu
     context = ssl.create_default_context(cafile=lab.model.state_dir / "ca.pem")
     for address, port in _addresses(lab, server):
         with (
-            socket.create_connection((address, port), timeout=PATIENCE) as plain,
+            socket.create_connection((address, port), timeout=WAIT_TIMEOUT) as plain,
             context.wrap_socket(plain, server_hostname=address) as encrypted,
         ):
             assert encrypted.version() in {"TLSv1.2", "TLSv1.3"}
@@ -136,7 +136,7 @@ def _login(lab: LabCluster, user: str, password: str) -> amqp.Connection:
         userid=user,
         password=password,
         confirm_publish=True,
-        connect_timeout=PATIENCE,
+        connect_timeout=WAIT_TIMEOUT,
         ssl={
             "ca_certs": str(model.state_dir / "ca.pem"),
             "cert_reqs": ssl.CERT_REQUIRED,
@@ -160,7 +160,7 @@ def test_a_role_is_refused_what_it_should_not_do_at_the_broker(lab: LabCluster, 
 def test_the_broker_has_no_user_guest(lab: LabCluster) -> None:
     # A login tells nothing: guest is refused from other hosts anyway.
     with session.administrator(lab.model) as broker:
-        broker._client.timeout = httpx.Timeout(PATIENCE)
+        broker._client.timeout = httpx.Timeout(WAIT_TIMEOUT)
         users = {user["name"] for user in broker.definitions()["users"]}
     assert "operator" in users
     assert "guest" not in users

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import httpx
 import pytest
-from harness import PATIENCE, ROOT, eventually
+from harness import ROOT, WAIT_TIMEOUT, eventually
 from labcluster import LAB, LabCluster, needs_docker
 from otlp import Collector, collecting
 from webhook import Hook
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.long
 NAME = f"{LAB}-alerts"
 #: Seconds for the alert that takes longest, and for the message that says that it is over: both take minutes
 #: by design.
-LONGEST = 900 + PATIENCE
+LONGEST = 900 + WAIT_TIMEOUT
 TASK = "tasks.compute.fibonacci"
 SETTINGS = """
 prometheus: true
@@ -121,9 +121,9 @@ def test_a_collector_gets_what_is_logged_also_while_it_was_away(
 ) -> None:
     found, _ = collector
     found.answer = 503
-    app = client.connect(path=watched.model.state_dir / "client.json", timeout=PATIENCE)
+    app = client.connect(path=watched.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
     result = app.send_task(TASK, (1,), queue="cpu")
-    client.wait(result, timeout=PATIENCE)
+    client.wait(result, timeout=WAIT_TIMEOUT)
     eventually(
         lambda: "is not accepting logs" in str(watched.status()["remarks"]),
         what="the status says that the collector takes none",
@@ -149,8 +149,8 @@ def test_a_collector_gets_what_is_logged_also_while_it_was_away(
 def test_each_fault_is_told_and_when_it_is_over(
     watched: LabCluster, hook: Hook, browser: httpx.Client
 ) -> None:
-    app = client.connect(path=watched.model.state_dir / "client.json", timeout=PATIENCE)
-    app.conf.clusterkit_publish_deadline = PATIENCE  # the broker's alarm may last a moment after the mend
+    app = client.connect(path=watched.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
+    app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT  # the broker's alarm may last a moment after the mend
 
     def counted() -> bool:
         # One that has never seen a counter at 0 does not see it grow.
@@ -178,4 +178,4 @@ def test_each_fault_is_told_and_when_it_is_over(
             app.send_task(TASK, (1,), queue="cpu")
         watched.make("dlq-drop", "ALL=yes", "YES=yes")
 
-    hook.tells_of(cause, mend, within=LONGEST)
+    hook.assert_notifies(cause, mend, within=LONGEST)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import PATIENCE, eventually
+from harness import WAIT_TIMEOUT, eventually
 from labcluster import LabCluster
 
 from clusterkit.ops.remote import demand
@@ -148,7 +148,9 @@ def test_a_host_that_the_cloud_took_back_is_forgotten_and_its_tasks_run(
 ) -> None:
     assert cloud.autoscale()["added"] == ["auto1"]
     eventually(lambda: backlog.runs("begin", "@auto1"), what="it takes tasks")
-    subprocess.run(["docker", "kill", cloud.cluster.container(cloud.machine)], check=True, timeout=PATIENCE)
+    subprocess.run(
+        ["docker", "kill", cloud.cluster.container(cloud.machine)], check=True, timeout=WAIT_TIMEOUT
+    )
     cut_off = backlog.runs("begin", "@auto1").keys()
     eventually(lambda: backlog.runs("end").keys() >= cut_off, what="its tasks have run", every=1)
     backlog.purge()

@@ -17,13 +17,13 @@ from pathlib import Path
 
 import pytest
 import yaml
-from harness import ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT
-from labcluster import FIGURES, LAB, LabCluster, new_lab
+from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT
+from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(6 * MAKE_PATIENCE)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(6 * MAKE_TIMEOUT)]
 TO_FORKY = ("TO=forky", "YES=yes")
 #: Tasks for tomorrow: they wait in the brokers all the while.
 DELAYED = 50
@@ -84,10 +84,10 @@ def interrupt_after(cluster: LabCluster, target: str, step: str) -> str:
 def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
     """Have tasks wait and a client send others meanwhile; afterwards all are there, on Debian 14."""
     file = cluster.model.state_dir / "client.json"
-    with client.connect(path=file, timeout=PATIENCE) as app:
+    with client.connect(path=file, timeout=WAIT_TIMEOUT) as app:
         for number in range(DELAYED):
             app.send_task("tasks.probes.echo", [number], queue="cpu", countdown=86_400)
-    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(MAKE_PATIENCE)]
+    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(MAKE_TIMEOUT)]
     began = time.monotonic()
     with subprocess.Popen(steady, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout
@@ -108,7 +108,7 @@ def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
     for host in cluster.model.hosts:
         has = cluster.on(host, "cat /etc/os-release; python3 --version; valkey-server --version")
         assert all(part in has for part in ("forky", "Python 3.14", "v=9.")), has
-    FIGURES.append(
+    MEASUREMENTS.append(
         f"Debian 13 to 14, {way}: {(time.monotonic() - began) / 60:.0f} min, {DELAYED} tasks waited before"
         f" and after, {said['confirmed']} confirmed meanwhile, 0 lost; calls waited {said['waits']} s"
     )
@@ -116,7 +116,7 @@ def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
 
 def test_in_place(trixie: LabCluster) -> None:
     with nothing_is_lost(trixie, "in place"):
-        trixie.make("cluster-upgrade", *TO_FORKY, patience=3 * MAKE_PATIENCE)
+        trixie.make("cluster-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
 
 
 def test_interrupted_at_each_step(trixie: LabCluster) -> None:
@@ -131,7 +131,7 @@ def test_interrupted_at_each_step(trixie: LabCluster) -> None:
         trixie.healthy()
         for step in OF_A_HOST:
             assert "to resume with h" in interrupt_after(trixie, "cluster-upgrade", step)
-        trixie.make("cluster-upgrade", *TO_FORKY, patience=3 * MAKE_PATIENCE)
+        trixie.make("cluster-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
 
 
 def test_with_fresh_hosts(trixie: LabCluster) -> None:

@@ -9,8 +9,8 @@ from collections import Counter
 
 from celery import Celery
 from celery.result import AsyncResult
-from harness import ENVIRONMENT, PATIENCE, ROOT, eventually
-from labcluster import FIGURES, LabCluster
+from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from labcluster import MEASUREMENTS, LabCluster
 
 from clusterkit.runtime import client
 
@@ -51,10 +51,12 @@ def completions(cluster: LabCluster, results: list[AsyncResult]) -> Counter[int]
 def test_all_brokers_are_restarted_and_no_confirmed_task_is_lost(cluster: LabCluster, app: Celery) -> None:
     before = brokers_processes(cluster)
     sent, longest = publish_during(cluster, app, "broker-restart")
-    assert [client.wait(result, timeout=PATIENCE) for result in sent] == list(range(len(sent)))
+    assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent] == list(range(len(sent)))
     after = brokers_processes(cluster)
     assert all(after[host] != before[host] for host in before)
-    FIGURES.append(f"brokers restarted: {len(sent)} tasks confirmed, 0 lost, longest publish {longest:.1f} s")
+    MEASUREMENTS.append(
+        f"brokers restarted: {len(sent)} tasks confirmed, 0 lost, longest publish {longest:.1f} s"
+    )
 
 
 def brokers_processes(cluster: LabCluster) -> dict[str, int]:
@@ -68,11 +70,11 @@ def test_no_broker_is_restarted_while_another_is_down_or_in_an_alarm(cluster: La
     ctl = "/opt/clusterkit/bin/rabbitmqctl set_vm_memory_high_watermark"
     try:
         cluster.on("h3", f"{ctl} 0.00001")
-        eventually(cluster.in_an_alarm, what="there is an alarm", cluster=cluster)
+        eventually(cluster.has_memory_alarm, what="there is an alarm", cluster=cluster)
         alarmed = cluster.make("broker-restart", "TIMEOUT=1", code=5)
     finally:
         cluster.on("h3", f"{ctl} 0.4")
-    eventually(lambda: not cluster.in_an_alarm(), what="the alarm is over", cluster=cluster)
+    eventually(lambda: not cluster.has_memory_alarm(), what="the alarm is over", cluster=cluster)
     assert re.search(r"rabbit-\S+@h3\S+: memory alarm, publishers are blocked", alarmed.stderr)
     cluster.on("h2", "systemctl stop clusterkit-rabbitmq")
     try:
@@ -110,11 +112,11 @@ def test_a_host_is_drained_under_load_and_no_task_is_lost_or_run_twice(
     short = [app.send_task("tasks.probes.sleep", [0.2], queue="io") for _ in range(100)]
     began = time.monotonic()
     done = cluster.make("cluster-drain", f"HOST={host}", "REASON=a test")
-    FIGURES.append(f"{host} drained under load: {time.monotonic() - began:.0f} s")
+    MEASUREMENTS.append(f"{host} drained under load: {time.monotonic() - began:.0f} s")
     assert f"cpu@{host}" in done.stdout
     try:
-        assert [client.wait(result, timeout=PATIENCE) for result in long] == [10] * 8
-        assert [client.wait(result, timeout=PATIENCE) for result in short] == [0.2] * 100
+        assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in long] == [10] * 8
+        assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in short] == [0.2] * 100
         eventually(  # a worker logs the end of a task after its result is there
             lambda: completions(cluster, [*long, *short]) == {1: 108}, what="each has ended once", every=1
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from harness import PATIENCE, eventually
+from harness import WAIT_TIMEOUT, eventually
 from labcluster import LabCluster, up_result
 
 from clusterkit.ops.config import topology
@@ -37,21 +37,21 @@ def test_queues_have_their_own_consumer_timeout_and_wait_before_a_retry(forky: L
 
 def test_who_waits_for_a_dead_letter_is_told(forky: LabCluster) -> None:
     with pytest.raises(DeadLetterError, match="NotRegistered"):
-        forky.producer().send_task("tasks.nobody.knows", queue="default").get(timeout=PATIENCE)
+        forky.producer().send_task("tasks.nobody.knows", queue="default").get(timeout=WAIT_TIMEOUT)
 
 
 def test_priorities_are_strict(forky: LabCluster) -> None:
     app, control = forky.producer(), session.operator_app(forky.model).control
-    consumed = control.inspect(timeout=PATIENCE, limit=len(forky.model.expected_nodes())).active_queues()
+    consumed = control.inspect(timeout=WAIT_TIMEOUT, limit=len(forky.model.expected_nodes())).active_queues()
     nodes = [node for node, queues in consumed.items() if any(queue["name"] == "cpu" for queue in queues)]
-    control.cancel_consumer("cpu", destination=nodes, reply=True, timeout=PATIENCE)
+    control.cancel_consumer("cpu", destination=nodes, reply=True, timeout=WAIT_TIMEOUT)
     try:
         for priority in (1, 5, 9, 2, 8):
             app.send_task("tasks.probes.echo", queue="cpu", priority=priority)
         with transport.connected(forky.model) as connection, transport.Reader(connection, "cpu") as reader:
-            found = [reader.next(PATIENCE) for _ in range(reader.ready)]
+            found = [reader.next(WAIT_TIMEOUT) for _ in range(reader.ready)]
     finally:
-        control.add_consumer("cpu", destination=nodes, reply=True, timeout=PATIENCE)
+        control.add_consumer("cpu", destination=nodes, reply=True, timeout=WAIT_TIMEOUT)
     assert [one and one.properties["priority"] for one in found] == [9, 8, 5, 2, 1]
 
 

@@ -6,8 +6,8 @@ import time
 
 import pytest
 from celery import Celery
-from harness import PATIENCE, eventually
-from labcluster import FIGURES, LabCluster
+from harness import WAIT_TIMEOUT, eventually
+from labcluster import MEASUREMENTS, LabCluster
 
 from clusterkit.runtime import client
 
@@ -41,9 +41,9 @@ def test_a_node_that_stands_still_is_ended_and_says_where_it_stood(
         cluster=cluster,
         every=1,
     )
-    assert [client.wait(result, timeout=PATIENCE) for result in sent] == list(range(20))
+    assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent] == list(range(20))
     took = time.monotonic() - began
-    FIGURES.append(
+    MEASUREMENTS.append(
         f"{node}: main process stopped; systemd started it anew, all tasks done after {took:.0f} s"
     )
     logged = cluster.on(host, f"journalctl --namespace=+clusterkit --output=cat --unit {name}")
@@ -61,7 +61,7 @@ def test_a_stop_does_not_wait_for_a_node_that_does_not_react(cluster: LabCluster
     cluster.on(host, f"nohup sh -c '{again}' >/dev/null 2>&1 &")
     began = time.monotonic()
     stopped = cluster.on(host, f"systemctl stop {name}; systemctl is-active {name}", code=None)
-    FIGURES.append(f"stop of a node that does not react: {time.monotonic() - began:.0f} s")
+    MEASUREMENTS.append(f"stop of a node that does not react: {time.monotonic() - began:.0f} s")
     cluster.on(host, f"systemctl start {name}")
     assert stopped.strip() in {"inactive", "failed"}
     cluster.healthy()

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import PATIENCE, eventually
+from harness import WAIT_TIMEOUT, eventually
 from labcluster import LabCluster
 from rich.console import Console
 
@@ -79,7 +79,7 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
         while not asked.done() and not any('"stats"' in command for command in commands):
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=1)
-        broker._request("DELETE", "connections/username/operator", timeout=PATIENCE)
+        broker._request("DELETE", "connections/username/operator", timeout=WAIT_TIMEOUT)
     with pytest.raises(ClusterUnreachableError, match="the connection to the broker failed"):
         asked.result()
 
@@ -124,7 +124,7 @@ def test_a_queue_member_that_is_down_blocks_other_restarts_until_it_is_repaired(
         assert fix.endswith("HOST=h2`")
         refused = cluster.make("broker-restart", "HOST=h1", "TIMEOUT=1", code=5)
         assert "cpu (make broker-restart" in printed(refused)
-        cluster.follow(MEMBER_DOWN)
+        cluster.apply_advice(MEMBER_DOWN)
     except BaseException:
         cluster.on("h2", "systemctl restart clusterkit-rabbitmq")
         raise

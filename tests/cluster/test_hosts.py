@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import yaml
 from celery import Celery
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, eventually
-from labcluster import FIGURES, LabCluster, up_result
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from labcluster import MEASUREMENTS, LabCluster, up_result
 
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations import baseline
@@ -118,7 +118,7 @@ def test_celery_itself_finds_every_worker_node_with_the_operators_identity(clust
             capture_output=True,
             text=True,
             check=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
         )
         return set(json.loads(done.stdout))
 
@@ -139,9 +139,9 @@ def test_the_clients_run_unchanged(cluster: LabCluster, tmp_path: Path) -> None:
 
 def test_a_delayed_task_does_not_wait_for_an_urgent_one_that_came_later(app: Celery) -> None:
     first = app.send_task("tasks.probes.echo", [1], countdown=4)
-    client.wait(app.send_task("tasks.probes.echo", [2], countdown=2), timeout=PATIENCE)
+    client.wait(app.send_task("tasks.probes.echo", [2], countdown=2), timeout=WAIT_TIMEOUT)
     urgent = app.send_task("tasks.probes.echo", [3], countdown=4, priority=9)
-    assert [client.wait(one, timeout=PATIENCE) for one in (urgent, first)] == [3, 1]
+    assert [client.wait(one, timeout=WAIT_TIMEOUT) for one in (urgent, first)] == [3, 1]
     assert first.date_done < urgent.date_done
 
 
@@ -156,7 +156,7 @@ LOST = [
 def test_any_one_host_may_be_lost(cluster: LabCluster, app: Celery, host: str) -> None:
     with cluster.stopped(host):
         sent = [app.send_task("tasks.compute.fibonacci", [number]) for number in range(1, 41)]
-        values = [client.wait(result, timeout=PATIENCE) for result in sent]
+        values = [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent]
     assert values[:8] == [1, 1, 2, 3, 5, 8, 13, 21]
     assert len(values) == len(sent)
     cluster.healthy()
@@ -196,7 +196,7 @@ def test_certificates_are_replaced_without_a_restart(cluster: LabCluster, app: C
     cluster.make("cluster-rotate")
     assert _serial(cluster, "h1", cluster.model.ports.amqp) != old
     assert _processes(cluster) == before
-    assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=PATIENCE) == 55
+    assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=WAIT_TIMEOUT) == 55
 
 
 @pytest.mark.long
@@ -205,7 +205,7 @@ def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
 ) -> None:
     cluster.make("cluster-rotate", "DUE=1")  # what earlier tests left
     before, other = _processes(cluster), _serial(cluster, "h2", cluster.model.ports.amqp)
-    cluster.show_short_lived("h1", tmp_path, timedelta(days=30, hours=1))
+    cluster.install_expiring_certificate("h1", tmp_path, timedelta(days=30, hours=1))
     status = cluster.make("cluster-status", code=7)
     assert "the certificate of h1 (amqp, management) expires on" in status.stdout
     assert "in 30 days: make cluster-rotate CLUSTER=" in status.stdout
@@ -218,7 +218,7 @@ def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
     cluster.healthy()
     assert _serial(cluster, "h2", cluster.model.ports.amqp) == other
     assert _processes(cluster) == before
-    assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=PATIENCE) == 55
+    assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=WAIT_TIMEOUT) == 55
     again = cluster.make("cluster-rotate", "DUE=1")
     assert again.stdout.startswith("nothing is due; first to expire: the certificate of ")
     assert (len(again.stdout.splitlines()), again.stderr) == (1, "")
@@ -243,7 +243,9 @@ def _serial(cluster: LabCluster, host: str, port: int) -> str:
 def test_an_eighth_host_is_added_and_only_who_must_know_it_changes(cluster: LabCluster) -> None:
     cluster.lab("lab-up", "HOSTS=8")
     result = up_result(cluster.make("cluster-up", "JSON=1"))
-    FIGURES.append(f"an eighth host: {result['seconds']} s, changed: {', '.join(result['changed_hosts'])}")
+    MEASUREMENTS.append(
+        f"an eighth host: {result['seconds']} s, changed: {', '.join(result['changed_hosts'])}"
+    )
     assert {"h8"} <= set(result["changed_hosts"]) <= {"h8", *BROKERS}
     assert "h8" in {answer.partition("@")[2] for answer in result["probes_ms"]["cpu"]}
 
@@ -282,10 +284,10 @@ def test_what_was_changed_by_hand_is_found_and_mended_while_a_worker_host_is_rem
 def test_running_it_again_changes_nothing(cluster: LabCluster) -> None:
     """Right after an `up`: that spreads the queues' leaders when brokers were restarted."""
     result = up_result(cluster.make("cluster-up", "JSON=1"))
-    FIGURES.append(f"no change: {result['seconds']} s")
+    MEASUREMENTS.append(f"no change: {result['seconds']} s")
     assert result["changes"] == 0, result
     result = up_result(cluster.make("cluster-up", "JSON=1", "FULL=1"))
-    FIGURES.append(f"no change, every step: {result['seconds']} s")
+    MEASUREMENTS.append(f"no change, every step: {result['seconds']} s")
     assert result["changes"] == 0, result
 
 
@@ -296,7 +298,7 @@ def test_a_broker_host_is_replaced_by_a_blank_one(cluster: LabCluster, app: Cele
     cluster.lab("lab-up")
     cluster.make("broker-replace", "HOST=h3")
     cluster.make("cluster-up")
-    assert [client.wait(result, timeout=PATIENCE) for result in waiting] == [6765] * 20
+    assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in waiting] == [6765] * 20
     cluster.healthy()
     test_every_quorum_queue_has_a_member_on_each_broker(cluster)
 
@@ -311,7 +313,7 @@ def test_a_host_of_another_cluster_is_refused(cluster: LabCluster, tmp_path: Pat
         capture_output=True,
         text=True,
         check=False,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
     )
     assert "Error 4" in done.stderr
     assert f"belongs to the cluster '{cluster.name}'" in done.stderr

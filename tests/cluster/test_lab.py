@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import ENVIRONMENT, PATIENCE
+from harness import ENVIRONMENT, WAIT_TIMEOUT
 from labcluster import LAB
 
 from clusterkit.ops.build import images
@@ -138,7 +138,7 @@ def preflight(inventory: Path) -> subprocess.CompletedProcess[str]:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
             check=False,
         )
     finally:

@@ -22,8 +22,8 @@ import pytest
 from celery import Celery, chord
 from celery.exceptions import TaskRevokedError
 from celery.schedules import schedule
-from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, eventually, new_cluster
-from labcluster import FIGURES, LAB, LabCluster, new_lab
+from harness import ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 from redbeat import RedBeatSchedulerEntry
 
 from clusterkit.ops.queues import transport
@@ -64,7 +64,7 @@ def leave_work(cluster: LocalCluster) -> dict[str, str]:
     """Have the cluster hold one of each thing that has to move; return the ids of the tasks."""
     app, operator = cluster.producer(), session.operator_app(cluster.model)
     nodes = len(cluster.model.expected_nodes())
-    operator.control.cancel_consumer(PARKED, reply=True, limit=nodes, timeout=PATIENCE)
+    operator.control.cancel_consumer(PARKED, reply=True, limit=nodes, timeout=WAIT_TIMEOUT)
     parts = [app.signature(ECHO, [queue], queue=queue) for queue in ("default", PARKED)]
     sent = {
         "done": app.send_task(ECHO, ["done"]),
@@ -75,7 +75,7 @@ def leave_work(cluster: LocalCluster) -> dict[str, str]:
     }
     operator.control.revoke(sent["revoked"].id)
     for result in (sent["done"], sent["dead"], sent["chord"].parent.results[0]):
-        result.get(timeout=PATIENCE, propagate=False)
+        result.get(timeout=WAIT_TIMEOUT, propagate=False)
     RedBeatSchedulerEntry(cluster.name, ECHO, schedule(WEEK), app=operator).save()
     return {name: result.id for name, result in sent.items()}
 
@@ -94,7 +94,7 @@ def sending(app: Celery, confirmed: list[str]) -> Iterator[None]:
         sender = thread.submit(send)
         try:
             yield
-            assert isinstance(sender.exception(PATIENCE), NotAllowedError)
+            assert isinstance(sender.exception(WAIT_TIMEOUT), NotAllowedError)
         finally:
             ended.set()
 
@@ -111,7 +111,7 @@ class Move:
     app: Celery
 
     def result(self, name: str) -> Any:
-        return self.app.AsyncResult(self.ids[name]).get(timeout=PATIENCE)
+        return self.app.AsyncResult(self.ids[name]).get(timeout=WAIT_TIMEOUT)
 
 
 def interrupted_move(old: LocalCluster, *variables: str) -> str:
@@ -150,13 +150,13 @@ def move(old: LocalCluster, forky: LabCluster) -> Move:
         began = time.monotonic()
         # While somebody holds a message the move cannot end, however late Ctrl-C comes.
         with transport.connected(old.model) as connection, transport.Reader(connection, PARKED, 1) as reader:
-            assert reader.next(PATIENCE)
+            assert reader.next(WAIT_TIMEOUT)
             interruption = interrupted_move(old, *to, "FORCE=yes")
     left = {service.name for service in session.services(old.model) if service.state != "missing"}
     assert not [name for name in left if name.startswith(("worker-", "scheduler"))], "a boot would start them"
     assert "is empty" in old.make("cluster-move", *to, "FORCE=yes").stdout
     seconds = time.monotonic() - began
-    FIGURES.append(
+    MEASUREMENTS.append(
         f"{old.name} moved to Debian 14, interrupted once: {len(confirmed)} tasks, {seconds:.0f} s"
     )
     return Move(ids, confirmed, refusal, handed, interruption, forky.producer())
@@ -168,7 +168,7 @@ def test_it_is_refused_while_a_producer_is_connected(move: Move, old: LocalClust
 
 def test_every_task_that_the_old_cluster_confirmed_has_its_result_in_the_new_one(move: Move) -> None:
     assert "run the same command to resume" in move.interruption
-    values = [move.app.AsyncResult(task).get(timeout=PATIENCE) for task in move.confirmed]
+    values = [move.app.AsyncResult(task).get(timeout=WAIT_TIMEOUT) for task in move.confirmed]
     assert values[:BACKLOG] == list(range(BACKLOG))
     assert set(values[BACKLOG:]) == {"steady"}
     assert move.result("done") == "done"
@@ -194,7 +194,7 @@ def assert_delayed(move: Move, cluster: LocalCluster) -> None:
         transport.connected(cluster.model) as connection,
         transport.Reader(connection, "celery_delayed_16") as reader,
     ):
-        found = [reader.next(PATIENCE) for _ in range(reader.ready)]
+        found = [reader.next(WAIT_TIMEOUT) for _ in range(reader.ready)]
     (message,) = (one for one in found if one and one.headers["id"] == move.ids["delayed"])
     *bits, queue = message.routing_key.split(".")
     left = datetime.fromisoformat(message.headers["eta"]).timestamp() - time.time()
@@ -229,6 +229,6 @@ def test_the_way_back_is_a_move_too(move: Move, old: LocalCluster, forky: LabClu
         forky.make("cluster-move", f"TO={old.directory}", "YES=yes", "FORCE=yes")
     finally:
         forky.up()
-    assert old.producer().AsyncResult(move.ids["chord"]).get(timeout=PATIENCE) == ["default", PARKED]
+    assert old.producer().AsyncResult(move.ids["chord"]).get(timeout=WAIT_TIMEOUT) == ["default", PARKED]
     assert_delayed(move, old)
     assert "NotRegistered" in old.make("dlq-show", f"ID={move.ids['dead']}").stdout

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import BIN, ENVIRONMENT, MAKE_PATIENCE, ROOT, eventually
-from labcluster import FIGURES, KEPT_LAB, LabCluster
-from load import SOURCE, Execution, Load, began, new_version
+from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, eventually
+from labcluster import KEPT_LAB, MEASUREMENTS, LabCluster
+from load import SOURCE, Execution, Load, has_started, new_version
 from tiers import TIER
 
 #: Seconds of the long tasks, two on each host, among those of 10 ms.
@@ -49,7 +49,7 @@ def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> N
     workers = cluster.model.group("workers")
     monitoring = running(cluster, "flower", "metrics")
     with Load(cluster, queue="cpu", rate=10, long=(LONG,) * (2 * len(workers))) as load:
-        eventually(lambda: began(load, 50), what="tasks run", cluster=cluster)
+        eventually(lambda: has_started(load, 50), what="tasks run", cluster=cluster)
         released = subprocess.Popen(
             [BIN / "clusterkit", "cluster", "release", "--json", "--cluster", cluster.directory],
             cwd=ROOT,
@@ -58,20 +58,20 @@ def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> N
             stderr=subprocess.PIPE,
             text=True,
         )
-        said, log = released.communicate(timeout=MAKE_PATIENCE)
+        said, log = released.communicate(timeout=MAKE_TIMEOUT)
         assert released.returncode == 0, log
         through = load.sent
-        eventually(lambda: began(load, through + 50), what="tasks run on", cluster=cluster)
+        eventually(lambda: has_started(load, through + 50), what="tasks run on", cluster=cluster)
     eventually(load.done, what=f"all end, but {load.lost()}", cluster=cluster)
     executions = load.executions()
     lowest, of = capacity(executions, len(workers))
-    FIGURES.append(
+    MEASUREMENTS.append(
         f"a rolling release of {of} worker hosts in {json.loads(said)['seconds']:.0f} s: {load.sent} tasks,"
         f" {len(load.lost())} lost, {len(load.twice())} run twice, {longest_pause(executions):.1f} s"
         f" the longest time without a task begun, at least {lowest} of {of} hosts at work in any {MANY} tasks"
     )
     assert (load.lost(), load.twice()) == ([], [])
-    assert lowest >= of - 1, FIGURES[-1]
+    assert lowest >= of - 1, MEASUREMENTS[-1]
     assert {one.version for one in executions if one.number > through} == {"two"}
     assert monitoring
     assert running(cluster, "flower", "metrics") == monitoring, "only the app's code changed"

@@ -6,8 +6,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from harness import PATIENCE
-from labcluster import FIGURES, KEPT_LAB, LabCluster, up_result
+from harness import WAIT_TIMEOUT
+from labcluster import KEPT_LAB, MEASUREMENTS, LabCluster, up_result
 
 from clusterkit.runtime import client
 
@@ -28,7 +28,7 @@ def test_a_blank_lab_becomes_the_cluster_of_a_backup(cluster: LabCluster, tmp_pa
     # The hosts are others, with other SSH keys: the inventory of the new lab counts.
     restore = ("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", "KEEP=1", "JSON=1")
     result = up_result(cluster.make(*restore))
-    FIGURES.append(f"{hosts} blank hosts restored from a backup: {result['seconds']} s")
+    MEASUREMENTS.append(f"{hosts} blank hosts restored from a backup: {result['seconds']} s")
     cluster.healthy()
     app = client.connect(path=old_client)
-    assert app.send_task("tasks.probes.echo", ["as before"]).get(timeout=PATIENCE) == "as before"
+    assert app.send_task("tasks.probes.echo", ["as before"]).get(timeout=WAIT_TIMEOUT) == "as before"

@@ -56,7 +56,7 @@ def test_each_fault_is_told_and_when_it_is_over(tmp_path: Path) -> None:
                 app.send_task(SLEEP, [20], queue="cpu")
             fill_the_store(lab, master)
             fill_a_disk(lab)
-            lab.show_short_lived("h1", tmp_path, timedelta(days=20))
+            lab.install_expiring_certificate("h1", tmp_path, timedelta(days=20))
             lab.on(replica, f"systemctl stop {SERVERS}")
 
         def mend() -> None:
@@ -66,7 +66,7 @@ def test_each_fault_is_told_and_when_it_is_over(tmp_path: Path) -> None:
             lab.make("queue-dump", "QUEUE=cpu", f"FILE={tmp_path / 'waiting'}")
             lab.make("cluster-rotate")
 
-        hook.tells_of(cause, mend, within=LONGEST)
+        hook.assert_notifies(cause, mend, within=LONGEST)
         hook.server.shutdown()
 
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 import yaml
-from harness import PATIENCE, eventually
-from labcluster import FIGURES, LAB, LabCluster, new_lab
+from harness import WAIT_TIMEOUT, eventually
+from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
@@ -47,7 +47,7 @@ def test_a_task_that_is_retried_on_other_hosts_is_found_by_its_id_in_logs_and_tr
 ) -> None:
     with trace.get_tracer("test").start_as_current_span("a web request") as request:
         result = lab.producer().send_task(TASK, [3], queue="default")
-    assert result.get(timeout=PATIENCE) == 3
+    assert result.get(timeout=WAIT_TIMEOUT) == 3
 
     def runs() -> list[str]:
         spans = collector.of(request.get_span_context().trace_id).values()
@@ -56,7 +56,7 @@ def test_a_task_that_is_retried_on_other_hosts_is_found_by_its_id_in_logs_and_tr
 
     eventually(lambda: runs() == [result.id] * 4, what="its trace has four runs", cluster=lab)
     lines = lab.make("cluster-logs", f"TASK={result.id}").stdout.splitlines()
-    FIGURES.extend(lines)
+    MEASUREMENTS.extend(lines)
     received = [line for line in lines if " received" in line]
     assert len(received) == 4
     assert sum(any(host in line.split()[0] for line in received) for host in lab.model.group("workers")) > 1
@@ -68,7 +68,7 @@ def test_a_status_names_who_is_down(lab: LabCluster, down: str) -> None:
     def status(when: str, code: int) -> list[str]:
         began = time.monotonic()
         problems: list[str] = json.loads(lab.make("cluster-status", "JSON=1", code=code).stdout)["problems"]
-        FIGURES.append(f"status, {when}: {time.monotonic() - began:.1f} s, {problems}")
+        MEASUREMENTS.append(f"status, {when}: {time.monotonic() - began:.1f} s, {problems}")
         return problems
 
     lab.healthy()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import MAKE_PATIENCE, PATIENCE, disown
+from harness import MAKE_TIMEOUT, WAIT_TIMEOUT, disown
 
 from clusterkit.ops.build import images
 from clusterkit.ops.compose import plan
@@ -45,7 +45,7 @@ class ComposeProject:
             env=ENVIRONMENT,
             capture_output=True,
             text=True,
-            timeout=MAKE_PATIENCE,
+            timeout=MAKE_TIMEOUT,
             check=False,
         )
         if done.returncode != code:
@@ -64,7 +64,13 @@ class ComposeProject:
         """Run a script of clients/ as a user would, and return what it prints."""
         command = [str(BIN / "python"), str(ROOT / "clients" / script), "--cluster", NAME, *arguments]
         done = subprocess.run(
-            command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, timeout=PATIENCE, check=False
+            command,
+            cwd=ROOT,
+            env=ENVIRONMENT,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_TIMEOUT,
+            check=False,
         )
         assert done.returncode == 0, done.stderr
         return done.stdout

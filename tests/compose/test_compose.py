@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import PATIENCE, ROOT, eventually
+from harness import ROOT, WAIT_TIMEOUT, eventually
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
@@ -153,7 +153,7 @@ def test_a_container_ends_with_what_runs_beside_its_service(compose: Any) -> Non
     }
     options = [f"--env={name}={value}" for name, value in environment.items()]
     image = compose.container("scheduler")["Image"]
-    ended = subprocess.run(["docker", "run", "--rm", *options, image], timeout=PATIENCE, check=False)
+    ended = subprocess.run(["docker", "run", "--rm", *options, image], timeout=WAIT_TIMEOUT, check=False)
     assert ended.returncode == 5
 
 

@@ -27,7 +27,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture(scope="module")
 def cluster(shared: LocalCluster, request: pytest.FixtureRequest) -> LocalCluster:
     """The cluster with the file's settings, healthy; tests leave it so."""
-    shared.has(**getattr(request.module, "SETTINGS", {}))
+    shared.ensure_deployed(**getattr(request.module, "SETTINGS", {}))
     return shared
 
 

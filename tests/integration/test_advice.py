@@ -24,11 +24,11 @@ def test_an_up_mends_whatever_is_stopped_or_deleted(cluster: LocalCluster) -> No
     problems = cluster.status()["problems"]
     for what in ("service scheduler on localhost: stopped", f"exchange {EXCHANGE}", "policy io"):
         assert [problem for problem in problems if what in problem and "make cluster-up" in problem], what
-    cluster.follow("is not declared")
+    cluster.apply_advice("is not declared")
     cluster.healthy()
 
 
 def test_a_drained_host_works_again(cluster: LocalCluster) -> None:
     cluster.make("cluster-drain", "HOST=localhost", "FORCE=1")
-    cluster.follow("queue default has no consumer")
+    cluster.apply_advice("queue default has no consumer")
     cluster.healthy()

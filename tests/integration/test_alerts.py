@@ -20,8 +20,8 @@ import psutil
 import pytest
 import yaml
 from celery import Celery
-from harness import PATIENCE, LocalCluster, eventually
-from labcluster import FIGURES
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from labcluster import MEASUREMENTS
 
 from clusterkit.runtime._config import counters
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -145,7 +145,9 @@ def trouble_grows(cluster: LocalCluster, app: Celery, server: prometheus.Server)
         app.send_task("promises.app.again", (3,), queue="default")
         return bool(server.find('changes(clusterkit_queue_messages_ready{queue="held"}[1h]) >= 4'))
 
-    eventually(grows, what="Prometheus has seen a queue grow", within=2 * PATIENCE, cluster=cluster, every=5)
+    eventually(
+        grows, what="Prometheus has seen a queue grow", within=2 * WAIT_TIMEOUT, cluster=cluster, every=5
+    )
     return {"start": began, "end": time.time()}
 
 
@@ -159,7 +161,7 @@ def stopped(cluster: LocalCluster, server: prometheus.Server, service: str, seen
 
 def result_store(cluster: LocalCluster) -> Any:
     """Return a client of the result store that may do everything."""
-    return store_client(ClusterFile.load(cluster.home / "operator.json"), retry_for=PATIENCE)
+    return store_client(ClusterFile.load(cluster.home / "operator.json"), retry_for=WAIT_TIMEOUT)
 
 
 def problems(alert: str, server: prometheus.Server, folder: Path, span: dict[str, float]) -> str:
@@ -174,7 +176,7 @@ def problems(alert: str, server: prometheus.Server, folder: Path, span: dict[str
     recorded = server.find(f'{{__name__=~"{metrics}"}}', **span)
     test = {
         "interval": "30s",
-        "input_series": prometheus.gone_on(recorded, HOURS, grows=fault.grows),
+        "input_series": prometheus.extrapolate(recorded, HOURS, grows=fault.grows),
         "promql_expr_test": [
             {
                 "expr": f'group(ALERTS{{alertstate="firing",{matchers}}})',
@@ -199,7 +201,7 @@ def test_nothing_fires_while_a_cluster_is_operated_and_when_it_rests(
     eventually(lambda: time.time() > rests + REST, what="it has rested", within=2 * REST, every=10)
     found = server.find("ALERTS", start=began, end=time.time())
     pending = {one["metric"]["alertname"]: 30 * len(one["values"]) for one in found}
-    FIGURES.append(
+    MEASUREMENTS.append(
         f"operated for {rests - began:.0f} s; alerts that were pending, and for how many seconds: {pending}"
     )
     assert [one["metric"] for one in found if one["metric"]["alertstate"] == "firing"] == []
@@ -233,9 +235,11 @@ def test_prometheus_gets_the_metrics_of_a_hundred_more_worker_nodes(
 
         tell()
         began, before = time.time(), ran()
-        eventually(tell, what="all have grown", within=2 * PATIENCE, cluster=cluster, every=counters.INTERVAL)
+        eventually(
+            tell, what="all have grown", within=2 * WAIT_TIMEOUT, cluster=cluster, every=counters.INTERVAL
+        )
     seconds, after = time.time() - began, ran()
     for name, process in processes.items():
         share, memory = (after[name] - before[name]) / seconds, process.memory_info().rss / 2**20
-        FIGURES.append(f"{name} with 100 more worker nodes: {memory:.0f} MiB, {share:.1%} of a core")
+        MEASUREMENTS.append(f"{name} with 100 more worker nodes: {memory:.0f} MiB, {share:.1%} of a core")
     assert server.find(f"min_over_time(up[{seconds:.0f}s]) == 1"), "it did not always answer in time"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from celery.schedules import schedule
-from harness import PATIENCE, LocalCluster
+from harness import WAIT_TIMEOUT, LocalCluster
 from redbeat import RedBeatSchedulerEntry
 
 from clusterkit.ops.remote import session
@@ -65,7 +65,7 @@ def test_a_destroyed_cluster_comes_back_from_its_backup(cluster: LocalCluster, t
     assert done["definitions"] == ["queue audit"]
     assert (cluster.home / "secrets.yml").read_bytes() == secrets
     app = client.connect(path=old_client)
-    assert app.send_task("tasks.probes.echo", ["as before"]).get(timeout=PATIENCE) == "as before"
+    assert app.send_task("tasks.probes.echo", ["as before"]).get(timeout=WAIT_TIMEOUT) == "as before"
     restored = RedBeatSchedulerEntry.from_key(
         "clusterkit:redbeat:nightly", app=session.operator_app(cluster.model)
     )

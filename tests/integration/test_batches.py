@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 import pytest
 from celery import Celery
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
@@ -71,7 +71,7 @@ class Workers:
     def quit(self, name: str) -> None:
         """Perform a cold shutdown."""
         self._processes[name].send_signal(signal.SIGQUIT)
-        self._processes[name].wait(PATIENCE)
+        self._processes[name].wait(WAIT_TIMEOUT)
 
     def close(self) -> None:
         """Kill all workers, and remove their control queues and the remaining tasks."""
@@ -110,7 +110,7 @@ class Workers:
         (self._folder / f"release-{number}").touch()
 
     def inspect(self, name: str, command: str) -> Any:
-        return getattr(self.control.inspect([name], timeout=PATIENCE, limit=1), command)()[name]
+        return getattr(self.control.inspect([name], timeout=WAIT_TIMEOUT, limit=1), command)()[name]
 
 
 @pytest.fixture(scope="module")
@@ -142,7 +142,7 @@ def test_terminating_a_finished_task_does_not_signal_the_next(workers: Workers) 
     node = workers.start(profile="throughput")
     workers.wait_for(WARM)
     workers.control.revoke(
-        workers.ids[WARM - 1], [node], terminate=True, reply=True, timeout=PATIENCE, limit=1
+        workers.ids[WARM - 1], [node], terminate=True, reply=True, timeout=WAIT_TIMEOUT, limit=1
     )
     workers.release(WARM)
     assert workers.repeated(WARM + 20) == {}
@@ -195,7 +195,7 @@ def test_a_retry_can_be_terminated_before_its_first_run_is_settled(
     node = workers.start("--concurrency", "2", profile="throughput")
     eventually(lambda: sum(run["number"] == retried for run in workers.runs()) == 2, what="the retry runs")
     workers.control.revoke(
-        workers.ids[retried], [node], terminate=True, reply=True, timeout=PATIENCE, limit=1
+        workers.ids[retried], [node], terminate=True, reply=True, timeout=WAIT_TIMEOUT, limit=1
     )
     assert workers.ids[retried] not in {task["id"] for task in workers.inspect(node, "active")}
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster
 
 from clusterkit.runtime import client
 from clusterkit.runtime._deploy.environment import packed
@@ -48,7 +48,7 @@ def cluster(shared: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> I
     (folder / "requirements.txt").write_text("humanize\nsentry-sdk\n")
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(ENVIRONMENT, "OUR_LICENCE", LICENCE)
-        shared.has(app_source=str(folder), **APP)
+        shared.ensure_deployed(app_source=str(folder), **APP)
         yield shared
 
 
@@ -74,7 +74,7 @@ def variables(cluster: LocalCluster) -> list[list[str]]:
     """Return what a process of each worker node has."""
     app = client.connect(path=cluster.home / "client.json")
     sent = [app.send_task("shop.orders.variables", queue=queue) for queue in APP["queues"]]
-    return [one.get(timeout=PATIENCE) for one in sent]
+    return [one.get(timeout=WAIT_TIMEOUT) for one in sent]
 
 
 def test_its_variables_are_there_when_it_is_imported(cluster: LocalCluster) -> None:
@@ -150,7 +150,7 @@ def test_a_migration_that_fails_changes_nothing_and_a_mended_one_lets_the_releas
 def test_a_task_is_tried_again_in_the_queue_that_its_call_named(cluster: LocalCluster) -> None:
     app = client.connect(path=cluster.home / "client.json")
     collected = app.send_task("shop.orders.collect", queue="invoices")
-    assert collected.get(timeout=PATIENCE).startswith("invoices")
+    assert collected.get(timeout=WAIT_TIMEOUT).startswith("invoices")
 
 
 def test_its_schedule_is_kept(cluster: LocalCluster) -> None:
@@ -161,8 +161,8 @@ def test_running_out_of_memory_is_an_ordinary_failure(cluster: LocalCluster) -> 
     before = cluster.pid_of("worker-shop")
     app = client.connect(path=cluster.home / "client.json")
     with pytest.raises(MemoryError):
-        app.send_task("shop.orders.catalogue").get(timeout=PATIENCE)
-    assert app.send_task("shop.worker.ping").get(timeout=PATIENCE) == "pong"
+        app.send_task("shop.orders.catalogue").get(timeout=WAIT_TIMEOUT)
+    assert app.send_task("shop.worker.ping").get(timeout=WAIT_TIMEOUT) == "pong"
     assert cluster.pid_of("worker-shop") == before
 
 

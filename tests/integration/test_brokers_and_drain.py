@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 from celery import Celery
-from harness import PATIENCE, LocalCluster, eventually, standing_still
+from harness import WAIT_TIMEOUT, LocalCluster, eventually, suspended
 
 from clusterkit.ops.remote import session
 
@@ -35,7 +35,7 @@ def test_the_only_broker_is_restarted_with_a_word_that_clients_wait(
     assert "clients and workers wait until it is back" in done.stderr
     assert "localhost" in done.stdout
     assert cluster.pid_of("rabbitmq") != before
-    assert app.send_task("tasks.probes.echo", ["back"]).get(timeout=PATIENCE) == "back"
+    assert app.send_task("tasks.probes.echo", ["back"]).get(timeout=WAIT_TIMEOUT) == "back"
 
 
 def test_a_broker_that_does_not_exist_is_a_mistake(cluster: LocalCluster) -> None:
@@ -47,7 +47,7 @@ def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCl
     before = cluster.pid_of("rabbitmq")
     subprocess.run([rabbitmqctl, "set_vm_memory_high_watermark", "0.00001"], check=True, capture_output=True)
     try:
-        eventually(cluster.in_an_alarm, what="there is an alarm")
+        eventually(cluster.has_memory_alarm, what="there is an alarm")
         refused = cluster.make("broker-restart", "TIMEOUT=1", code=5)
         same_way = cluster.make("cluster-restart", "SERVICE=rabbitmq", "TIMEOUT=1", code=5)
         up = cluster.make("cluster-up", code=4)
@@ -78,7 +78,7 @@ def test_a_broker_that_an_interrupted_restart_drained_serves_again_after(
     before = cluster.pid_of("rabbitmq")
     subprocess.run([cluster.home / "bin" / "rabbitmq-upgrade", "drain"], check=True, capture_output=True)
     cluster.make(*command)
-    assert app.send_task("tasks.probes.echo", ["back"]).get(timeout=PATIENCE) == "back"
+    assert app.send_task("tasks.probes.echo", ["back"]).get(timeout=WAIT_TIMEOUT) == "back"
     assert (cluster.pid_of("rabbitmq") == before) == (command == ("cluster-up",)), "up need not restart it"
 
 
@@ -102,7 +102,7 @@ def test_what_runs_on_a_drained_host_ends_there_and_the_rest_waits(
     # No longer than what follows takes; and a busy node may take seconds to say what it runs.
     running = app.send_task("tasks.probes.sleep", [20], queue="cpu")
     eventually(lambda: running.id in _active(cluster), what="it runs", cluster=cluster)
-    with standing_still(pool):
+    with suspended(pool):
         gave_up = cluster.make("cluster-drain", HOST, "FORCE=1", "TIMEOUT=0", "REASON=new disk", code=11)
         assert f"tasks.probes.sleep ({running.id}) on cpu@localhost for" in gave_up.stderr
         before = cluster.pid_of("worker-cpu")
@@ -123,7 +123,7 @@ def test_what_runs_on_a_drained_host_ends_there_and_the_rest_waits(
     assert not [s for s in cluster.status()["services"] if s["name"].startswith("worker-")], "up keeps it so"
     assert not later.ready()
     cluster.make("cluster-undrain", HOST)
-    assert later.get(timeout=PATIENCE) == "later"
+    assert later.get(timeout=WAIT_TIMEOUT) == "later"
     assert cluster.status()["drained"] == []
 
 

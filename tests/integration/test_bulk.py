@@ -18,7 +18,7 @@ from typing import Any
 import amqp
 import pytest
 from celery import Celery, shared_task, signature
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config import capabilities
@@ -204,7 +204,7 @@ def test_results_are_there_when_they_are_asked_for(app: Celery) -> None:
     )
     assert (len(submission), submission.confirmed, submission.refused) == (500, 500, 0)
     assert told[-1] == (500, 500)
-    assert [result.get(timeout=PATIENCE) for result in submission] == list(range(500))
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in submission] == list(range(500))
 
 
 def test_a_killed_broker_loses_nothing_that_was_submitted(
@@ -218,7 +218,7 @@ def test_a_killed_broker_loses_nothing_that_was_submitted(
             killed.append(confirmed)
 
     submission = submit_many(
-        ECHO, range(20_000), app=app, queue=QUEUE, timeout=PATIENCE, window=500, on_progress=kill_once
+        ECHO, range(20_000), app=app, queue=QUEUE, timeout=WAIT_TIMEOUT, window=500, on_progress=kill_once
     )
     assert killed
     assert submission.confirmed == 20_000
@@ -252,7 +252,7 @@ def test_a_process_that_was_forked_has_connections_of_its_own(
     cluster: LocalCluster, parked: Callable[[int], list[Any]]
 ) -> None:
     environment = {**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(cluster.model.state_dir / "client.json")}
-    subprocess.run([BIN / "python", "-c", FORK], env=environment, check=True, timeout=PATIENCE)
+    subprocess.run([BIN / "python", "-c", FORK], env=environment, check=True, timeout=WAIT_TIMEOUT)
     numbers = [json.loads(message.body)[0][0] for message in parked(300)]
     assert sorted(numbers) == list(range(300))
 
@@ -261,7 +261,7 @@ def test_a_broker_of_the_list_that_is_dead_is_passed_by(
     operator: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     operator.conf.broker_url = f"amqp://127.0.0.1:1//;{operator.conf.broker_url}"
-    submission = submit_many(ECHO, range(100), app=operator, queue=QUEUE, timeout=PATIENCE)
+    submission = submit_many(ECHO, range(100), app=operator, queue=QUEUE, timeout=WAIT_TIMEOUT)
     assert submission.confirmed == len(parked(100)) == 100
 
 
@@ -324,7 +324,7 @@ def test_a_broker_node_that_is_cut_off_from_the_others_is_left(
         relay.is_cut_off = True
         yield from range(1_500, 3_000)
 
-    submission = submit_many(ECHO, numbers(), app=publisher, queue=QUEUE, timeout=PATIENCE, window=100)
+    submission = submit_many(ECHO, numbers(), app=publisher, queue=QUEUE, timeout=WAIT_TIMEOUT, window=100)
     assert submission.confirmed == 3_000
     found = {message.headers["id"] for message in parked(3_000)}
     assert found == {submission.id(number) for number in range(3_000)}
@@ -333,7 +333,7 @@ def test_a_broker_node_that_is_cut_off_from_the_others_is_left(
 def test_after_a_publish_that_was_not_confirmed_the_next_goes_to_another_node(
     relay: Relay, publisher: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
-    publisher.send_task(ECHO, [0], queue=QUEUE, timeout=PATIENCE)
+    publisher.send_task(ECHO, [0], queue=QUEUE, timeout=WAIT_TIMEOUT)
     relay.is_cut_off = True
     with pytest.raises(PublishTimeoutError, match="did not confirm"):
         publisher.send_task(ECHO, [1], queue=QUEUE, timeout=3)
@@ -399,7 +399,7 @@ def test_while_the_broker_holds_publishers_back_there_is_an_error_in_time(
     watermark = json.loads(normal.stdout)["rabbit"]["vm_memory_high_watermark"]
     subprocess.run([control, "-q", "set_vm_memory_high_watermark", "absolute", "1MB"], check=True)
     try:
-        eventually(cluster.in_an_alarm, what="there is an alarm")
+        eventually(cluster.has_memory_alarm, what="there is an alarm")
         began = time.monotonic()
         with pytest.raises(SubmissionTimeoutError, match="alarm") as late:
             submit_many(ECHO, iter(range(1_000_000)), app=app, queue=QUEUE, window=50, timeout=3)

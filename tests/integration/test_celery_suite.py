@@ -17,7 +17,7 @@ from pathlib import Path
 import celery
 import pytest
 from harness import ENVIRONMENT, ROOT, LocalCluster
-from labcluster import FIGURES
+from labcluster import MEASUREMENTS
 from ports import free_ports
 from resultstore import program
 
@@ -104,7 +104,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory, notes: int) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(shared: LocalCluster, suite: Path) -> LocalCluster:
-    shared.has(
+    shared.ensure_deployed(
         celery_app="celery_suite.app:app",
         app_source=str(suite),
         queues={"celery": {}},
@@ -132,4 +132,4 @@ def test_celerys_own_integration_tests_pass(cluster: LocalCluster, suite: Path) 
     assert done.returncode == 0, said[-30_000:]
     found = re.search(r"\d+ passed.*", said)
     assert found
-    FIGURES.append(f"Celery's own integration tests: {found[0].strip('= ')}, {len(LEFT_OUT)} left out")
+    MEASUREMENTS.append(f"Celery's own integration tests: {found[0].strip('= ')}, {len(LEFT_OUT)} left out")

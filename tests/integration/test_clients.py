@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from PIL import Image
 
 LICENCES = Path("/usr/share/common-licenses")
@@ -162,7 +162,7 @@ def test_ctrl_c_says_how_to_get_the_result_later(cluster: LocalCluster) -> None:
     eventually(lambda: waiting.status() == psutil.STATUS_SLEEPING, every=0.01, what="it waits")
     script.send_signal(signal.SIGINT)
     said = script.stderr.read()
-    assert script.wait(timeout=PATIENCE) == 130
+    assert script.wait(timeout=WAIT_TIMEOUT) == 130
     assert f"result.py {task_id}" in said
     later = cluster.run_client("result.py", task_id, "--wait")
     assert (later.returncode, later.stdout.strip()) == (0, "10.0")

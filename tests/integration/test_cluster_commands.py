@@ -119,7 +119,7 @@ def test_what_is_down_or_deleted_is_told_and_an_up_mends_it(cluster: LocalCluste
         assert "unknown   brokers, worker nodes, queues" in said.stdout
         assert cluster.run_client("submit.py", "tasks.probes.echo").returncode == 6
     finally:
-        cluster.follow("service rabbitmq")
+        cluster.apply_advice("service rabbitmq")
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == 1, what="the letter has arrived", cluster=cluster)
     cluster.make("dlq-drop", "ALL=1", "YES=1")
     cluster.healthy()
@@ -158,7 +158,7 @@ def test_a_node_that_takes_no_tasks_is_restarted_as_the_status_says_and_the_othe
     before = cluster.running()
     node = cluster.running_slot("worker-io").removeprefix("worker-")
     operator_app(cluster.model).control.cancel_consumer("io", destination=[f"{node}@localhost"])
-    cluster.follow("io@localhost: consumes nothing")
+    cluster.apply_advice("io@localhost: consumes nothing")
     after = cluster.running()
     assert {name for name in before if before[name] != after[name]} == {"worker-io"}
     cluster.make("cluster-status", "PROBE=yes")

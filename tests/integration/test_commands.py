@@ -16,7 +16,7 @@ import pytest
 from celery import Celery, uuid
 from celery.result import AsyncResult
 from everypool import POOLS
-from harness import PATIENCE, PIDBOX, LocalCluster, eventually, standing_still
+from harness import PIDBOX, WAIT_TIMEOUT, LocalCluster, eventually, suspended
 
 from clusterkit.ops.remote.session import administrator, operator_app
 from clusterkit.runtime._builtin.probe import PROBE
@@ -52,7 +52,7 @@ def told(operator: Celery, command: str, *nodes: str, **arguments: Any) -> dict[
         pattern=f"({'|'.join(nodes)})([.].)?@.*",
         matcher="pcre",
         limit=len(nodes),
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
     )
     found = {
         name.partition("@")[0].partition(".")[0]: said for each in answers for name, said in each.items()
@@ -75,7 +75,7 @@ def test_a_program_that_asked_before_gets_answers_after_their_queue_has_expired(
     with operator.connection_for_write() as connection:
         mailbox = operator.control.mailbox(connection)
         for _ in range(5):
-            assert len(mailbox.multi_call("ping", limit=len(POOLS), timeout=PATIENCE)) == len(POOLS)
+            assert len(mailbox.multi_call("ping", limit=len(POOLS), timeout=WAIT_TIMEOUT)) == len(POOLS)
             connection.default_channel.queue_delete(mailbox.reply_queue.name)  # as the broker does after 10 s
 
 
@@ -117,7 +117,7 @@ def test_a_starting_node_ignores_earlier_commands_except_revokes(
 
     eventually(all_revoked, what="the nodes have handled the last of the earlier commands", cluster=cluster)
     for node in slots:
-        assert operator.send_task("promises.app.echo", [1], queue=node).get(timeout=PATIENCE) == 1
+        assert operator.send_task("promises.app.echo", [1], queue=node).get(timeout=WAIT_TIMEOUT) == 1
     cluster.healthy()
 
 
@@ -127,7 +127,7 @@ def test_a_reconnecting_node_obeys_commands_that_were_sent_meanwhile(
     """The pool `solo` has no heartbeat and no watchdog, so its process can be suspended for long."""
     slot = cluster.running_slot("worker-solo")
     process, control_queue = psutil.Process(cluster.pid_of(slot)), celery_name(slot) + PIDBOX
-    with standing_still([process]), administrator(cluster.model) as broker:
+    with suspended([process]), administrator(cluster.model) as broker:
 
         def connections() -> list[str]:
             return [
@@ -176,7 +176,9 @@ def test_a_node_with_more_tasks_than_slots_hears_its_broker_and_gives_them_back_
             eventually(lambda: cluster.waiting("default") == 2, what="they are back while the others run")
         finally:
             store.set(f"clusterkit:executions:{gate}", 1)
-    assert [(one.get(timeout=PATIENCE), runs(store, one)) for one in running + waiting] == [("ended", 1)] * 4
+    assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in running + waiting] == [
+        ("ended", 1)
+    ] * 4
     cluster.healthy()
 
 
@@ -191,7 +193,7 @@ def test_an_idle_node_starts_no_task_that_is_sent_after_sigterm(
         main.terminate()
         sent[node] = operator.send_task(PROBE, queue=node)
     for node, result in sent.items():
-        assert result.get(timeout=PATIENCE)["pid"] not in stopped[node], node
+        assert result.get(timeout=WAIT_TIMEOUT)["pid"] not in stopped[node], node
     cluster.healthy()
 
 
@@ -222,15 +224,15 @@ def test_a_node_that_is_full_leaves_tasks_of_its_other_queue_to_another_node(
             lambda: "went back to queue solo" in log.read_text(), what="it took them, and gave them back"
         )
         end("other")
-        assert [one.get(timeout=PATIENCE) for one in short] == [0, 1]
+        assert [one.get(timeout=WAIT_TIMEOUT) for one in short] == [0, 1]
         long.append(hold("solo", "again"))
         end("own")  # and now it is the only one with a free slot
-        assert [one.get(timeout=PATIENCE) for one in echoes()] == [0, 1]
+        assert [one.get(timeout=WAIT_TIMEOUT) for one in echoes()] == [0, 1]
     finally:
         for gate in ("own", "other", "again"):
             end(gate)
         told(operator, "cancel_consumer", node, queue="solo")
-    assert [(one.get(timeout=PATIENCE), runs(store, one)) for one in long] == [("ended", 1)] * 4
+    assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in long] == [("ended", 1)] * 4
     consumes(operator, node, {node})
 
 
@@ -248,7 +250,7 @@ def test_a_time_limit_that_is_set_acts_and_is_refused_where_the_pool_knows_none(
     answers = told(operator, "time_limit", task_name=task, hard=3)
     assert {name for name, answer in answers.items() if "ok" in answer} == know_it
     try:
-        sent = [app.send_task(task, [PATIENCE], queue=name) for name in know_it]
+        sent = [app.send_task(task, [WAIT_TIMEOUT], queue=name) for name in know_it]
         eventually(
             lambda: all(runs(store, result) > 1 for result in sent), what="each ran again", cluster=cluster
         )

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, new_cluster
+from harness import ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, new_cluster
 
 from clusterkit.comparison.app import ALLOWED_FILE, CALL
 from clusterkit.ops.compare import report
@@ -61,7 +61,7 @@ def test_the_systems_do_the_same_work_with_the_same_results(
 def test_while_it_stays_its_workers_call_nothing_that_was_not_allowed(comparing: LocalCluster) -> None:
     app = client.connect(path=comparing.home / "client.json")
     with pytest.raises(TaskFailedError, match="may not be called here"):
-        client.wait(app.send_task(CALL, ["os:getcwd", []], queue="prefork"), timeout=PATIENCE)
+        client.wait(app.send_task(CALL, ["os:getcwd", []], queue="prefork"), timeout=WAIT_TIMEOUT)
 
 
 def test_a_function_of_the_readers_is_compared_and_results_that_differ_are_told(

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.config.topology import DELAY_BITS, DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.queues import transport
@@ -34,7 +34,7 @@ def clusterkit(cluster: LocalCluster, *arguments: str, code: int = 0) -> subproc
         env=ENVIRONMENT,
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         check=False,
     )
     if done.returncode != code:
@@ -83,7 +83,7 @@ def nobody_takes(cluster: LocalCluster, queue: str) -> Iterator[None]:
     """Let messages stay in a queue."""
     app = operator_app(cluster.model)
     node = cluster.running_slot(f"worker-{queue}").removeprefix("worker-")
-    options: dict[str, Any] = {"destination": [f"{node}@localhost"], "reply": True, "timeout": PATIENCE}
+    options: dict[str, Any] = {"destination": [f"{node}@localhost"], "reply": True, "timeout": WAIT_TIMEOUT}
     # A connection of its own: one of the pool may be from before the broker was restarted.
     with app.connection_for_write() as connection:
         app.control.cancel_consumer(queue, connection=connection, **options)
@@ -166,7 +166,7 @@ def test_a_task_that_expired_is_kept_and_runs_when_it_is_forced_to(
         assert letter(cluster, sent.id)["reason"] == "expired"
     clusterkit(cluster, "dlq", "replay", sent.id, code=10)
     clusterkit(cluster, "dlq", "replay", sent.id, "--force")
-    assert sent.get(timeout=PATIENCE) == "late"
+    assert sent.get(timeout=WAIT_TIMEOUT) == "late"
     assert listed(cluster) == []
 
 
@@ -254,7 +254,7 @@ def test_a_queue_goes_to_a_file_and_back(cluster: LocalCluster, app: Celery, tmp
         ]
         twice = clusterkit(cluster, "queue", "load", str(file), code=2)
         assert "were already loaded into io" in twice.stderr
-    assert [result.get(timeout=PATIENCE) for result in results] == list(range(20))
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(20))
 
 
 def test_a_full_queue_of_dead_letters_is_told_and_those_that_wait_arrive_when_it_has_room(
@@ -310,8 +310,8 @@ def test_an_old_queue_is_removed_and_its_tasks_run_also_those_with_a_delay(
             )
             place = (DELAY_ENTRY, soon) if number % 2 else ("", old)
             channel.basic_publish_confirm(message.to_publish(), *place, mandatory=True)
-        cluster.follow("queue old is not in the inventory any more")
-        assert [app.AsyncResult(name).get(timeout=PATIENCE) for name in names] == ["old"] * len(names)
+        cluster.apply_advice("queue old is not in the inventory any more")
+        assert [app.AsyncResult(name).get(timeout=WAIT_TIMEOUT) for name in names] == ["old"] * len(names)
         assert old not in str(cluster.status()["queues"])
         for key in (old, f"#.{old}"):  # a backup would have them
             channel.queue_unbind("default", EXCHANGE, key)

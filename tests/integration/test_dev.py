@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 from celery import Celery
-from harness import ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT, LocalCluster, eventually
+from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin.probe import PROBE
@@ -46,14 +46,14 @@ def dev(cluster: LocalCluster, source: Path, output: Path) -> Iterator[None]:
         eventually(
             lambda: process.poll() is not None or "| started " in output.read_text(),
             what="make dev starts the workers",
-            within=MAKE_PATIENCE,  # it may deploy first
+            within=MAKE_TIMEOUT,  # it may deploy first
         )
         assert process.poll() is None
         yield
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGINT)
-        process.wait(PATIENCE)
+        process.wait(WAIT_TIMEOUT)
         print(output.read_text())  # noqa: T201 - pytest shows it for a failure
 
 
@@ -65,7 +65,7 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
     module = source / "src" / "tasks" / "probes.py"
     code = module.read_text() + TASKS
     module.write_text(code + "VERSION = 1\n")
-    release = app.send_task(PROBE).get(timeout=PATIENCE)["release"]
+    release = app.send_task(PROBE).get(timeout=WAIT_TIMEOUT)["release"]
 
     def printed(text: str, times: int = 1) -> None:
         eventually(lambda: output.read_text().count(text) >= times, what=f"make dev prints {text!r}")
@@ -88,7 +88,7 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
         save("VERSION = 2")
         after_save = app.send_task("tasks.probes.version")
         (tmp_path / "released").touch()
-        assert (held.get(timeout=PATIENCE), after_save.get(timeout=PATIENCE)) == (1, 2)
+        assert (held.get(timeout=WAIT_TIMEOUT), after_save.get(timeout=WAIT_TIMEOUT)) == (1, 2)
         printed(f"[{after_save.id}] succeeded")
 
         save("VERSION = = 3")
@@ -96,11 +96,11 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
         assert output.read_text().count("SyntaxError") == 1
         waiting = app.send_task("tasks.probes.version")
         save("VERSION = 4")
-        assert waiting.get(timeout=PATIENCE) == 4
+        assert waiting.get(timeout=WAIT_TIMEOUT) == 4
         children = [one["pid"] for one in cluster.healthy()["services"] if "worker-" in one["name"]]
 
     assert "the deployed release is running again" in output.read_text()
     assert [pid for pid in children if psutil.pid_exists(pid)] == []
     assert not any("make dev" in remark for remark in cluster.healthy()["remarks"])
-    assert app.send_task(PROBE).get(timeout=PATIENCE)["release"] == release
+    assert app.send_task(PROBE).get(timeout=WAIT_TIMEOUT)["release"] == release
     assert "tasks.probes.version" not in client.known_tasks(cluster.producer())

@@ -11,7 +11,7 @@ import psutil
 import pytest
 import yaml
 from celery import Celery
-from harness import PATIENCE, LocalCluster, eventually
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from postgres import Postgres, postgres
 
 
@@ -26,7 +26,7 @@ def cluster(shared: LocalCluster, database: Postgres, writable: Path) -> LocalCl
     secrets = shared.directory / "secrets.yml"
     secrets.touch(0o600)
     secrets.write_text(yaml.safe_dump({"DATABASE_URL": database.url, "SECRET_KEY": "of a test"}))
-    shared.has(
+    shared.ensure_deployed(
         celery_app="store",
         app_source="tests/apps/store",
         environment={"DJANGO_SETTINGS_MODULE": "store.settings"},
@@ -41,7 +41,7 @@ def cluster(shared: LocalCluster, database: Postgres, writable: Path) -> LocalCl
 
 
 def run(app: Celery, task: str, *arguments: Any) -> Any:
-    return app.send_task(f"orders.tasks.{task}", arguments).get(timeout=PATIENCE)
+    return app.send_task(f"orders.tasks.{task}", arguments).get(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.usefixtures("cluster")
@@ -62,7 +62,7 @@ def test_no_task_minds_that_the_database_was_restarted(app: Celery, database: Po
     def work() -> None:
         """Have every process of the pool use its connection, at the same time as the other."""
         for sent in [app.send_task("orders.tasks.shipped") for _ in range(20)]:
-            assert "tea" in sent.get(timeout=PATIENCE)
+            assert "tea" in sent.get(timeout=WAIT_TIMEOUT)
 
     work()
     database.stop()
@@ -99,5 +99,5 @@ def test_one_scheduler_runs_the_schedule_in_the_database_and_another_goes_on_fro
         assert "repeat coffee" not in log.read_text(), "it has run"
     finally:
         second.terminate()
-        second.wait(PATIENCE)
+        second.wait(WAIT_TIMEOUT)
         subprocess.run([supervisorctl, "start", "scheduler"], check=True)

@@ -9,7 +9,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from harness import PATIENCE, eventually
+from harness import WAIT_TIMEOUT, eventually
 
 from clusterkit.ops.operations import schedule
 from clusterkit.ops.operations.schedule import ScheduleEntry
@@ -78,7 +78,9 @@ def ill(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluster]:
 
 def limit(app: Celery, seconds: int | None) -> None:
     """Give a task a time limit of its own on all three worker nodes, until they are restarted."""
-    answers = app.control.time_limit("tasks.probes.echo", hard=seconds, reply=True, timeout=PATIENCE, limit=3)
+    answers = app.control.time_limit(
+        "tasks.probes.echo", hard=seconds, reply=True, timeout=WAIT_TIMEOUT, limit=3
+    )
     assert len(answers) == 3
 
 

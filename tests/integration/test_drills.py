@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import BIN, ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, LocalCluster, eventually, new_cluster
+from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.drills.faults import Fault
@@ -151,7 +151,7 @@ def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: 
         )
     eventually(alarmed, what="there is an alarm", cluster=cluster, every=0.5)
     running.send_signal(signal.SIGINT)
-    assert running.wait(timeout=PATIENCE) == 130, (tmp_path / "said").read_text()
+    assert running.wait(timeout=WAIT_TIMEOUT) == 130, (tmp_path / "said").read_text()
     eventually(lambda: not alarmed(), what="the alarm is over", cluster=cluster, every=0.5)
     cluster.healthy()
 

@@ -19,7 +19,7 @@ import cpython_tests
 import psutil
 import pytest
 from celery import Celery
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.runtime._builtin import calls
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, NotCallableError
@@ -54,7 +54,7 @@ def test_arguments_arrive_as_they_are(executor: ClusterExecutor, chunksize: int 
 
 def test_futures_work_with_the_standard_librarys_functions(executor: ClusterExecutor) -> None:
     futures: dict[Any, int] = {executor.submit(compute.fibonacci, n): n for n in range(200)}
-    assert {futures[done]: done.result() for done in as_completed(futures, timeout=PATIENCE)} == {
+    assert {futures[done]: done.result() for done in as_completed(futures, timeout=WAIT_TIMEOUT)} == {
         n: compute._fibonacci(n) for n in range(200)
     }
     assert not wait(futures, timeout=0).not_done
@@ -62,7 +62,7 @@ def test_futures_work_with_the_standard_librarys_functions(executor: ClusterExec
 
 def test_an_exception_is_the_original_one_and_says_where(executor: ClusterExecutor) -> None:
     with pytest.raises(RuntimeError, match="on purpose") as failure:
-        executor.submit(probes.fail, "on purpose").result(timeout=PATIENCE)
+        executor.submit(probes.fail, "on purpose").result(timeout=WAIT_TIMEOUT)
     assert "probes.py" in str(failure.value.__cause__)
     values = executor.map(compute.fibonacci, [1, 2, -1, 3])
     assert list(itertools.islice(values, 2)) == [1, 1]
@@ -72,7 +72,7 @@ def test_an_exception_is_the_original_one_and_says_where(executor: ClusterExecut
 
 def test_a_worker_calls_nothing_but_the_apps_functions(app: Celery, executor: ClusterExecutor) -> None:
     with pytest.raises(BadInputError, match="do not call posix:system"):
-        executor.submit(os.system, "true").result(timeout=PATIENCE)
+        executor.submit(os.system, "true").result(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize(
@@ -89,14 +89,16 @@ def test_worker_refuses_a_function_that_is_not_opted_in(
 ) -> None:
     monkeypatch.setattr(calls, "reference", lambda _: function)  # a producer can name anything
     with pytest.raises(NotCallableError, match=reason):
-        executor.submit(print, 1).result(timeout=PATIENCE)
+        executor.submit(print, 1).result(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("function", ["posix:system", "os:system", "tasks.probes:os.system"])
 def test_nor_does_it_when_a_message_asks_for_it(function: str, app: Celery, tmp_path: Path) -> None:
     path = tmp_path / "made"
     app.send_task("clusterkit.call", [function, [[f"touch {path}"]], "celery-task-meta-x"], queue="cpu")
-    assert app.send_task("clusterkit.probe", ["after"], queue="cpu").get(timeout=PATIENCE)["note"] == "after"
+    assert (
+        app.send_task("clusterkit.probe", ["after"], queue="cpu").get(timeout=WAIT_TIMEOUT)["note"] == "after"
+    )
     time.sleep(0.5)  # the other process of the node may be the one that has it
     assert not path.exists()
 
@@ -120,7 +122,7 @@ def test_a_call_that_is_too_large_together_with_what_all_have_in_common_fails_al
     other = executor.submit(probes.echo, 1)
     with pytest.raises(MessageTooLargeError, match="the limit is 16,777,216"):
         next(values)
-    assert other.result(timeout=PATIENCE) == 1
+    assert other.result(timeout=WAIT_TIMEOUT) == 1
 
 
 def test_a_killed_process_in_the_middle_of_a_map_loses_no_call(
@@ -158,7 +160,7 @@ def test_a_call_that_no_worker_has_begun_is_cancelled(cluster: LocalCluster, app
         assert not busy[0].cancel()
         assert last.cancel()
         assert last.cancelled()
-        assert [future.result(timeout=PATIENCE) for future in busy] == seconds
+        assert [future.result(timeout=WAIT_TIMEOUT) for future in busy] == seconds
 
 
 def test_a_shutdown_cancels_what_has_not_begun(cluster: LocalCluster, app: Celery) -> None:
@@ -182,8 +184,8 @@ def test_a_result_that_is_late_is_a_timeout(executor: ClusterExecutor) -> None:
 def test_a_call_that_ends_its_process_each_time_fails_in_the_end(executor: ClusterExecutor) -> None:
     future = executor.submit(probes.crash, again=True)
     with pytest.raises(BrokenExecutor, match="died"):
-        future.result(timeout=PATIENCE)
-    assert executor.submit(compute.fibonacci, 10).result(timeout=PATIENCE) == 55
+        future.result(timeout=WAIT_TIMEOUT)
+    assert executor.submit(compute.fibonacci, 10).result(timeout=WAIT_TIMEOUT) == 55
 
 
 SCRIPT = """
@@ -203,7 +205,7 @@ def test_a_program_that_ends_waits_for_its_calls(cluster: LocalCluster) -> None:
         env=ENVIRONMENT,
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         check=False,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "1.0\n", "")
@@ -239,7 +241,7 @@ def _worker_for_cpython(cluster: LocalCluster, tmp_path_factory: pytest.TempPath
             yield
         finally:
             worker.send_signal(signal.SIGTERM)
-            worker.wait(timeout=PATIENCE)
+            worker.wait(timeout=WAIT_TIMEOUT)
     cluster.healthy()
 
 

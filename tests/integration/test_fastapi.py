@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
 import pytest
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from ports import free_ports
 
 pytestmark = pytest.mark.long
@@ -41,8 +41,8 @@ class Answer(BaseHTTPRequestHandler):
         product = self.path.strip("/")
         known = product.isdecimal() and self.headers["Authorization"] == "Bearer of a test"
         if known:
-            self.server.all_ask.wait(PATIENCE)
-            self.server.all_ask.wait(PATIENCE)
+            self.server.all_ask.wait(WAIT_TIMEOUT)
+            self.server.all_ask.wait(WAIT_TIMEOUT)
         price = f"{product}.5".encode()
         self.send_response(200 if known else 404)
         self.send_header("Content-Length", str(len(price)))
@@ -65,10 +65,10 @@ def supplier() -> Iterator[Supplier]:
 def cluster(shared: LocalCluster, supplier: Supplier) -> Iterator[LocalCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(ENVIRONMENT, "SUPPLIER_KEY", "of a test")
-        shared.has(
+        shared.ensure_deployed(
             celery_app="prices.tasks",
             app_source="tests/apps/api",
-            environment={"SUPPLIER": supplier.url, "TIMEOUT": str(PATIENCE)},
+            environment={"SUPPLIER": supplier.url, "TIMEOUT": str(WAIT_TIMEOUT)},
             secrets={"SUPPLIER_KEY": {"variable": "SUPPLIER_KEY"}},
             queues={"default": {}},
             worker_nodes=[{"name": "io", "pool": "gevent", "queues": ["default"], "concurrency": AT_ONCE}],
@@ -91,7 +91,7 @@ def web(cluster: LocalCluster, supplier: Supplier, tmp_path_factory: pytest.Temp
         "CLUSTERKIT_CONFIG": str(home / "export" / "cluster.json"),
         "SUPPLIER": supplier.url,
         "SUPPLIER_KEY": "of no use here",
-        "TIMEOUT": str(PATIENCE),
+        "TIMEOUT": str(WAIT_TIMEOUT),
     }
     log = home / "log"
     with log.open("w") as output:
@@ -104,22 +104,22 @@ def web(cluster: LocalCluster, supplier: Supplier, tmp_path_factory: pytest.Temp
         yield address
     finally:
         server.terminate()
-        server.wait(PATIENCE)
+        server.wait(WAIT_TIMEOUT)
 
 
 def test_a_hundred_requests_wait_for_their_tasks_and_hold_up_no_other(web: str, supplier: Supplier) -> None:
     async def ask() -> list[float]:
         no_limits = httpx.Limits()  # by default a client has a hundred connections at most
-        async with httpx.AsyncClient(base_url=web, timeout=PATIENCE, limits=no_limits) as client:
+        async with httpx.AsyncClient(base_url=web, timeout=WAIT_TIMEOUT, limits=no_limits) as client:
             prices = [asyncio.create_task(client.get(f"/prices/{number}")) for number in range(AT_ONCE)]
-            await asyncio.to_thread(supplier.all_ask.wait, PATIENCE)
+            await asyncio.to_thread(supplier.all_ask.wait, WAIT_TIMEOUT)
             assert (await client.get("/health")).json() == "ok"
-            await asyncio.to_thread(supplier.all_ask.wait, PATIENCE)
+            await asyncio.to_thread(supplier.all_ask.wait, WAIT_TIMEOUT)
             return [(await price).json() for price in prices]
 
     assert asyncio.run(ask()) == [number + 0.5 for number in range(AT_ONCE)]
 
 
 def test_a_task_that_fails_raises_in_the_web_application(web: str) -> None:
-    answer = httpx.get(f"{web}/prices/unicorn", timeout=PATIENCE)
+    answer = httpx.get(f"{web}/prices/unicorn", timeout=WAIT_TIMEOUT)
     assert (answer.status_code, answer.json()) == (404, {"detail": "the supplier has no unicorn"})

@@ -15,7 +15,7 @@ import psutil
 import pytest
 from celery import Celery, group
 from celery.result import AsyncResult
-from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
@@ -47,12 +47,12 @@ def _healthy_afterwards(cluster: LocalCluster) -> Iterator[None]:
 def test_a_task_whose_pool_process_is_killed_completes(cluster: LocalCluster, app: Celery) -> None:
     result, process = begun(cluster, app, "default", 8)
     os.kill(process, signal.SIGKILL)
-    assert result.get(timeout=PATIENCE) == 8
+    assert result.get(timeout=WAIT_TIMEOUT) == 8
 
 
 @pytest.mark.core
 def test_a_task_that_kills_its_own_process_runs_again(app: Celery) -> None:
-    assert "delivered again" in app.send_task("tasks.probes.crash", queue="default").get(timeout=PATIENCE)
+    assert "delivered again" in app.send_task("tasks.probes.crash", queue="default").get(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.core
@@ -63,7 +63,7 @@ def test_a_task_whose_worker_node_is_killed_completes_and_the_node_comes_back(
     result, _ = begun(cluster, app, "cpu", 8)
     for process in [main, *main.children(recursive=True)]:
         process.kill()
-    assert result.get(timeout=PATIENCE) == 8
+    assert result.get(timeout=WAIT_TIMEOUT) == 8
     assert cluster.pid_of("worker-cpu") != main.pid
 
 
@@ -78,19 +78,19 @@ def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: C
     )
     # While the broker is away a publish waits for it; afterwards there must be a good many tasks.
     while restart.poll() is None or len(results) < MANY:
-        results.append(app.send_task("tasks.probes.echo", [len(results)], timeout=PATIENCE))
+        results.append(app.send_task("tasks.probes.echo", [len(results)], timeout=WAIT_TIMEOUT))
     assert restart.returncode == 0
-    assert [result.get(timeout=PATIENCE) for result in results] == list(range(len(results)))
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(len(results)))
 
 
 @pytest.mark.core
 def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Celery) -> None:
     control = operator_app(cluster.model).control
-    assert control.ping(timeout=PATIENCE, limit=1), "a connection lies in the pool from here on"
+    assert control.ping(timeout=WAIT_TIMEOUT, limit=1), "a connection lies in the pool from here on"
     results = [app.send_task("tasks.probes.sleep", [0.05], queue="default") for _ in range(60)]
     cluster.kill_broker()
-    assert all(result.get(timeout=PATIENCE) for result in results)
-    assert control.ping(timeout=PATIENCE, limit=1), "which has died meanwhile, and is made anew"
+    assert all(result.get(timeout=WAIT_TIMEOUT) for result in results)
+    assert control.ping(timeout=WAIT_TIMEOUT, limit=1), "which has died meanwhile, and is made anew"
     cluster.healthy()
     assert "SchedulingError" not in cluster.log_of_schedule()
 
@@ -100,9 +100,9 @@ def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Ce
     began = time.monotonic()
     delayed = app.send_task("tasks.probes.echo", ["later"], countdown=10)
     at_once = app.send_task("tasks.probes.echo", ["now"])
-    assert at_once.get(timeout=PATIENCE) == "now"
+    assert at_once.get(timeout=WAIT_TIMEOUT) == "now"
     assert not delayed.ready(), "a delayed task must not hold up another"
-    assert delayed.get(timeout=PATIENCE) == "later"
+    assert delayed.get(timeout=WAIT_TIMEOUT) == "later"
     assert time.monotonic() - began >= 10
 
 
@@ -111,7 +111,7 @@ def test_a_worker_restores_the_delay_binding_of_its_queue(cluster: LocalCluster,
         connection.default_channel.queue_unbind("io", "celery", "#.io")
     cluster.make("cluster-restart", "SERVICE=worker-io")
     cluster.healthy()
-    assert app.send_task("tasks.probes.echo", [1], queue="io", countdown=1).get(timeout=PATIENCE) == 1
+    assert app.send_task("tasks.probes.echo", [1], queue="io", countdown=1).get(timeout=WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.core
@@ -127,8 +127,8 @@ def test_a_task_that_kills_its_process_each_time_ends_in_the_dead_letters(
         every=0.5,
     )
     with pytest.raises(DeadLetterError, match="delivery limit reached"):
-        sent.get(timeout=PATIENCE)
-    assert app.send_task("tasks.probes.echo", [1], queue="io").get(timeout=PATIENCE) == 1
+        sent.get(timeout=WAIT_TIMEOUT)
+    assert app.send_task("tasks.probes.echo", [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
 
 
 @pytest.mark.core
@@ -148,18 +148,18 @@ def test_a_publisher_gets_an_error_while_the_broker_holds_publishers_back(
     running = app.send_task("tasks.probes.sleep", [8], queue="default")
     subprocess.run([control, "-q", "set_vm_memory_high_watermark", "absolute", "1MB"], check=True)
     try:
-        eventually(cluster.in_an_alarm, what="there is an alarm")
+        eventually(cluster.has_memory_alarm, what="there is an alarm")
         assert "alarm" in str(cluster.status()["problems"])
         began = time.monotonic()
         with pytest.raises(PublishTimeoutError, match="alarm"):
             app.send_task("tasks.probes.echo", [1], timeout=3)
-        assert time.monotonic() - began < PATIENCE, "it does not wait as its app would"
-        assert running.get(timeout=PATIENCE), "a worker goes on and its result arrives"
+        assert time.monotonic() - began < WAIT_TIMEOUT, "it does not wait as its app would"
+        assert running.get(timeout=WAIT_TIMEOUT), "a worker goes on and its result arrives"
     finally:
         value = watermark if isinstance(watermark, (int, float)) else watermark.get("absolute", watermark)
         arguments = [str(value)] if isinstance(watermark, float) else ["absolute", str(value)]
         subprocess.run([control, "-q", "set_vm_memory_high_watermark", *arguments], check=True)
-    assert app.send_task("tasks.probes.echo", [2]).get(timeout=PATIENCE) == 2, "tasks run again"
+    assert app.send_task("tasks.probes.echo", [2]).get(timeout=WAIT_TIMEOUT) == 2, "tasks run again"
 
 
 def test_a_publisher_of_a_broker_that_is_down_gets_an_error_in_time(
@@ -169,9 +169,9 @@ def test_a_publisher_of_a_broker_that_is_down_gets_an_error_in_time(
         began = time.monotonic()
         with pytest.raises(PublishTimeoutError, match="cannot be reached"):
             app.send_task("tasks.probes.echo", [1], timeout=3)
-        assert 2 < time.monotonic() - began < PATIENCE, "it does not wait as its app would"
-    back = app.send_task("tasks.probes.echo", ["back"], timeout=PATIENCE)
-    assert back.get(timeout=PATIENCE) == "back"
+        assert 2 < time.monotonic() - began < WAIT_TIMEOUT, "it does not wait as its app would"
+    back = app.send_task("tasks.probes.echo", ["back"], timeout=WAIT_TIMEOUT)
+    assert back.get(timeout=WAIT_TIMEOUT) == "back"
 
 
 @pytest.mark.core
@@ -184,7 +184,7 @@ def test_a_chord_survives_the_death_of_its_workers(cluster: LocalCluster, app: C
     )
     for process in pool:
         process.kill()
-    assert len(result.get(timeout=PATIENCE)) == 8
+    assert len(result.get(timeout=WAIT_TIMEOUT)) == 8
 
 
 @pytest.mark.core

@@ -12,7 +12,7 @@ import httpx
 import pytest
 import yaml
 from celery import Celery
-from harness import PATIENCE, LocalCluster, eventually
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Page, sync_playwright
 
@@ -49,7 +49,7 @@ def page(login: tuple[str, str, str]) -> Iterator[Page]:
             http_credentials={"username": user, "password": password},
             viewport={"width": 1280, "height": 800},
         )
-        context.set_default_timeout(PATIENCE * 1_000)
+        context.set_default_timeout(WAIT_TIMEOUT * 1_000)
         yield context.new_page()
         browser.close()
 
@@ -74,7 +74,7 @@ def test_the_api_reports_every_node_and_a_finished_task(
 ) -> None:
     url, user, password = login
     with httpx.Client(
-        base_url=f"{url}/api/", auth=(user, password), timeout=PATIENCE, trust_env=False
+        base_url=f"{url}/api/", auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False
     ) as api:
 
         def online() -> set[str]:
@@ -86,7 +86,7 @@ def test_the_api_reports_every_node_and_a_finished_task(
 
         def succeeded() -> list[dict[str, Any]]:
             # Events are lost while Flower reconnects after an earlier test's fault, so each try sends a task.
-            app.send_task("tasks.probes.echo", ["seen by the API"]).get(timeout=PATIENCE)
+            app.send_task("tasks.probes.echo", ["seen by the API"]).get(timeout=WAIT_TIMEOUT)
             tasks = api.get("tasks", params={"state": "SUCCESS"}).raise_for_status().json()
             return [task for task in tasks.values() if "seen by the API" in (task["args"] or "")]
 
@@ -110,7 +110,7 @@ def test_a_worker_s_page_shows_its_pool(page: Page) -> None:
 
 def test_a_task_can_be_found_and_its_page_tells_all(page: Page, cluster: LocalCluster, app: Celery) -> None:
     result = app.send_task("tasks.probes.echo", ["seen in Flower"])
-    result.get(timeout=PATIENCE)
+    result.get(timeout=WAIT_TIMEOUT)
 
     def listed() -> bool:
         page.goto("/tasks")
@@ -155,7 +155,7 @@ def opens(page: Page, path: str) -> bool:
 
 def test_flower_remembers_tasks_over_a_restart(page: Page, cluster: LocalCluster, app: Celery) -> None:
     result = app.send_task("tasks.probes.echo", ["remembered"])
-    result.get(timeout=PATIENCE)
+    result.get(timeout=WAIT_TIMEOUT)
     path = f"/task/{result.id}"
     eventually(lambda: opens(page, path), what="Flower knows the task", cluster=cluster)
     cluster.make("cluster-restart", "SERVICE=flower")

@@ -16,9 +16,9 @@ import pytest
 from celery import Celery
 from everypool import POOLS, STOP_TIMEOUT
 from fuzz import Fuzzed, messages
-from harness import BIN, ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from hypothesis import HealthCheck, Phase, given, settings
-from labcluster import FIGURES
+from labcluster import MEASUREMENTS
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config.node_name import logical
@@ -98,13 +98,13 @@ def test_messages_of_other_languages_clients_run(app: Celery, queue: str) -> Non
         task_id, message = foreign.message(shape, ECHO)
         assert sender.send(queue, message)
         sent[shape] = app.AsyncResult(task_id)
-    outcomes = {shape: result.get(timeout=PATIENCE, propagate=False) for shape, result in sent.items()}
+    outcomes = {shape: result.get(timeout=WAIT_TIMEOUT, propagate=False) for shape, result in sent.items()}
     assert outcomes == dict.fromkeys(foreign.SHAPES, 1)
 
 
 def test_the_dead_letter_of_a_task_that_always_requeues_itself_names_that_cause(app: Celery) -> None:
     with pytest.raises(DeadLetterError, match=r"delivery limit reached: .*Reject\(requeue=True\)"):
-        app.send_task("promises.app.requeue", queue="default").get(timeout=PATIENCE)
+        app.send_task("promises.app.requeue", queue="default").get(timeout=WAIT_TIMEOUT)
 
 
 def send_fuzzed(app: Celery, queue: str, many: int) -> int:
@@ -142,7 +142,7 @@ def test_fuzzed_messages_run_or_die_and_harm_no_node(
     cluster.make("dlq-drop", "ALL=1", "YES=1")
     taken = {name: send_fuzzed(app, name, many) for name in POOLS}
     for name in POOLS:
-        assert app.send_task(ECHO, [name], queue=name).get(timeout=PATIENCE) == name
+        assert app.send_task(ECHO, [name], queue=name).get(timeout=WAIT_TIMEOUT) == name
     eventually(
         lambda: not any(held(cluster).values()),
         what="no queue and no node holds a message",
@@ -158,7 +158,7 @@ def test_fuzzed_messages_run_or_die_and_harm_no_node(
         assert all(note["detail"] for note in noted)
         kinds = {note["kind"] for note in noted}
         assert "MalformedTaskError" in kinds
-        FIGURES.append(
+        MEASUREMENTS.append(
             f"fuzzed messages, {name} ({pool}): {taken[name]} sent, {len(dead)} dead letters,"
             f" {len(noted)} with a reason ({', '.join(sorted(kinds))}), 0 unacknowledged, 0 ended"
         )
@@ -185,11 +185,11 @@ def test_a_main_process_that_stands_still_is_replaced_and_loses_nothing(
 
     eventually(all_serve, what="each node serves again", cluster=cluster, every=0.5)
     for name, pid in stopped.items():
-        assert [result.get(timeout=PATIENCE) for result in sent[name]] == list(range(20))
+        assert [result.get(timeout=WAIT_TIMEOUT) for result in sent[name]] == list(range(20))
         assert cluster.pid_of(f"worker-{name}") != pid
         log = cluster.home / "log" / f"{cluster.running_slot(f'worker-{name}')}.log"
         assert "has been unresponsive for" in log.read_text(errors="replace")
-    FIGURES.append(
+    MEASUREMENTS.append(
         "main process stopped, serves again after: "
         + ", ".join(f"{name} {seconds:.0f} s" for name, seconds in served.items())
     )
@@ -217,9 +217,9 @@ def test_a_stop_waits_for_running_tasks_and_for_no_node_that_stands_still(
     cluster.make("cluster-down")
     took = time.monotonic() - began
     assert took < STOP_TIMEOUT
-    FIGURES.append(f"cluster-down with tasks of {LONGER} s and a node that stands still: {took:.0f} s")
+    MEASUREMENTS.append(f"cluster-down with tasks of {LONGER} s and a node that stands still: {took:.0f} s")
     cluster.up()
-    assert [result.get(timeout=PATIENCE) for result in sent.values()] == [LONGER] * len(sent)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent.values()] == [LONGER] * len(sent)
     for name, path in logs.items():
         said = path.read_bytes()[ends[name] :].decode(errors="replace")
         assert ("has been unresponsive for" in said) == (name == "default"), name

@@ -18,7 +18,7 @@ import prometheus
 import pytest
 from celery import Celery, group
 from everypool import POOLS
-from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from prometheus_client.parser import text_string_to_metric_families
 
 from clusterkit.ops.config import urls
@@ -49,7 +49,7 @@ def catch_up(cluster: LocalCluster, app: Celery) -> None:
     """Wait until each node has reported anew: it does so every 10 s, and earlier tests ran tasks there."""
     task = "promises.app.sleep"
     before = counted(cluster, [task])
-    group(app.signature(task, [0], queue=queue) for queue in POOLS).apply_async().get(timeout=PATIENCE)
+    group(app.signature(task, [0], queue=queue) for queue in POOLS).apply_async().get(timeout=WAIT_TIMEOUT)
     eventually(
         lambda: len({node for node, *_ in counted(cluster, [task]) - before}) == len(POOLS),
         what="each node has reported",
@@ -67,7 +67,7 @@ def test_every_pool_counts_each_task_once(cluster: LocalCluster, app: Celery) ->
         for task, (args, times, _) in TASKS.items()
         for _ in range(times)
     ]
-    group(sent).apply_async().get(timeout=PATIENCE, propagate=False)
+    group(sent).apply_async().get(timeout=WAIT_TIMEOUT, propagate=False)
     expected = Counter(
         {
             (f"{node}@localhost", task, f"tasks_{what}_total"): number
@@ -95,14 +95,14 @@ def test_a_dead_letter_is_counted_by_its_queue_and_reason(cluster: LocalCluster,
 
     before = died()
     with pytest.raises(DeadLetterError):
-        app.send_task("tasks.nobody.knows", queue="default").get(timeout=PATIENCE)
+        app.send_task("tasks.nobody.knows", queue="default").get(timeout=WAIT_TIMEOUT)
     eventually(lambda: died() != before, what="it is counted", cluster=cluster, every=2)
 
 
 def test_a_person_sees_queues_and_nodes_live_and_gets_the_terminal_back(cluster: LocalCluster) -> None:
     options = {"cwd": str(ROOT), "env": {**ENVIRONMENT, "TERM": "xterm-256color"}, "dimensions": (50, 140)}
     command = ["cluster-top", f"CLUSTER={cluster.directory}"]
-    screen = pexpect.spawn("make", command, timeout=PATIENCE, **options)
+    screen = pexpect.spawn("make", command, timeout=WAIT_TIMEOUT, **options)
     before = termios.tcgetattr(screen.child_fd)
     for seen in ("default +[0-9]", "threads@localhost", "healthy"):
         screen.expect(seen)
@@ -127,7 +127,7 @@ def test_the_dashboard_shows_something_in_each_panel(
         said = cluster.make("cluster-metrics", "TEXT=yes").stdout
         return said if "clusterkit_task_run_seconds_count{" in said else ""
 
-    app.send_task("promises.app.echo", (1,), queue="default").get(timeout=PATIENCE)
+    app.send_task("promises.app.echo", (1,), queue="default").get(timeout=WAIT_TIMEOUT)
     found = eventually(read, what="a task is counted", cluster=cluster, every=3)
     cluster.make("cluster-metrics", f"OUT={tmp_path}")
     board = json.loads((tmp_path / "clusterkit-dashboard.json").read_text())
@@ -169,12 +169,12 @@ def test_prometheus_tells_of_a_node_that_is_gone_until_it_is_back(
     with prometheus.serving(configuration) as server:
 
         def firing() -> set[str]:
-            alerts = (server.ask("alerts") or {"alerts": []})["alerts"]
+            alerts = (server.get("alerts") or {"alerts": []})["alerts"]
             return {one["labels"].get("node") for one in alerts if one["state"] == "firing"}
 
         def read() -> bool:
-            targets = server.ask("targets?state=active") or {"activeTargets": []}
-            groups = (server.ask("rules") or {"groups": []})["groups"]
+            targets = server.get("targets?state=active") or {"activeTargets": []}
+            groups = (server.get("rules") or {"groups": []})["groups"]
             health = (
                 [one["health"] for one in [*targets["activeTargets"], *groups[0]["rules"]]] if groups else []
             )

@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 from celery import chord, signature
-from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
+from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from postgres import Postgres, postgres
 from sqlalchemy import Engine, MetaData, create_engine, text
 
@@ -36,7 +36,7 @@ def server() -> Iterator[Postgres]:
 @pytest.fixture(scope="module")
 def cluster(shared: LocalCluster, server: Postgres) -> LocalCluster:
     """A cluster with a relay of its own, which works with SQLAlchemy."""
-    shared.has(
+    shared.ensure_deployed(
         celery_app="bank",
         app_source=str(BANK),
         environment={"DATABASE_URL": server.url},
@@ -151,7 +151,7 @@ def test_what_cannot_be_sent_holds_up_nothing_else(
     try:
         held = {results.pop(5).id, results.pop(3).id}
         for result in results:
-            result.get(timeout=PATIENCE)
+            result.get(timeout=WAIT_TIMEOUT)
         with engine.connect() as connection:
             assert set(connection.scalars(text(f"SELECT task_id FROM {MESSAGES}"))) == held
     finally:

@@ -17,8 +17,8 @@ import parallelpython
 import pytest
 from celery import Celery, group
 from celery.result import GroupResult
-from harness import PATIENCE, LocalCluster, eventually
-from labcluster import FIGURES
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from labcluster import MEASUREMENTS
 
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
@@ -53,7 +53,9 @@ def table() -> Iterator[list[tuple[str, str, str]]]:
     yield rows
     widths = [max(len(row[column]) for row in rows) for column in range(3)]
     for row in rows:
-        FIGURES.append("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+        MEASUREMENTS.append(
+            "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        )
 
 
 @contextlib.contextmanager
@@ -109,7 +111,7 @@ def test_unequal_nodes_get_tasks_by_what_they_can_do(
     cluster: LocalCluster, app: Celery, table: list[tuple[str, str, str]]
 ) -> None:
     result = naps(app, 0.75, 40)  # long enough that one of the nodes may stand still for some seconds
-    client.wait(result, timeout=PATIENCE)
+    client.wait(result, timeout=WAIT_TIMEOUT)
     done = by_node(result)
     seen = parallelpython.observe("balance", DEADLINE)
     table.append(
@@ -128,7 +130,7 @@ def test_tasks_survive_a_kill_of_a_process_at_work(
     result = naps(app, 4.0, 6)
     processes: list[int] = eventually(lambda: at_work(cluster), what="tasks that run", cluster=cluster)
     os.kill(processes[0], signal.SIGKILL)
-    done = len(client.wait(result, timeout=PATIENCE))
+    done = len(client.wait(result, timeout=WAIT_TIMEOUT))
     seen = parallelpython.observe("killed", DEADLINE)
     table.append(("kill -9 of a process at work, 6 tasks", f"{done} of 6 done", hung(seen)))
     assert done == 6
@@ -141,11 +143,11 @@ def test_a_node_that_was_killed_comes_back_and_works(
     result = naps(app, 4.0, 6)
     eventually(lambda: at_work(cluster), what="tasks that run", cluster=cluster)
     os.kill(before, signal.SIGKILL)
-    done = len(client.wait(result, timeout=PATIENCE))
+    done = len(client.wait(result, timeout=WAIT_TIMEOUT))
 
     def works_again() -> bool:
         more = naps(app, 0.25, 8)
-        client.wait(more, timeout=PATIENCE)
+        client.wait(more, timeout=WAIT_TIMEOUT)
         return by_node(more)["large"] > 0
 
     eventually(works_again, what="work on the node that was killed", cluster=cluster, every=1)

@@ -23,7 +23,7 @@ import testservers
 from brokerrights import ACTS, WORKS, publish
 from celery import Celery, chord
 from celery.result import AsyncResult
-from harness import PATIENCE
+from harness import WAIT_TIMEOUT
 from ports import free_ports
 
 from clusterkit.ops.config.topology import DELAY_BITS, definitions, matrix
@@ -89,20 +89,24 @@ def chord_of(n):
 
 def wait_until(what: str, check: Callable[[], Any], *, log: Path | None = None) -> Any:
     """Return the first true answer of ``check``; fail, with the log's end, when there is none in time."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while time.monotonic() < deadline:
         answer = check()
         if answer:
             return answer
         time.sleep(0.1)
     end = log.read_text(errors="replace")[-3_000:] if log and log.exists() else ""
-    pytest.fail(f"not within {PATIENCE:g} s: {what}\n{end}")
+    pytest.fail(f"not within {WAIT_TIMEOUT:g} s: {what}\n{end}")
 
 
 def login(port: int, user: str, password: str) -> amqp.Connection:
     """Return a connection that has its publishes confirmed."""
     return amqp.Connection(
-        f"127.0.0.1:{port}", userid=user, password=password, confirm_publish=True, connect_timeout=PATIENCE
+        f"127.0.0.1:{port}",
+        userid=user,
+        password=password,
+        confirm_publish=True,
+        connect_timeout=WAIT_TIMEOUT,
     )
 
 
@@ -132,7 +136,7 @@ class Broker:
         """Run rabbitmqctl and return what it says."""
         command = [testservers.programs().rabbitmq / "rabbitmqctl", "--quiet", "--node", NODE, *arguments]
         done = subprocess.run(
-            command, env=self.environment, capture_output=True, text=True, timeout=PATIENCE, check=False
+            command, env=self.environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -206,7 +210,7 @@ class Broker:
         login = b64encode(f"{role}:{self.secrets.broker[role]}".encode()).decode()
         request.add_header("Authorization", f"Basic {login}")
         try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as answer:  # noqa: S310 - http, to our own node
+            with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as answer:  # noqa: S310 - http, to our own node
                 return answer.status, json.loads(answer.read() or "null")
         except urllib.error.HTTPError as error:
             return error.code, None
@@ -419,9 +423,9 @@ def test_a_scheduler_publishes_what_is_due(broker: Broker, worker: Path) -> None
 
 def test_flower_sees_nodes_events_and_queue_figures(broker: Broker, worker: Path) -> None:
     flower = broker.app("flower")
-    inspect = flower.control.inspect(timeout=PATIENCE, limit=1)
+    inspect = flower.control.inspect(timeout=WAIT_TIMEOUT, limit=1)
     assert inspect.ping() == {"all@here": {"ok": "pong"}}
-    queues = flower.control.inspect(timeout=PATIENCE, limit=1).active_queues()
+    queues = flower.control.inspect(timeout=WAIT_TIMEOUT, limit=1).active_queues()
     assert {queue["name"] for queue in queues["all@here"]} == {"default", "cpu"}
     events: list[dict[str, Any]] = []
     receiver = flower.events.Receiver(flower.connection_for_read(), handlers={"*": events.append})

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from celery import Celery, group
-from harness import PATIENCE, LocalCluster
+from harness import WAIT_TIMEOUT, LocalCluster
 
 pytestmark = pytest.mark.long
 #: Pool -> what the inventory says of the concurrency, and how many slots the node then has. The cluster of
@@ -41,13 +41,13 @@ def test_a_node_changes_its_pool_by_one_word_and_only_it_restarts(cluster: Local
         node = found[f"{name}@localhost"]
         assert (node["pool"], node["concurrency"], node["problem"]) == (pool, SLOTS[pool][1], "")
         tasks = group(app.signature("tasks.probes.sleep", [0.05], queue=name) for _ in range(10))
-        assert len(tasks.apply_async().get(timeout=PATIENCE)) == 10
+        assert len(tasks.apply_async().get(timeout=WAIT_TIMEOUT)) == 10
 
 
 def test_every_pool_logs_json_lines_that_know_their_task(cluster: LocalCluster, app: Celery) -> None:
     for name in (*CHANGED, "default"):
         sent = app.send_task("tasks.probes.echo", [name], queue=name)
-        assert sent.get(timeout=PATIENCE) == name
+        assert sent.get(timeout=WAIT_TIMEOUT) == name
         log = cluster.home / "log" / f"{cluster.running_slot(f'worker-{name}')}.log"
         lines = log.read_text(encoding="utf-8").splitlines()
         entries = [json.loads(line) for line in lines if line.startswith('{"time"')]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
-from harness import PATIENCE, LocalCluster
+from harness import WAIT_TIMEOUT, LocalCluster
 
 #: What a web application does with Celery, and at last something that no producer may.
 WORK = """
@@ -59,7 +59,7 @@ class Machine:
             ["pip", "--python", "venv", "install", "--quiet", str(wheel)],
         )
         for module in (new, pip):
-            subprocess.run([sys.executable, "-m", *module], cwd=self.home, check=True, timeout=PATIENCE)
+            subprocess.run([sys.executable, "-m", *module], cwd=self.home, check=True, timeout=WAIT_TIMEOUT)
 
     def run(self, program: str, folder: Path) -> subprocess.CompletedProcess[str]:
         """Run Python code with the cluster file in ``folder``."""
@@ -69,7 +69,7 @@ class Machine:
             env={"CLUSTERKIT_CONFIG": str(folder / "cluster.json")},
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
             check=False,
         )
 
@@ -97,5 +97,5 @@ def test_a_program_elsewhere_works_with_its_rights_until_its_passwords_are_repla
     assert "clusterkit producer export web" in refused.stderr
     again = elsewhere.run(examples[0], elsewhere.take("second"))
     assert again.stdout.splitlines()[-1:] == ["832040"], again.stderr
-    assert app.send_task("tasks.probes.echo", ["others go on"]).get(timeout=PATIENCE) == "others go on"
+    assert app.send_task("tasks.probes.echo", ["others go on"]).get(timeout=WAIT_TIMEOUT) == "others go on"
     assert cluster.pids() == before

@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 from celery import Celery
-from harness import PATIENCE, LocalCluster, eventually
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
@@ -66,7 +66,7 @@ class Run:
             cluster=self.cluster,
             every=1,
         )
-        assert sorted(result.get(timeout=PATIENCE) for result in self.results) == list(range(MANY))
+        assert sorted(result.get(timeout=WAIT_TIMEOUT) for result in self.results) == list(range(MANY))
         eventually(lambda: self._left() == 0, what="all are acknowledged", cluster=self.cluster)
         return self.ended().total() - MANY
 
@@ -132,7 +132,7 @@ def test_a_node_is_resized_while_it_runs_batches(cluster: LocalCluster, run: Run
 def test_a_task_that_kills_its_process_takes_no_other_with_it(cluster: LocalCluster, app: Celery) -> None:
     run = Run(cluster, app)
     crash = app.send_task("tasks.probes.crash", queue="cpu")
-    assert "delivered again" in crash.get(timeout=PATIENCE)
+    assert "delivered again" in crash.get(timeout=WAIT_TIMEOUT)
     assert run.twice() == 0
 
 
@@ -157,10 +157,10 @@ def test_nothing_waits_on_a_node_behind_tasks_that_turn_out_long(cluster: LocalC
         return (queue.unacknowledged, queue.ready) == (running, waiting)
 
     for result in [send(number, 1) for number in range(MANY)]:
-        result.get(timeout=PATIENCE)
+        result.get(timeout=WAIT_TIMEOUT)
     long = [send(MANY, HOUR)]
     others = [send(MANY + 1 + number, 1) for number in range(100)]
-    assert [result.get(timeout=PATIENCE) for result in others] == [MANY + 1 + each for each in range(100)]
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in others] == [MANY + 1 + each for each in range(100)]
     try:
         eventually(lambda: is_left(1, 0), what="only the long one is left", cluster=cluster)
         long += [send(0, HOUR) for _ in range(PROCESSES)]
@@ -169,7 +169,7 @@ def test_nothing_waits_on_a_node_behind_tasks_that_turn_out_long(cluster: LocalC
         eventually(lambda: is_left(PROCESSES, 101), what="others could have what waits", cluster=cluster)
     finally:  # or they would have the slots in all tests that follow
         operator.control.revoke([result.id for result in long], terminate=True)
-    assert [result.get(timeout=PATIENCE) for result in others] == list(range(100))
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in others] == list(range(100))
     eventually(lambda: is_left(0, 0), what="nothing is left", cluster=cluster)
     operator.backend.client.delete(key(run))
 

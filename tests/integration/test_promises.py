@@ -23,7 +23,7 @@ from celery import Celery, chord, group
 from celery.exceptions import ChordError
 from celery.result import AsyncResult
 from everypool import POOLS
-from harness import PATIENCE, LocalCluster, eventually, standing_still
+from harness import WAIT_TIMEOUT, LocalCluster, eventually, suspended
 from resultstore import unwritable
 
 from clusterkit.ops.queues import transport
@@ -111,7 +111,7 @@ def assert_results(cluster: LocalCluster, app: Celery, expected: dict[str, Any])
         found = {task_id: app.backend.get_result(task_id) for task_id in expected}
         return {task_id: result for task_id, result in found.items() if result != expected[task_id]}
 
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while (left := wrong()) and time.monotonic() < deadline:
         time.sleep(0.5)
     assert not left, f"{len(left)} of {len(expected)} tasks have a wrong result: {left}\n{cluster.logs(3)}"
@@ -151,7 +151,7 @@ def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_dis
 
     # A chord needs the store to be sent, so it is sent first and waits in the stopped nodes' queues.
     with contextlib.ExitStack() as fault:
-        with standing_still(psutil.Process(cluster.pid_of(f"worker-{name}")) for name in POOLS):
+        with suspended(psutil.Process(cluster.pid_of(f"worker-{name}")) for name in POOLS):
             chords = {name: chord([echo(name, 1), echo(name, 2)], echo(name), app=app)() for name in POOLS}
             fault.enter_context(unwritable(store))
         sent = {echo(name, number).delay().id: number for name in POOLS for number in range(10)}
@@ -169,7 +169,9 @@ def test_a_pool_process_that_is_replaced_is_named_with_the_reason_and_counted(
 
     def replaced() -> Counter[str]:
         """How many processes were, by reason; of all nodes together."""
-        stats = operator_app(cluster.model).control.inspect(timeout=PATIENCE, limit=len(POOLS)).stats() or {}
+        stats = (
+            operator_app(cluster.model).control.inspect(timeout=WAIT_TIMEOUT, limit=len(POOLS)).stats() or {}
+        )
         by_name = {logical(node): said for node, said in stats.items()}  # one that was handed over is `.b`
         return sum((Counter(by_name[f"{name}@localhost"][STATS]) for name in names), Counter())
 
@@ -178,7 +180,7 @@ def test_a_pool_process_that_is_replaced_is_named_with_the_reason_and_counted(
 
     before = replaced()
     for name in names:
-        pid = app.send_task("promises.app.grow", [600], queue=name).get(timeout=PATIENCE)
+        pid = app.send_task("promises.app.grow", [600], queue=name).get(timeout=WAIT_TIMEOUT)
         next(process for process in cluster.pool(name) if process.pid != pid).kill()
         told = f"pool process {pid} is replaced after"
         eventually(functools.partial(is_logged, name, told), what=told, cluster=cluster)
@@ -194,7 +196,7 @@ def test_tasks_that_wait_for_their_rate_hold_up_no_other_and_each_runs_once(
 ) -> None:
     limited, operator = "promises.app.limited", operator_app(cluster.model)
     sets = functools.partial(
-        operator.control.rate_limit, limited, reply=True, timeout=PATIENCE, limit=len(POOLS)
+        operator.control.rate_limit, limited, reply=True, timeout=WAIT_TIMEOUT, limit=len(POOLS)
     )
     assert len(sets("1/h")) == len(POOLS)
     marks = {name: str(uuid.uuid4()) for name in POOLS}
@@ -205,12 +207,14 @@ def test_tasks_that_wait_for_their_rate_hold_up_no_other_and_each_runs_once(
         for name, mark in marks.items()
     }
     for name in POOLS:
-        assert app.send_task("promises.app.echo", ["at once"], queue=name).get(timeout=PATIENCE) == "at once"
+        assert (
+            app.send_task("promises.app.echo", ["at once"], queue=name).get(timeout=WAIT_TIMEOUT) == "at once"
+        )
     assert all(store.llen(f"clusterkit:executions:{mark}") <= 1 for mark in marks.values())
     changed_at = time.time()
     sets("60/m")
     for name, mark in marks.items():
-        assert len(sent[name].get(timeout=PATIENCE)) == 10, name
+        assert len(sent[name].get(timeout=WAIT_TIMEOUT)) == 10, name
         _, *began = sorted(float(at) for at in store.lrange(f"clusterkit:executions:{mark}", 0, -1))
         assert len(began) == 9, name
         assert all(at > changed_at + number - 0.1 for number, at in enumerate(began)), name
@@ -221,7 +225,7 @@ def test_tasks_that_wait_for_their_rate_hold_up_no_other_and_each_runs_once(
 def test_a_rate_of_the_cluster_is_kept_by_all_nodes_together(app: Celery, store: Any) -> None:
     mark, sent_at = str(uuid.uuid4()), time.time()
     sent = group(app.signature("promises.app.limited_together", [mark], queue=name) for name in POOLS)
-    sent.apply_async().get(timeout=PATIENCE)
+    sent.apply_async().get(timeout=WAIT_TIMEOUT)
     began = sorted(float(at) for at in store.lrange(f"clusterkit:executions:{mark}", 0, -1))
     assert len(began) == len(POOLS)
     assert all(at > sent_at + number - 0.1 for number, at in enumerate(began))
@@ -239,7 +243,7 @@ def test_whatever_a_task_raises_is_its_result_after_one_run_and_ends_no_process(
         for what in (*EXITS, "builtins:MemoryError")
     }
     for (name, what), result in sent.items():
-        error = result.get(timeout=PATIENCE, propagate=False)
+        error = result.get(timeout=WAIT_TIMEOUT, propagate=False)
         expected = "MemoryError" if "MemoryError" in what else "TaskExitedError"
         assert (result.state, type(error).__name__) == ("FAILURE", expected), (name, what)
         assert what.partition(":")[2] in result.traceback, (name, what)
@@ -266,7 +270,7 @@ def test_a_task_whose_node_loses_its_connection_is_ended_and_runs_again(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
     names = (*CAN_END_TASKS, "eventlet")
-    sent = [app.send_task("promises.app.sleep_once", [PATIENCE], queue=name) for name in names]
+    sent = [app.send_task("promises.app.sleep_once", [WAIT_TIMEOUT], queue=name) for name in names]
     eventually(lambda: all(runs(store, result) for result in sent), what="the tasks run", cluster=cluster)
     command = [str(cluster.home / "bin" / "rabbitmqctl"), "-q", "close_all_connections", "--global", "a test"]
     subprocess.run(command, check=True, capture_output=True)
@@ -280,14 +284,16 @@ def test_a_running_task_that_is_terminated_is_revoked_and_its_slot_is_free(
 ) -> None:
     names = (*CAN_END_TASKS, "eventlet")
     # As many as there are slots.
-    sent = [app.send_task("promises.app.sleep_once", [PATIENCE], queue=name) for name in names for _ in "ab"]
+    sent = [
+        app.send_task("promises.app.sleep_once", [WAIT_TIMEOUT], queue=name) for name in names for _ in "ab"
+    ]
     eventually(lambda: all(runs(store, result) for result in sent), what="the tasks run", cluster=cluster)
     operator_app(cluster.model).control.revoke([result.id for result in sent], terminate=True)
     eventually(
         lambda: all(result.state == "REVOKED" for result in sent), what="they are revoked", cluster=cluster
     )
     for name in names:
-        assert app.send_task("promises.app.echo", [name], queue=name).get(timeout=PATIENCE) == name
+        assert app.send_task("promises.app.echo", [name], queue=name).get(timeout=WAIT_TIMEOUT) == name
     nothing_is_held(cluster)
     assert [len(runs(store, result)) for result in sent] == [1] * len(sent)
 
@@ -318,7 +324,7 @@ def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
     }
     with pytest.raises(NotAllowedError, match="producer"):
         whole.revoke()
-    revoker = client.connect(path=cluster.home / "revoker.json", timeout=PATIENCE)
+    revoker = client.connect(path=cluster.home / "revoker.json", timeout=WAIT_TIMEOUT)
     with pytest.raises(NotAllowedError, match="revoker"):  # who may revoke may still do so afterwards
         revoker.control.inspect().ping()
     for (_, kind), one in waiting.items():
@@ -328,7 +334,7 @@ def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
     operator.control.revoke([str(uuid.uuid4()) for _ in range(OTHERS)])
     # The pool `solo` hears of nothing while its task runs; the others have heard all of it when they answer.
     hear = len(POOLS) - 1
-    told = operator.control.revoke([one.id for one in parts], reply=True, timeout=PATIENCE, limit=hear)
+    told = operator.control.revoke([one.id for one in parts], reply=True, timeout=WAIT_TIMEOUT, limit=hear)
     assert len(told) == hear
     assert {AsyncResult(one.id, app=app).state for one in parts} == {"PENDING", "STARTED"}
     assert all(store.zscore(revokes.KEY, revokes.RUNS + one.id) for one in parts if one.state == "PENDING")
@@ -336,8 +342,8 @@ def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
     psutil.Process(cluster.pid_of("worker-default")).kill()
 
     open_gate(store, gate)
-    assert whole.get(timeout=PATIENCE) == "called back"
-    assert [one.get(timeout=PATIENCE) for one in parts + others] == ["ended"] * len(slots)
+    assert whole.get(timeout=WAIT_TIMEOUT) == "called back"
+    assert [one.get(timeout=WAIT_TIMEOUT) for one in parts + others] == ["ended"] * len(slots)
     for what, result in waiting.items():
         eventually(result.ready, what=f"{what} has ended", cluster=cluster)
         assert (result.state, runs(store, result)) == ("REVOKED", []), what
@@ -358,7 +364,7 @@ def test_a_chord_ends_whenever_the_process_of_its_last_part_is_lost(app: Celery,
     chords = [(step, sent(queue, step)) for queue, step in steps]
     failing = sent("default", "chord_error_from_stack", fails=True)
     for step, whole in chords:
-        assert whole.get(timeout=PATIENCE) == [step]
+        assert whole.get(timeout=WAIT_TIMEOUT) == [step]
         assert len(runs(store, whole.parent.results[0])) == 1, "its result was stored"
     with pytest.raises(ChordError, match="chord_error_from_stack"):
-        AsyncResult(failing.id, app=app).get(timeout=PATIENCE)
+        AsyncResult(failing.id, app=app).get(timeout=WAIT_TIMEOUT)

@@ -14,8 +14,8 @@ from typing import Any
 
 import psutil
 import pytest
-from harness import ENVIRONMENT, PATIENCE, ROOT, LocalCluster, eventually
-from load import SOURCE, Load, began, new_version
+from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from load import SOURCE, Load, has_started, new_version
 
 APP: dict[str, Any] = {
     "celery_app": "ledger.app:app",
@@ -36,7 +36,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(shared: LocalCluster, source: Path) -> Iterator[LocalCluster]:
-    shared.has(app_source=str(source), **APP)
+    shared.ensure_deployed(app_source=str(source), **APP)
     yield shared
     (shared.home / "releases.json").unlink()  # or the next up would keep what was gone back to
     shared.deployed = ""
@@ -72,10 +72,10 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
     new_version(source, "two")
     before = monitoring(cluster)
     with Load(cluster, long=(LONG,)) as load:
-        eventually(lambda: began(load, 20), what="tasks run", cluster=cluster)
+        eventually(lambda: has_started(load, 20), what="tasks run", cluster=cluster)
         rolled = release(cluster)
         after = load.sent
-        eventually(lambda: began(load, after + 20), what="tasks run on", cluster=cluster)
+        eventually(lambda: has_started(load, after + 20), what="tasks run on", cluster=cluster)
     eventually(load.done, what=f"all end, but {load.lost()}", cluster=cluster)
     assert (load.lost(), load.twice()) == ([], [])
     executions = load.executions()
@@ -91,7 +91,7 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
 def test_a_retry_that_waits_outlives_a_restart_of_the_broker(cluster: LocalCluster, source: Path) -> None:
     load = Load(cluster)
     load.send(10, task="ledger.app.again")
-    eventually(lambda: began(load, 1), what="it begins", cluster=cluster)
+    eventually(lambda: has_started(load, 1), what="it begins", cluster=cluster)
     cluster.make("cluster-restart", "SERVICE=rabbitmq")
     eventually(load.done, what="it is tried again", cluster=cluster)
     assert (load.count("begin"), load.count("end")) == ({0: 2}, {0: 1})
@@ -138,7 +138,7 @@ def test_a_release_to_a_queue_that_was_never_declared_is_refused(cluster: LocalC
 
 
 def running_version(cluster: LocalCluster) -> str:
-    return str(cluster.producer().send_task("ledger.app.spare").get(timeout=PATIENCE))
+    return str(cluster.producer().send_task("ledger.app.spare").get(timeout=WAIT_TIMEOUT))
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ import psutil
 import pytest
 from celery import Celery
 from celery.result import AsyncResult
-from harness import PATIENCE, LocalCluster, eventually, standing_still
+from harness import WAIT_TIMEOUT, LocalCluster, eventually, suspended
 
 from clusterkit.ops.cli import views
 from clusterkit.ops.remote import status
@@ -65,7 +65,7 @@ class Load:
         found = [json.loads(line) for line in self.store.lrange(key(self.id), 0, -1)]
         return [note for note in found if note["what"] == what]
 
-    def wait(self, within: float = PATIENCE) -> None:
+    def wait(self, within: float = WAIT_TIMEOUT) -> None:
         assert [result.get(timeout=within) for result in self.results] == list(range(len(self.results)))
 
     def ran_once(self) -> None:
@@ -114,7 +114,7 @@ def stopping(cluster: LocalCluster, name: str) -> Iterator[subprocess.Popen[byte
     try:
         yield stop
     finally:
-        stop.wait(timeout=PATIENCE)
+        stop.wait(timeout=WAIT_TIMEOUT)
         supervisorctl(cluster, "start", name)
 
 
@@ -202,14 +202,14 @@ def test_a_stopping_worker_gives_back_at_once_what_it_has_not_begun(
     load.send(2, 0.1, "default")
     begun(load, 2)
     with stopping(cluster, name) as stop:
-        with standing_still(pool):
+        with suspended(pool):
             eventually(
                 given_back,
                 what="two messages are back in the queue",
                 cluster=cluster,
             )
             assert stop.poll() is None, "two tasks run still"
-        stop.wait(timeout=PATIENCE)
+        stop.wait(timeout=WAIT_TIMEOUT)
         assert len(load.notes("end")) == 2
     load.ran_once()
 
@@ -229,7 +229,7 @@ def test_a_stopping_worker_that_loses_its_connection_ends_its_task_which_runs_ag
             what="the worker is stopping",
         )
         rabbitmqctl(cluster, "close_all_connections", "--global", "a test")
-        stop.wait(timeout=PATIENCE)
+        stop.wait(timeout=WAIT_TIMEOUT)
         assert load.notes("end") == [], "it did not wait for the rest of the task"
     load.wait()
     assert len(load.notes("begin")) == 2
@@ -343,7 +343,7 @@ def test_in_a_dry_run_a_node_says_which_size_it_would_take_and_keeps_its_largest
     cluster: LocalCluster,
 ) -> None:
     nodes = [{**NODES[0], "concurrency": {"max": 3, "target_wait": 1, "dry_run": True}}, *NODES[1:]]
-    cluster.has(**{**SETTINGS, "worker_nodes": nodes})
+    cluster.ensure_deployed(**{**SETTINGS, "worker_nodes": nodes})
 
     def said() -> str:
         return " ".join(views.sizing_lines(status.nodes(cluster.model, operator_app(cluster.model))))

@@ -16,8 +16,8 @@ from celery import Celery, chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.result import AsyncResult
 from everypool import POOLS
-from harness import PATIENCE, LocalCluster, eventually, standing_still
-from labcluster import FIGURES
+from harness import WAIT_TIMEOUT, LocalCluster, eventually, suspended
+from labcluster import MEASUREMENTS
 
 from clusterkit.ops.queues import transport
 from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
@@ -52,7 +52,7 @@ def put(cluster: LocalCluster, queue: str, body: bytes, **properties: Any) -> st
 def fate(result: AsyncResult) -> BaseException:
     """What who waits for a result is told."""
     with pytest.raises(Exception) as caught:
-        result.get(timeout=PATIENCE)
+        result.get(timeout=WAIT_TIMEOUT)
     return caught.value
 
 
@@ -67,7 +67,9 @@ def test_who_waits_for_a_task_that_nobody_knows_is_told(app: Celery) -> None:
         began = time.monotonic()
         result = app.send_task(UNKNOWN, queue=queue)
         error = fate(result)
-        FIGURES.append(f"told of a dead letter, {queue}: {time.monotonic() - began:.2f} s after it was sent")
+        MEASUREMENTS.append(
+            f"told of a dead letter, {queue}: {time.monotonic() - began:.2f} s after it was sent"
+        )
         assert isinstance(error, DeadLetterError)
         assert f"rejected by the worker {queue}@localhost: NotRegistered" in str(error)
         assert result.state == "FAILURE"
@@ -75,7 +77,7 @@ def test_who_waits_for_a_task_that_nobody_knows_is_told(app: Celery) -> None:
 
 def test_who_sends_by_name_can_wait_for_a_task_that_ignores_its_result(app: Celery) -> None:
     sent = {queue: app.send_task("promises.app.ignored", [queue], queue=queue) for queue in POOLS}
-    assert {queue: result.get(timeout=PATIENCE) for queue, result in sent.items()} == {
+    assert {queue: result.get(timeout=WAIT_TIMEOUT) for queue, result in sent.items()} == {
         queue: queue for queue in POOLS
     }
 
@@ -91,7 +93,7 @@ def shown_as_failed(cluster: LocalCluster, sent: AsyncResult) -> dict[str, Any]:
     url = f"http://127.0.0.1:{cluster.model.ports.flower}/api/task/info/{sent.id}"
 
     def shown() -> dict[str, Any]:
-        answer = httpx.get(url, auth=("admin", password), trust_env=False, timeout=PATIENCE)
+        answer = httpx.get(url, auth=("admin", password), trust_env=False, timeout=WAIT_TIMEOUT)
         found: dict[str, Any] = answer.json() if answer.is_success else {}
         return found if found.get("state") == "FAILURE" and found["name"] else {}
 
@@ -142,7 +144,7 @@ def test_what_expired_in_its_queue_is_revoked_and_waits_again_when_it_is_replaye
     cluster: LocalCluster, app: Celery
 ) -> None:
     """The pool `solo` takes one message at a time; its process may stand still for as long as it likes."""
-    with standing_still([psutil.Process(cluster.pid_of("worker-solo"))]):
+    with suspended([psutil.Process(cluster.pid_of("worker-solo"))]):
         first = app.send_task(ECHO, ["first"], queue="solo")
         late = app.send_task(ECHO, ["late"], queue="solo", expires=1)
         error = fate(late)
@@ -152,16 +154,16 @@ def test_what_expired_in_its_queue_is_revoked_and_waits_again_when_it_is_replaye
         cluster.make("dlq-replay", f"ID={late.id}", "FORCE=1")
         again = app.AsyncResult(late.id)
         assert again.state == "PENDING"
-    assert [result.get(timeout=PATIENCE) for result in (first, again)] == ["first", "late"]
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in (first, again)] == ["first", "late"]
 
 
 def test_each_dead_letter_of_a_reused_id_is_reported(app: Celery) -> None:
     task_id = app.send_task(ECHO, [1], queue="default").id
-    assert app.AsyncResult(task_id).get(timeout=PATIENCE) == 1
+    assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == 1
     for name in (f"{UNKNOWN}.first", f"{UNKNOWN}.second"):
         called, call = errback(app)
         app.send_task(name, task_id=task_id, queue="default", link_error=[called])
-        assert call.get(timeout=PATIENCE) == task_id
+        assert call.get(timeout=WAIT_TIMEOUT) == task_id
         assert name in str(app.backend.get_result(task_id))
 
 
@@ -184,8 +186,8 @@ def test_error_callbacks_and_a_chord_hear_of_a_dead_part(app: Celery) -> None:
         assert isinstance(error, ChordError)
         assert frozen.id in str(error)
         assert "NotRegistered" in str(error)
-        assert call.get(timeout=PATIENCE) == frozen.id
-        assert body_call.get(timeout=PATIENCE) == sent.id
+        assert call.get(timeout=WAIT_TIMEOUT) == frozen.id
+        assert body_call.get(timeout=WAIT_TIMEOUT) == sent.id
 
 
 def test_a_chord_hears_of_a_part_whose_arguments_nobody_can_read(cluster: LocalCluster, app: Celery) -> None:
@@ -197,7 +199,7 @@ def test_a_chord_hears_of_a_part_whose_arguments_nobody_can_read(cluster: LocalC
         "gevent",
         UNREADABLE["nested too deep"][0][: -len(NOTHING_FOLLOWS)] + json.dumps([follows])[1:].encode(),
     )
-    assert call.get(timeout=PATIENCE)
+    assert call.get(timeout=WAIT_TIMEOUT)
 
 
 def test_who_waits_for_the_end_of_a_chain_is_told(app: Celery) -> None:

@@ -8,7 +8,7 @@ import everypool
 import pytest
 from celery import Celery
 from everypool import POOLS
-from harness import PATIENCE, LocalCluster, eventually
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
@@ -44,7 +44,7 @@ def test_a_task_that_is_retried_and_calls_another_is_one_trace(
     with trace.get_tracer("test").start_as_current_span("a web request") as request:
         echo = app.signature("promises.app.echo", queue=queue)
         result = app.send_task("promises.app.again", queue=queue, link=echo)
-    assert result.get(timeout=PATIENCE) == 1
+    assert result.get(timeout=WAIT_TIMEOUT) == 1
     trace_id = request.get_span_context().trace_id
     eventually(
         lambda: len(collector.of(trace_id)) >= len(EXPECTED),

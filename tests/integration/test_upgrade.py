@@ -13,8 +13,8 @@ from pathlib import Path
 import checkout
 import psutil
 import pytest
-from harness import ENVIRONMENT, PATIENCE, PORT_BASE, ROOT, eventually
-from labcluster import FIGURES
+from harness import ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, eventually
+from labcluster import MEASUREMENTS
 
 from clusterkit.runtime import ClusterExecutor, DeadLetterError, NotCallableError, client
 
@@ -99,12 +99,12 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
     old_releases = running_releases(kit)
     file = tmp_path / "client.json"
     file.write_bytes((kit / ".cluster/local/client.json").read_bytes())
-    app = client.connect(path=file, timeout=PATIENCE)
+    app = client.connect(path=file, timeout=WAIT_TIMEOUT)
     delayed = app.send_task("tasks.compute.fibonacci", [30], queue="cpu", countdown=DELAY)
     unknown = app.send_task("no.such.task", queue="io").id
     eventually(lambda: dead_letters(kit) == {unknown}, what="the unknown task is a dead letter", every=2)
 
-    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(PATIENCE)]
+    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(WAIT_TIMEOUT)]
     with subprocess.Popen(
         steady, env=old_client, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -114,7 +114,7 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
         follow(kit, "Upgrade")
         follow(kit, "Afterwards")
         assert dead_letters(kit) == {unknown}
-        assert delayed.get(timeout=DELAY + PATIENCE) == 832_040
+        assert delayed.get(timeout=DELAY + WAIT_TIMEOUT) == 832_040
         assert running_releases(kit) != old_releases
         # A setting that the old release does not know, with a value that has to be written.
         settings = kit / "deploy/clusters/local/group_vars/all.yml"
@@ -130,7 +130,7 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
 
     assert said["kit"].startswith(str(tmp_path / "client"))
     assert said["lost"] == []
-    FIGURES.append(f"upgrade from {BEFORE[:7]} and back: {said['confirmed']} tasks confirmed, 0 lost")
+    MEASUREMENTS.append(f"upgrade from {BEFORE[:7]} and back: {said['confirmed']} tasks confirmed, 0 lost")
 
 
 def running_notifiers(folder: Path) -> set[str]:
@@ -144,12 +144,12 @@ def check_release(kit: Path, file: Path, notifier: str) -> str:
     """Check the release that runs `notifier` with a client of this version; return a new dead letter's id."""
     eventually(lambda: running_notifiers(kit) == {notifier}, what=f"only {notifier} runs", every=2)
     eventually(lambda: not checkout.run(kit, "make cluster-status").returncode, what="healthy", every=2)
-    app = client.connect(path=file, timeout=PATIENCE)
+    app = client.connect(path=file, timeout=WAIT_TIMEOUT)
     with ClusterExecutor(app=app) as executor, pytest.raises(NotCallableError):
-        executor.submit(os.getpid).result(timeout=PATIENCE)  # the worker stores the class by module name
+        executor.submit(os.getpid).result(timeout=WAIT_TIMEOUT)  # the worker stores the class by module name
     unknown = app.send_task("no.such.task", queue="io")
     with pytest.raises(DeadLetterError):
-        unknown.get(timeout=PATIENCE)
+        unknown.get(timeout=WAIT_TIMEOUT)
     return str(unknown.id)
 
 
@@ -162,7 +162,7 @@ def test_upgrade_and_rollback_across_the_module_rename_lose_no_task(
     file = tmp_path / "client.json"
     file.write_bytes((kit / ".cluster/local/client.json").read_bytes())
     dead = {check_release(kit, file, OLD_NOTIFIER)}
-    app = client.connect(path=file, timeout=PATIENCE)
+    app = client.connect(path=file, timeout=WAIT_TIMEOUT)
     delayed = app.send_task("tasks.compute.fibonacci", [30], queue="cpu", countdown=DELAY).id
     steps = [
         ("git pull --autostash && make cluster-up", NEW_NOTIFIER),
@@ -174,7 +174,7 @@ def test_upgrade_and_rollback_across_the_module_rename_lose_no_task(
         ("make cluster-rollback && make cluster-restart SERVICE=metrics", NEW_NOTIFIER),
     ]
 
-    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(PATIENCE)]
+    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(WAIT_TIMEOUT)]
     with subprocess.Popen(
         steady, env=old_client, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -185,8 +185,11 @@ def test_upgrade_and_rollback_across_the_module_rename_lose_no_task(
             dead.add(check_release(kit, file, notifier))
         report = json.loads(process.communicate()[0])
 
-    assert client.connect(path=file, timeout=PATIENCE).AsyncResult(delayed).get(DELAY + PATIENCE) == 832_040
+    assert (
+        client.connect(path=file, timeout=WAIT_TIMEOUT).AsyncResult(delayed).get(DELAY + WAIT_TIMEOUT)
+        == 832_040
+    )
     assert dead_letters(kit) == dead
     assert report["kit"].startswith(str(tmp_path / "client"))
     assert report["lost"] == []
-    FIGURES.append(f"upgrade across the rename and back: {report['confirmed']} tasks confirmed, 0 lost")
+    MEASUREMENTS.append(f"upgrade across the rename and back: {report['confirmed']} tasks confirmed, 0 lost")

@@ -14,7 +14,7 @@ from typing import Final
 
 import pytest
 from celery import Celery
-from harness import PATIENCE
+from harness import WAIT_TIMEOUT
 from pytest_celery import (
     CeleryBackendCluster,
     CeleryBrokerCluster,
@@ -155,7 +155,7 @@ default_rabbitmq_broker = container(
     network="{default_pytest_celery_network.name}",
     extra_hosts=fxtr("own_name"),
     wrapper_class=RabbitMQContainer,
-    timeout=PATIENCE,
+    timeout=WAIT_TIMEOUT,
 )
 default_redis_backend = container(
     image="{kit.images[results]}",
@@ -164,7 +164,7 @@ default_redis_backend = container(
     ports={f"{RESULTS}/tcp": None},
     network="{default_pytest_celery_network.name}",
     wrapper_class=RedisContainer,
-    timeout=PATIENCE,
+    timeout=WAIT_TIMEOUT,
 )
 
 
@@ -233,7 +233,7 @@ default_worker_container = container(
     network="{default_pytest_celery_network.name}",
     extra_hosts=fxtr("addresses"),
     wrapper_class=NodeContainer,
-    timeout=PATIENCE,
+    timeout=WAIT_TIMEOUT,
 )
 second_container = container(
     image="{kit.images[worker]}",
@@ -242,7 +242,7 @@ second_container = container(
     network="{default_pytest_celery_network.name}",
     extra_hosts=fxtr("addresses"),
     wrapper_class=SecondNodeContainer,
-    timeout=PATIENCE,
+    timeout=WAIT_TIMEOUT,
 )
 
 
@@ -274,7 +274,7 @@ def _connect(kit: Kit, role: Role, path: Path, request: pytest.FixtureRequest) -
         result_url=_moved(file.result_url, *store.get_addr(f"{RESULTS}/tcp")),
     )
     cluster_files.write(reached, path / f"{role}.json")
-    return client.connect(path=path / f"{role}.json", timeout=PATIENCE)
+    return client.connect(path=path / f"{role}.json", timeout=WAIT_TIMEOUT)
 
 
 def _moved(url: str, host: str, port: int) -> str:

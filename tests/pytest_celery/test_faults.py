@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from celery import Celery, group
 from celery.result import GroupResult
-from harness import PATIENCE
+from harness import WAIT_TIMEOUT
 from pytest_celery import CeleryTestSetup
 
 
@@ -17,9 +17,9 @@ def numbered(app: Celery, count: int, seconds: float) -> GroupResult:
 
 def test_a_restarted_node_finishes_what_runs_and_goes_on_with_the_rest(celery_setup: CeleryTestSetup) -> None:
     sent = numbered(celery_setup.app, 12, seconds=0.5)
-    sent.results[0].get(timeout=PATIENCE)
+    sent.results[0].get(timeout=WAIT_TIMEOUT)
     celery_setup.worker.restart()
-    assert sent.get(timeout=PATIENCE) == [0.5 + n / 1000 for n in range(12)]
+    assert sent.get(timeout=WAIT_TIMEOUT) == [0.5 + n / 1000 for n in range(12)]
     assert "worker: Warm shutdown" in celery_setup.worker.logs()
 
 
@@ -27,7 +27,7 @@ def test_a_restarted_node_finishes_what_runs_and_goes_on_with_the_rest(celery_se
 def test_the_other_node_takes_over_from_one_that_is_killed(nodes: int, celery_setup: CeleryTestSetup) -> None:
     first, second = celery_setup.worker_cluster
     sent = numbered(celery_setup.app, 16, seconds=0.5)
-    sent.results[0].get(timeout=PATIENCE)
+    sent.results[0].get(timeout=WAIT_TIMEOUT)
     first.kill()
-    assert sent.get(timeout=PATIENCE) == [0.5 + n / 1000 for n in range(16)]
+    assert sent.get(timeout=WAIT_TIMEOUT) == [0.5 + n / 1000 for n in range(16)]
     assert second.container.status == "running"

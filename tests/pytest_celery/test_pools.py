@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from celery import Celery, chord, group
-from harness import PATIENCE
+from harness import WAIT_TIMEOUT
 from pytest_celery import CeleryTestSetup
 
 from clusterkit.ops.inventory.model import POOLS, Cluster, Pool
@@ -19,12 +19,12 @@ def test_a_node_answers_computes_and_joins_a_chord(
 ) -> None:
     app = celery_setup.app
     node = f"{celery_setup.worker.worker_name}@worker"
-    asked = operator.control.inspect(destination=[node], timeout=PATIENCE, limit=1)
+    asked = operator.control.inspect(destination=[node], timeout=WAIT_TIMEOUT, limit=1)
     assert asked.ping() == {node: {"ok": "pong"}}
-    assert app.send_task("tasks.compute.fibonacci", [30]).get(timeout=PATIENCE) == 832040
+    assert app.send_task("tasks.compute.fibonacci", [30]).get(timeout=WAIT_TIMEOUT) == 832040
     counts = group(app.signature("tasks.text.count_words", [text], queue="cpu") for text in TEXTS)
     total = chord(counts, app=app)(app.signature("tasks.text.merge_counts", queue="default"))
-    assert total.get(timeout=PATIENCE)["the"] == 3
+    assert total.get(timeout=WAIT_TIMEOUT)["the"] == 3
     told = next(one for one in status.nodes(cluster, operator) if one.name == node)
     assert (told.pool, told.problem) == (pool, "")
     assert "tasks can be lost" not in celery_setup.worker.logs()

@@ -6,7 +6,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from harness import ENVIRONMENT, MAKE_PATIENCE, ROOT
+from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT
 
 
 def clone(folder: Path) -> None:
@@ -32,7 +32,7 @@ def run(folder: Path, line: str) -> subprocess.CompletedProcess[str]:
         env=ENVIRONMENT,
         capture_output=True,
         text=True,
-        timeout=MAKE_PATIENCE,
+        timeout=MAKE_TIMEOUT,
         check=False,
     )
 

@@ -42,9 +42,9 @@ ENVIRONMENT = {
 #: How the name of a worker node's control queue ends.
 PIDBOX = ".celery.pidbox"
 #: Seconds for whatever has to come. They cost nothing when it comes early, and others may use all cores.
-PATIENCE = 300
+WAIT_TIMEOUT = 300
 #: Seconds for a make target, the slowest of which makes a cluster of seven hosts.
-MAKE_PATIENCE = 1_800
+MAKE_TIMEOUT = 1_800
 #: The number of this test process; each has its own cluster. `test-hosts` runs beside `test-integration`,
 #: whose processes are 0 and 1.
 PROCESS = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) + 2 * (TIER == "test-hosts")
@@ -75,7 +75,7 @@ class LocalCluster:
         return ROOT / ".cluster" / self.name
 
     def make(
-        self, target: str, *variables: str, code: int = 0, patience: int = MAKE_PATIENCE
+        self, target: str, *variables: str, code: int = 0, timeout: int = MAKE_TIMEOUT
     ) -> subprocess.CompletedProcess[str]:
         """Run a make target on this cluster; fail with all it printed unless it ends with ``code``.
 
@@ -88,7 +88,7 @@ class LocalCluster:
             env=ENVIRONMENT,
             capture_output=True,
             text=True,
-            timeout=patience,
+            timeout=timeout,
             check=False,
         )
         said = f"Error {code}" if code else ""
@@ -105,7 +105,7 @@ class LocalCluster:
         self.deployed = self.variables.read_text()
         return result
 
-    def has(self, **changes: Any) -> None:
+    def ensure_deployed(self, **changes: Any) -> None:
         """Have a healthy cluster with these settings; an `up` takes a minute, so only if it has others."""
         self.settings(**changes)
         if self.variables.read_text() != self.deployed or not (self.serves() and self.status()["healthy"]):
@@ -133,7 +133,7 @@ class LocalCluster:
             and not missing
         )
 
-    def in_an_alarm(self) -> bool:
+    def has_memory_alarm(self) -> bool:
         """Whether a broker holds publishers back for want of memory."""
         with self.broker() as broker:
             return any(node.memory_alarm for node in broker.nodes())
@@ -141,7 +141,7 @@ class LocalCluster:
     def healthy(self) -> dict[str, Any]:
         """Wait until nothing is wrong, and return the status."""
         problems = ["a broker, a worker node or another consumer is missing"]
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while time.monotonic() < deadline:
             if self.serves(nodes=True):
                 found = self.status()
@@ -149,7 +149,7 @@ class LocalCluster:
                     return found
                 problems = found["problems"]
             time.sleep(1)
-        pytest.fail(f"not healthy within {PATIENCE:g} s: {problems}\n{self.logs()}")
+        pytest.fail(f"not healthy within {WAIT_TIMEOUT:g} s: {problems}\n{self.logs()}")
 
     def status(self) -> dict[str, Any]:
         """What `make cluster-status JSON=1` prints; starting that takes ten times the processor's time."""
@@ -160,7 +160,7 @@ class LocalCluster:
         result: dict[str, Any] = json.loads(json.dumps(found))
         return result
 
-    def follow(self, wrong: str) -> None:
+    def apply_advice(self, wrong: str) -> None:
         """Wait until the status has a problem of these words, and type the last command that it names."""
 
         def told() -> str:
@@ -223,8 +223,8 @@ class LocalCluster:
 
     def producer(self) -> Celery:
         """A producer of the cluster; it waits for a broker that restarts however long that takes."""
-        app = client.connect(path=self.model.state_dir / "client.json", timeout=PATIENCE)
-        app.conf.clusterkit_publish_deadline = PATIENCE
+        app = client.connect(path=self.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
+        app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT
         return app
 
     def broker(self) -> Broker:
@@ -292,7 +292,7 @@ class LocalCluster:
         self.variables.write_text(yaml.safe_dump(merged, sort_keys=False))
 
     def run_client(
-        self, script: str, *arguments: str, timeout: float = PATIENCE
+        self, script: str, *arguments: str, timeout: float = WAIT_TIMEOUT
     ) -> subprocess.CompletedProcess[str]:
         """Run a script of clients/ as a user would."""
         return subprocess.run(
@@ -322,7 +322,7 @@ def new_cluster(name: str, directory: Path, **settings: Any) -> LocalCluster:
 
 
 @contextlib.contextmanager
-def standing_still(processes: Iterable[psutil.Process]) -> Iterator[None]:
+def suspended(processes: Iterable[psutil.Process]) -> Iterator[None]:
     """Have the tasks of a pool's processes last until a test has seen what it wants, however late."""
     held = list(processes)
     for process in held:
@@ -339,7 +339,7 @@ def eventually(
     condition: Callable[[], Any],
     *,
     what: str,
-    within: float = PATIENCE,
+    within: float = WAIT_TIMEOUT,
     cluster: LocalCluster | None = None,
     every: float = 0.1,
 ) -> Any:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import BIN, ENVIRONMENT, MAKE_PATIENCE, PATIENCE, ROOT, LocalCluster
+from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, LocalCluster
 
 from clusterkit.ops.build import images
 from clusterkit.ops.config import addresses
@@ -32,7 +32,7 @@ HOSTS = 7
 
 
 #: What the tests measured, one line each, for the end of the run: times are shown, never asserted.
-FIGURES: list[str] = []
+MEASUREMENTS: list[str] = []
 
 
 @dataclass
@@ -47,7 +47,7 @@ class LabCluster(LocalCluster):
             env=ENVIRONMENT,
             capture_output=True,
             text=True,
-            timeout=MAKE_PATIENCE,
+            timeout=MAKE_TIMEOUT,
             check=False,
         )
         if done.returncode:
@@ -60,7 +60,7 @@ class LabCluster(LocalCluster):
             ["docker", "exec", self.container(host), "sh", "-c", command],
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
             check=False,
         )
         if code is not None and done.returncode != code:
@@ -71,7 +71,7 @@ class LabCluster(LocalCluster):
         """Run a drill, and fail if a task or a result was lost; return what became of its tasks."""
         done = self.make("drill", f"DRILL={fault}", "JSON=1", "TASKS=200", "RATE=20", "SEED=1")
         ledger: dict[str, Any] = json.loads(done.stdout)["outcomes"][0]["ledger"]
-        FIGURES.append(
+        MEASUREMENTS.append(
             f"{fault}: {ledger['sent']} tasks, 0 lost, {ledger['completed_again']} done twice,"
             f" recovered after {ledger['recovery']} s"
         )
@@ -85,7 +85,7 @@ class LabCluster(LocalCluster):
         """This machine, which is at the first address of the lab's network."""
         return str(ipaddress.ip_network(f"{self.model.hosts['h1'].address}/24", strict=False)[1])
 
-    def show_short_lived(self, host: str, directory: Path, left: timedelta) -> None:
+    def install_expiring_certificate(self, host: str, directory: Path, left: timedelta) -> None:
         """Have a host's broker show a certificate that the control machine knows nothing of."""
         shutil.copytree(self.model.state_dir / "pki", directory / "pki")
         made = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME + left
@@ -118,7 +118,7 @@ class LabCluster(LocalCluster):
             env=ENVIRONMENT,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
             check=False,
         )
         return done.stdout + done.stderr

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from celery import Celery
-from harness import PATIENCE, ROOT, LocalCluster
+from harness import ROOT, WAIT_TIMEOUT, LocalCluster
 
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -54,8 +54,8 @@ class Load:
         self._queue = queue
         self._rate = rate
         self._long = long
-        self._app: Celery = client.connect(path=cluster.model.state_dir / "client.json", timeout=PATIENCE)
-        self._app.conf.clusterkit_publish_deadline = PATIENCE
+        self._app: Celery = client.connect(path=cluster.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
+        self._app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT
         self._known: list[Execution] = []
         self._stop = threading.Event()
         self._lock = threading.Lock()
@@ -89,7 +89,7 @@ class Load:
         Only new ones are fetched: tests ask often, and a long load leaves tens of thousands.
         """
         file = ClusterFile.load(self._cluster.model.state_dir / "operator.json")
-        with store_client(file, retry_for=PATIENCE) as store:
+        with store_client(file, retry_for=WAIT_TIMEOUT) as store:
             lines = store.lrange(f"clusterkit:executions:{self.run}", len(self._known), -1)
         self._known += [Execution(*json.loads(line)) for line in lines]
         return self._known
@@ -111,7 +111,7 @@ class Load:
         return sorted(number for number, times in self.count("begin").items() if times > 1)
 
 
-def began(load: Load, count: int) -> bool:
+def has_started(load: Load, count: int) -> bool:
     """Whether ``count`` tasks began."""
     return len(load.count("begin")) >= count
 

@@ -33,7 +33,7 @@ def read(file: Path) -> dict[str, str]:
     return dict(_ENTRY.findall(file.read_text(encoding="utf-8")))
 
 
-def in_step(runs: dict[str, str], config: pytest.Config) -> dict[str, str]:
+def sync_entries(runs: dict[str, str], config: pytest.Config) -> dict[str, str]:
     """Return ``runs`` with an entry for each collected long test, and none for tests that no longer exist.
 
     Only files that were collected completely can show that a test no longer exists.
@@ -57,7 +57,7 @@ class Recorder:
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         """Add new long tests to the list, and remove those that no longer exist."""
         with self._editing() as runs:
-            current = in_step(runs, session.config)
+            current = sync_entries(runs, session.config)
             runs.clear()
             runs.update(current)
 

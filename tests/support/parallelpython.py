@@ -25,7 +25,7 @@ import psutil
 
 SECRET = secrets.token_hex()
 #: Seconds for something to be listening, or gone.
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 #: Where a broadcast goes to all of this machine and no other.
 LOOPBACK = "127.255.255.255"
 
@@ -92,7 +92,7 @@ def fewer() -> None:
 def balance() -> None:
     with ppserver(3) as large, ppserver(1) as small:
         server = ppft.Server(ncpus=0, ppservers=(large, small), secret=SECRET)
-        until(lambda: len(server.get_active_nodes()) == 3, PATIENCE)
+        until(lambda: len(server.get_active_nodes()) == 3, WAIT_TIMEOUT)
         for job in [server.submit(pause, (0.25,)) for _ in range(40)]:
             job()
         stats = server.get_stats()
@@ -102,7 +102,7 @@ def balance() -> None:
 def killed() -> None:
     server = ppft.Server(ncpus=2, ppservers=())
     jobs = [server.submit(pause, (2.0,)) for _ in range(6)]
-    until(lambda: len(workers()) == 2, PATIENCE)
+    until(lambda: len(workers()) == 2, WAIT_TIMEOUT)
     time.sleep(0.5)  # into the first jobs
     os.kill(workers()[0], signal.SIGKILL)
     _wait_for(jobs)
@@ -125,7 +125,7 @@ def _restarted(port: int, listed: tuple[str, ...], *options: str) -> None:
         if not listed:
             everywhere, broadcast = ("0.0.0.0", port), (LOOPBACK, port)  # noqa: S104
             threading.Thread(target=server.discover.run, args=(everywhere, broadcast), daemon=True).start()
-        until(lambda: len(server.get_active_nodes()) > 1, PATIENCE)
+        until(lambda: len(server.get_active_nodes()) > 1, WAIT_TIMEOUT)
         see(before=bool(server.submit(pause, (0.1,))()))
         jobs = [server.submit(pause, (3.0,)) for _ in range(2)]
         time.sleep(0.5)  # into the jobs
@@ -147,7 +147,7 @@ def ppserver(number: int, port: int = 0, *options: str) -> Iterator[str]:
     port = port or free_port()
     command = [sys.executable, str(Path(sys.executable).with_name("ppserver")), "-i", "127.0.0.1"]
     process = subprocess.Popen([*command, "-p", str(port), "-w", str(number), "-s", SECRET, *options])
-    until(lambda: listens(port), PATIENCE)
+    until(lambda: listens(port), WAIT_TIMEOUT)
     try:
         yield f"127.0.0.1:{port}"
     finally:

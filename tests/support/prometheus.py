@@ -40,7 +40,7 @@ def problems(rules: Path, tests: list[dict[str, Any]]) -> str:
     return done.stdout + done.stderr if done.returncode else ""
 
 
-def gone_on(recorded: list[dict[str, Any]], hours: int, *, grows: bool) -> list[dict[str, str]]:
+def extrapolate(recorded: list[dict[str, Any]], hours: int, *, grows: bool) -> list[dict[str, str]]:
     """Return recorded metrics as promtool takes them, as if all had gone on for so many ``hours``.
 
     ``recorded`` is what Prometheus answers for a span of time, with a value each 30 s. All stays as it was
@@ -77,7 +77,7 @@ class Server:
     def __init__(self, address: str) -> None:
         self._client = httpx.Client(base_url=f"http://{address}/api/v1/", trust_env=False)
 
-    def ask(self, what: str) -> Any:
+    def get(self, what: str) -> Any:
         """Return the data of an answer of its HTTP API; None: it is just starting."""
         try:
             return self._client.get(what).raise_for_status().json()["data"]
@@ -89,7 +89,7 @@ class Server:
         if span:  # the last value is that of the end
             span["start"] = span["end"] - 30 * math.ceil((span["end"] - span["start"]) / 30)
         asked = urlencode({"query": query, "step": 30, **span})
-        answer = self.ask(f"{'query_range' if span else 'query'}?{asked}")
+        answer = self.get(f"{'query_range' if span else 'query'}?{asked}")
         return answer["result"] if answer else []
 
 

@@ -1,6 +1,6 @@
 """A client that sends tasks all the time: run with the runtime of any version of the kit on PYTHONPATH.
 
-    python steady_client.py CLIENT_FILE PATIENCE
+    python steady_client.py CLIENT_FILE WAIT_TIMEOUT
 
 It says `ready` when the first task is confirmed, sends until its standard input ends, and waits for the
 results. Then it prints as JSON which kit it is, how many tasks were confirmed, which had no result, and the
@@ -30,9 +30,9 @@ WAITED = 5
 
 def main() -> None:
     """Send, wait, print."""
-    patience = float(sys.argv[2])
-    app = client.connect(path=Path(sys.argv[1]), timeout=patience)
-    app.conf.clusterkit_publish_deadline = patience
+    timeout = float(sys.argv[2])
+    app = client.connect(path=Path(sys.argv[1]), timeout=timeout)
+    app.conf.clusterkit_publish_deadline = timeout
     end = threading.Event()
     threading.Thread(target=_wait_for_the_end, args=[end], daemon=True).start()
     sent: list[AsyncResult] = []
@@ -47,10 +47,10 @@ def main() -> None:
     lost = []
     for result in sent:
         try:
-            result.get(timeout=patience)
+            result.get(timeout=timeout)
         except Exception as error:  # noqa: BLE001 - each is told
             lost.append(f"{result.id}: {error!r}")
-            patience = 1  # it was there for all of them
+            timeout = 1  # it was there for all of them
     said = {"kit": clusterkit.runtime.__file__, "confirmed": len(sent), "lost": lost, "waits": waits}
     print(json.dumps(said), flush=True)  # noqa: T201
     os._exit(0)  # results that are still alive talk to the result store at the interpreter's end

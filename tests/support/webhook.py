@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 
 from harness import eventually
-from labcluster import FIGURES, LabCluster
+from labcluster import MEASUREMENTS, LabCluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -40,10 +40,10 @@ class Hook:
         self.url = f"http://{lab.gateway}:{self.server.server_port}"
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
-    def tells_of(self, cause: Callable[[], object], mend: Callable[[], object], within: float) -> None:
+    def assert_notifies(self, cause: Callable[[], object], mend: Callable[[], object], within: float) -> None:
         """Cause the faults and mend them; fail unless each time all alerts follow ``within`` seconds."""
         fired, over = self._after(cause, "firing", within), self._after(mend, "resolved", within)
-        FIGURES.extend(
+        MEASUREMENTS.extend(
             f"{name}: told of {fired[name]:.0f} s after the fault, over {over[name]:.0f} s after the mend"
             for name in sorted(fired, key=fired.__getitem__)
         )

@@ -64,7 +64,7 @@ class Node:
         self.number = 0
 
     @contextmanager
-    def at_work(self) -> Iterator[None]:
+    def activated(self) -> Iterator[None]:
         """Have its app be the current one, as in a worker's process, and end its pool afterwards."""
         before, default = _state.get_current_app(), _state.default_app
         self.app.set_current()
@@ -111,5 +111,5 @@ class Node:
             time.sleep(0.001)
         return self.channel.settled.get(number, "nothing")
 
-    def waits_for_its_time(self, message: Message) -> bool:
+    def is_scheduled(self, message: Message) -> bool:
         return any(request.message is message for request in state.scheduled_requests.copy())

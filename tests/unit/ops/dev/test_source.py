@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from harness import PATIENCE
+from harness import WAIT_TIMEOUT
 from rich.console import Console
 
 from clusterkit.ops.dev import session
@@ -30,7 +30,7 @@ def write(path: Path, text: str = "") -> Path:
 def until(watcher: Iterator[set[Path]], path: Path) -> set[Path]:
     """Return all changes up to that of ``path``."""
     seen: set[Path] = set()
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while path not in seen:
         assert time.monotonic() < deadline, seen
         seen |= next(watcher)

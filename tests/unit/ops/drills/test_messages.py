@@ -28,7 +28,7 @@ def stock() -> Iterator[Node]:
         return args
 
     node = Node(app, solo.TaskPool, Consumer)
-    with node.at_work():
+    with node.activated():
         yield node
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 import pytest
-from harness import PATIENCE, eventually
+from harness import WAIT_TIMEOUT, eventually
 from rich.console import Console
 
 from clusterkit.ops.common.progress import Progress
@@ -176,7 +176,7 @@ def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
         try:
             eventually(lambda: started.exists() or running.poll() is not None, what="the second task runs")
             os.killpg(running.pid, signal.SIGKILL)
-            running.wait(PATIENCE)
+            running.wait(WAIT_TIMEOUT)
             locked = bool(lock.holder(cluster))
             eventually(
                 lambda: len(playbook_processes(cluster)) <= 1 or not lock.holder(cluster),

@@ -39,7 +39,7 @@ def node(request: pytest.FixtureRequest) -> Iterator[Node]:
         return args, kwargs
 
     made = Node(app, request.param, Consumer)
-    with made.at_work():
+    with made.activated():
         yield made
 
 
@@ -53,7 +53,7 @@ OUTCOMES: Counter[str] = Counter()
 @given(fuzzed=messages(NAME))
 def test_any_message_is_settled_and_none_ends_the_loop(node: Node, fuzzed: Fuzzed) -> None:
     message = node.receive(fuzzed)
-    if not node.waits_for_its_time(message):
+    if not node.is_scheduled(message):
         outcome = node.outcome(node.number)
         assert outcome in {"ack", "dead"}, fuzzed
         OUTCOMES[outcome] += 1

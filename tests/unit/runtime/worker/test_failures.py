@@ -65,7 +65,7 @@ class Plain(celery.Task):
 def node(request: pytest.FixtureRequest) -> Iterator[Node]:
     app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
     made = Node(app, request.param, Consumer)
-    with made.at_work():
+    with made.activated():
         yield made
 
 

@@ -13,7 +13,7 @@ import pytest
 from celery import Celery
 from celery.concurrency import solo
 from fuzz import Fuzzed
-from harness import PATIENCE
+from harness import WAIT_TIMEOUT
 from workernode import Node
 
 from clusterkit.runtime._config.counters import SENT, counters
@@ -56,7 +56,7 @@ def test_why_a_task_became_a_dead_letter_is_noted(base: type | None, monkeypatch
         raise LookupError
 
     node = Node(app, solo.TaskPool, Consumer)
-    with node.at_work():
+    with node.activated():
         node.receive(Fuzzed({"task": "unit.fail", "id": "1"}, b"[[], {}, {}]"))
         assert node.outcome(1) == "dead"
     assert noted == [(LookupError, True)]
@@ -71,7 +71,7 @@ def test_a_task_is_counted_while_nobody_wants_its_events() -> None:
         return 1 / number
 
     node = Node(app, solo.TaskPool, Consumer)
-    with node.at_work():
+    with node.activated():
         for number in (1, 0, 2):
             headers = {"task": "unit.counted", "id": str(number), SENT: time.time() - 20}
             node.receive(Fuzzed(headers, f"[[{number}], {{}}, {{}}]".encode()))
@@ -79,7 +79,7 @@ def test_a_task_is_counted_while_nobody_wants_its_events() -> None:
     found = counters.tasks()["unit.counted"]
     assert (found.started, found.succeeded, found.failed, found.retried) == (3, 2, 1, 0)
     assert (sum(found.waited.buckets), sum(found.ran.buckets)) == (3, 2)
-    assert 60 <= found.waited.sum < 60 + PATIENCE
+    assert 60 <= found.waited.sum < 60 + WAIT_TIMEOUT
 
 
 def test_a_task_that_comes_again_after_it_succeeded_is_acknowledged_and_counted_once() -> None:
@@ -91,7 +91,7 @@ def test_a_task_that_comes_again_after_it_succeeded_is_acknowledged_and_counted_
 
     node = Node(app, solo.TaskPool, Consumer)
     message = Fuzzed({"task": "unit.once", "id": "once", SENT: time.time()}, b"[[], {}, {}]")
-    with node.at_work():
+    with node.activated():
         node.receive(message)
         assert node.outcome(1) == "ack"
         node.receive(message, again=True)

@@ -103,7 +103,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 @pytest.fixture
 def worker(store: Store) -> Iterator[Worker]:
     one = Worker(store)
-    with one.node.at_work():
+    with one.node.activated():
         yield one
 
 

@@ -55,7 +55,7 @@ def node(spans: InMemorySpanExporter) -> Iterator[Node]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(failures, "around", tracing.traced)
         made = Node(app, thread.TaskPool, Consumer)
-        with made.at_work():
+        with made.activated():
             yield made
 
 

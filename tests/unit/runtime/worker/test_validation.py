@@ -145,7 +145,7 @@ def test_a_message_of_another_languages_client_runs_on_stock_celery_and_passes(s
 
     task_id, sent = foreign.message(shape, "echo")
     node = Node(app, solo.TaskPool, celery.worker.consumer.Consumer)
-    with node.at_work():
+    with node.activated():
         node.receive(sent)
         node.hub.fire_timers()  # for an ETA
         assert app.AsyncResult(task_id).result == 1
