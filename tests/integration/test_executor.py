@@ -245,7 +245,7 @@ def _worker_for_cpython(cluster: LocalCluster, tmp_path_factory: pytest.TempPath
     cluster.healthy()
 
 
-#: Tests of CPython's that are left out, and why; docs/howto/executor.md says the same.
+#: CPython tests that are skipped, with the reason for each.
 LEFT_OUT = {
     "test_map_exception": "compares tuples, which JSON brings back as lists",
     "test_submit_keyword": "as above; its calls with keywords are in our own tests",
