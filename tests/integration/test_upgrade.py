@@ -110,9 +110,9 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
     ) as process:
         assert process.stdout
         assert process.stdout.readline() == "ready\n"
-        follow(kit, "Before")
+        follow(kit, "Prepare")
         follow(kit, "Upgrade")
-        follow(kit, "Afterwards")
+        follow(kit, "Verify the upgrade")
         assert dead_letters(kit) == {unknown}
         assert delayed.get(timeout=DELAY + WAIT_TIMEOUT) == 832_040
         assert running_releases(kit) != old_releases
@@ -124,7 +124,7 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
         eventually(lambda: running_releases(kit) == old_releases, what="only the old release runs", every=2)
         checkout.succeed(kit, "make cluster-restart SERVICE=metrics")  # `current` has no exporter now
         settings.write_text(before)
-        follow(kit, "The way back")
+        follow(kit, "Downgrade clusterkit")
         assert dead_letters(kit) == {unknown}
         said = json.loads(process.communicate()[0])
 
