@@ -1,6 +1,6 @@
 """Provide RabbitMQ and Valkey for a local cluster, without root.
 
-See ``docs/decisions/0072-conda-forge-servers.md``.
+See ``docs/decisions/0019-upgrades.md``.
 """
 
 from __future__ import annotations

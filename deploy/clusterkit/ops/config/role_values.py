@@ -2,7 +2,7 @@
 
 Each role defines ``ROLE_container`` (`services` and `files`) in ``vars/container.yml``. Ansible renders it
 with the variables of a normal deployment, so each service is defined only once
-(``docs/decisions/0022-roles-in-containers.md``).
+(``docs/decisions/0001-inventory-model.md``).
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ def preflight_fails(facts: Facts) -> Iterator[Symptom]:
         yield Symptom("the next cluster-up would fail its preflight checks", what, fix.strip() or preflight)
 
 
-@rule(Severity.WARNING, "docs/decisions/0064-drift.md")
+@rule(Severity.WARNING, "docs/decisions/0006-drift.md")
 def drift(facts: Facts) -> Iterator[Symptom]:
     """With `DRIFT=yes`: a host's files, packages or firewall have changed since the last deployment."""
     up = facts.cluster.make("cluster-up")

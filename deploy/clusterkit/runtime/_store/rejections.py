@@ -1,6 +1,6 @@
 """Records in the result store why a worker rejected a message, for `dlq list` to show.
 
-RabbitMQ records only that a message was rejected, and a worker cannot add to it (docs/decisions/0012). The
+RabbitMQ records only that a message was rejected, and a worker cannot add to it (docs/decisions/0010). The
 main process writes these records, so they are best effort: with a short timeout, backoff and a rate limit.
 """
 

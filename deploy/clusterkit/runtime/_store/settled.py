@@ -1,7 +1,7 @@
 """Tracks which dead-letterings are settled, meaning reported to the caller or undone by a replay.
 
 A message can be dead-lettered again after a replay, and a notification can arrive late or twice. So each
-dead-lettering has a record, checked atomically with each change of the result (docs/decisions/0024).
+dead-lettering has a record, checked atomically with each change of the result (docs/decisions/0010).
 """
 
 from __future__ import annotations
