@@ -1,4 +1,4 @@
-"""Measures the kit beside its peers, pair by pair: `make bench`."""
+"""Benchmark clusterkit against other task queues in paired runs: `make bench`."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ WORKLOADS = {
         *(calls, cpumap, watching, steps, broker, nodes, backlog, idle),
     )
 }
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs" / "benchmarks.md"
 IMAGES = ROOT / "docs" / "images"
 
 
 def main() -> None:
-    """Measure as the command line says; every table is printed and kept as soon as it is there."""
+    """Run the selected benchmarks, printing and saving each table as soon as it is complete."""
     options = read_options()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that what was started is ended
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind, so that child processes are stopped
     names = options.bench or list(WORKLOADS)
     console, errors = Console(), Console(stderr=True)
     try:
@@ -70,12 +70,12 @@ def main() -> None:
 
 
 def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """Return what the command line says; end the process when it is wrong."""
+    """Parse the command line, and exit if it is invalid."""
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
-    parser.add_argument("bench", nargs="*", help=f"of {', '.join(WORKLOADS)}; default: all")
-    parser.add_argument("--repeats", type=int, default=5, help="pairs of each two systems [5]")
-    parser.add_argument("--quick", action="store_true", help="the least of everything: does it work?")
-    parser.add_argument("--write", action="store_true", help="write docs/performance.md and its pictures")
+    parser.add_argument("bench", nargs="*", help=f"any of {', '.join(WORKLOADS)}; default: all")
+    parser.add_argument("--repeats", type=int, default=5, help="paired runs per system [5]")
+    parser.add_argument("--quick", action="store_true", help="smoke test with minimal sizes")
+    parser.add_argument("--write", action="store_true", help="update docs/benchmarks.md and its charts")
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     parser.add_argument("--cluster", type=Path, default=ROOT / "deploy" / "clusters" / "bench")
     options = parser.parse_args(arguments)
@@ -89,7 +89,7 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
 
 def run(names: list[str], options: argparse.Namespace, console: Console, errors: Console) -> None:
-    """Measure the workloads ``names``."""
+    """Run the workloads in ``names``."""
     if options.write:
         machine.refuse_changed(ROOT)
     repeats = 1 if options.quick else options.repeats
@@ -114,14 +114,14 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
 
 
 def keep(found: dict[str, Any], directory: Path) -> None:
-    """Keep a table with what it was measured on, beside those of other days."""
+    """Save a result and its machine description to a timestamped JSON file."""
     stamp = time.strftime("%Y%m%d-%H%M%S")
     path = directory / f"{stamp}-{found['bench']}.json"
     path.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
 
 
 def write(table: Table, there: dict[str, str]) -> None:
-    """Write a table into the page, with its picture and what it was measured on."""
+    """Write a table, its chart and the machine description to docs/benchmarks.md."""
     picture = IMAGES / f"bench-{table.bench}.svg"
     picture.write_text(report.svg(table), encoding="utf-8")
     text = report.markdown(table, f"images/{picture.name}")

@@ -1,4 +1,4 @@
-"""Measures how long a cluster takes to come up, by its number of hosts: `make bench-deploy`."""
+"""Measure deployment time by number of hosts: `make bench-deploy`."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from tests.benchmarks import machine, report
 from tests.benchmarks.processes import MeasureError
 
 _LAB: Final = "bench-deploy"
-_PAGE: Final = ROOT / "docs" / "howto" / "deploy-time.md"
-#: Steps that the table of the largest lab has a line for.
+_PAGE: Final = ROOT / "docs" / "benchmarks.md"
+#: How many of the slowest Ansible tasks are listed for the largest lab.
 _STEPS: Final = 12
 
 
 @dataclass(frozen=True)
 class Deployment:
-    """What ``cluster-up`` took on a lab."""
+    """The JSON output of three ``cluster-up`` runs on one lab."""
 
     hosts: int
     first: dict[str, Any]
-    """On blank hosts, as its JSON says."""
+    """The run on blank hosts."""
     again: dict[str, Any]
-    """Right after it, with every step once more."""
+    """The second run, with ``FULL=yes``."""
     unchanged: dict[str, Any]
-    """And as it is typed, when there is nothing to do."""
+    """The third run, which finds nothing to change."""
     load: float
-    """Of the machine before, mean of a minute."""
+    """The one-minute load average before the first run."""
 
 
 def main() -> None:
-    """Measure as the command line says."""
+    """Measure a lab of each requested size and print the results."""
     parser = argparse.ArgumentParser(prog="make bench-deploy", description=__doc__)
     parser.add_argument("hosts", nargs="*", type=int, default=[1, 2, 4, 8, 16])
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
@@ -70,15 +70,15 @@ def main() -> None:
 
 
 def measure(count: int) -> Deployment:
-    """Bring a cluster up on ``count`` blank hosts, and once more; remove it.
+    """Create a lab of ``count`` hosts, run ``cluster-up`` three times, and delete the lab.
 
     Raises:
-        MeasureError: a command failed.
+        MeasureError: A command failed.
     """
     _make("lab-down")
     try:
         _make("lab-up", f"HOSTS={count}")
-        time.sleep(5)  # the hosts' own start is not what is measured
+        time.sleep(5)  # exclude the hosts' boot from the measurement
         load = os.getloadavg()[0]
         return Deployment(count, _up(), _up("FULL=1"), _up(), load)
     finally:
@@ -103,7 +103,7 @@ def _make(target: str, *arguments: str) -> str:
     return done.stdout
 
 
-_COLUMNS: Final = ("hosts", "blank, s", "changes", "FULL=1 again, s", "no change, s", "load before")
+_COLUMNS: Final = ("hosts", "first run, s", "changes", "FULL=yes again, s", "no change, s", "load before")
 
 
 def _row(each: Deployment) -> tuple[str, ...]:
@@ -119,14 +119,14 @@ def _row(each: Deployment) -> tuple[str, ...]:
 
 
 def write(found: list[Deployment]) -> None:
-    """Write the tables into the page."""
+    """Write the deployment tables to docs/benchmarks.md."""
     page = _PAGE.read_text(encoding="utf-8")
     lines = [f"| {' | '.join(_COLUMNS)} |", f"|{' ---: |' * len(_COLUMNS)}"]
     lines += [f"| {' | '.join(_row(each))} |" for each in found]
     lines += ["", machine.measured(machine.hardware(ROOT))]
     page = report.between_marks(page, "deploy", "\n".join(lines))
     largest = max(found, key=lambda each: each.hosts)
-    for mark, up in (("steps", largest.first), ("steps-again", largest.again)):
+    for mark, up in (("deploy-steps", largest.first), ("deploy-steps-again", largest.again)):
         page = report.between_marks(page, mark, _steps(largest.hosts, up))
     _PAGE.write_text(page, encoding="utf-8")
 
@@ -134,7 +134,7 @@ def write(found: list[Deployment]) -> None:
 def _steps(hosts: int, up: dict[str, Any]) -> str:
     steps = sorted(up["times"], key=lambda step: -step["seconds"])
     lines = [
-        f"{hosts} hosts, {up['seconds']:.0f} s in all:",
+        f"{hosts} hosts, {up['seconds']:.0f} s in total:",
         "",
         "| phase | task | hosts | s |",
         "| --- | --- | ---: | ---: |",

@@ -1,4 +1,4 @@
-"""On what it was measured."""
+"""Describe the machine and the commit that a benchmark ran on."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PACKAGES = ("celery", "kombu", "amqp", "dramatiq", "pika", "taskiq", "taskiq-ai
 
 
 def hardware(root: Path) -> dict[str, str]:
-    """Return processor, memory, the kit's commit and the date."""
+    """Return the date, the commit, the CPU, the memory and the operating system."""
     return {
         "date": time.strftime("%Y-%m-%d"),
         "kit": _commit(root),
@@ -28,13 +28,13 @@ def hardware(root: Path) -> dict[str, str]:
 
 
 def describe(cluster: Cluster, root: Path) -> dict[str, str]:
-    """Return hardware, versions and what else the machine does."""
+    """Return the hardware, the software versions and the load average."""
     with session.monitor(cluster) as broker:
         rabbitmq = broker.version()
     return {
         **hardware(root),
         "broker": f"RabbitMQ {rabbitmq}, one node, on the same cores",
-        "load before": f"{os.getloadavg()[1]:.1f} (mean of 5 minutes, before the first measurement)",
+        "load before": f"{os.getloadavg()[1]:.1f} (5-minute average)",
         "packages": ", ".join(f"{name} {metadata.version(name)}" for name in _PACKAGES),
     }
 
@@ -46,20 +46,20 @@ def _processor() -> str:
 
 
 def measured(there: dict[str, str]) -> str:
-    """Return the line below a table: when, and on what, it was measured."""
+    """Return the line below a table that gives the date and the machine."""
     others = (f"{name}: {value}" for name, value in there.items() if name != "date")
     return f"Measured: {'; '.join([there['date'], *others])}."
 
 
 def refuse_changed(root: Path) -> None:
-    """Refuse to measure for a page what nobody could measure again.
+    """Require a clean checkout, so that published results can be reproduced.
 
     Raises:
-        MeasureError: the checkout differs from its commit, other than in its documents.
+        MeasureError: There are uncommitted changes outside docs/.
     """
     if _changed(root):
         raise MeasureError(
-            f"WRITE=1 writes figures of a commit, and {root} differs from its own: commit first (git status)"
+            f"WRITE=yes needs a clean checkout, but {root} has changes: commit first (git status)"
         )
 
 
@@ -69,7 +69,7 @@ def _commit(root: Path) -> str:
 
 
 def _changed(root: Path) -> bool:
-    # The documents hold the figures: those of a benchmark before change nothing of the next one's.
+    # Ignore docs/, which an earlier benchmark may have just updated.
     return bool(_git(root, "diff", "--name-only", "HEAD", "--", ".", ":(exclude)docs"))
 
 

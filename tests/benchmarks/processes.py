@@ -1,4 +1,4 @@
-"""Processes that are measured: what they used, and how they end."""
+"""Start and stop benchmark processes, and measure their CPU time and memory."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Any
 
 import psutil
 
-#: Seconds a process has to end when told to, before it is killed.
+#: Seconds that a process gets to stop before it is killed.
 _STOP_WITHIN = 20.0
-#: Seconds a process may measure.
+#: Timeout in seconds for a measuring process.
 _LONGEST = 120.0
-#: Seconds a process may be there for others to be measured.
+#: Timeout in seconds for a background process.
 _LONGEST_THERE = 600.0
 
 
 class MeasureError(Exception):
-    """A system could not be measured; says which, and what it printed last."""
+    """A measurement failed or is invalid."""
 
 
 def cpu_seconds(roots: Sequence[psutil.Process]) -> float:
@@ -40,7 +40,7 @@ def cpu_seconds(roots: Sequence[psutil.Process]) -> float:
 
 
 def mebibytes(roots: Sequence[psutil.Process]) -> float:
-    """Return the resident memory of ``roots`` and all their descendants; what they share counts for each."""
+    """Return the resident memory of ``roots`` and their descendants. Shared pages count repeatedly."""
     total = 0
     for process in _family(roots):
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -63,7 +63,7 @@ def _children(root: psutil.Process) -> list[psutil.Process]:
 def running(
     commands: Sequence[Sequence[str]], environments: Sequence[dict[str, str]], log: Path
 ) -> Iterator[list[psutil.Process]]:
-    """Run ``commands`` meanwhile; they and all that they started have ended afterwards."""
+    """Run ``commands`` for the duration of the block, then stop them and their descendants."""
     started: list[psutil.Process] = []
     try:
         for command, environment in zip(commands, environments, strict=True):
@@ -83,7 +83,7 @@ def running(
 
 
 def end(*roots: psutil.Process) -> None:
-    """Ask ``roots`` to stop, and kill what is left of them and their descendants when their time is up."""
+    """Stop ``roots``, and kill any of them or their descendants that outlive the timeout."""
     family = _family(roots)
     for root in roots:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -97,22 +97,22 @@ def end(*roots: psutil.Process) -> None:
 
 @dataclass(frozen=True)
 class Measured:
-    """What a process that waited for its turn printed, and what ``watched`` processes used meanwhile."""
+    """A measuring process's output, and the CPU time of the watched processes while it ran."""
 
     answer: dict[str, Any]
     used: dict[str, float]
-    """CPU seconds by the name of what was watched."""
+    """CPU seconds by group name."""
 
 
 class Watch:
-    """CPU seconds of several groups of processes from now on."""
+    """A CPU stopwatch for named groups of processes."""
 
     def __init__(self, groups: dict[str, Sequence[psutil.Process]]) -> None:
         self._groups = groups
         self._before = {name: cpu_seconds(roots) for name, roots in groups.items()}
 
     def used(self) -> dict[str, float]:
-        """Return what each group used since the beginning."""
+        """Return each group's CPU seconds since the watch was created."""
         return {name: cpu_seconds(roots) - self._before[name] for name, roots in self._groups.items()}
 
 
@@ -123,12 +123,12 @@ def in_turn(
     log: Path,
     itself: str = "",
 ) -> Measured:
-    """Run a process of `benchwork` that says when it is warm, and watch it and others while it works.
+    """Run a `benchwork` process, and measure it and the watched processes after its warm-up.
 
     ``itself`` names the process and its descendants among what was watched.
 
     Raises:
-        MeasureError: it failed, or took longer than two minutes.
+        MeasureError: The process failed, or took longer than two minutes.
     """
     with log.open("ab") as errors:
         process = psutil.Popen(
@@ -156,10 +156,10 @@ def in_turn(
 
 @contextlib.contextmanager
 def until_told(command: Sequence[str], environment: dict[str, str], log: Path) -> Iterator[None]:
-    """Run a process of `benchwork` that says when it is there, and ends when its standard input does.
+    """Run a background `benchwork` process, which reports readiness and exits when its stdin closes.
 
     Raises:
-        MeasureError: it failed, or took longer than ten minutes in all.
+        MeasureError: The process failed, or ran for longer than ten minutes.
     """
     with log.open("ab") as errors:
         process = psutil.Popen(
@@ -173,7 +173,7 @@ def until_told(command: Sequence[str], environment: dict[str, str], log: Path) -
         with contextlib.suppress(BrokenPipeError):
             process.stdin.close()
         if process.wait(_LONGEST_THERE):
-            raise MeasureError(f"{' '.join(command)} ended with {process.wait()}; {log} may say why")
+            raise MeasureError(f"{' '.join(command)} exited with {process.wait()}; see {log}")
     finally:
         too_long.cancel()
         process.stdout.close()
@@ -184,7 +184,7 @@ def _expect(process: Any, command: Sequence[str], log: Path) -> str:
     line: str = process.stdout.readline()
     if not line:
         tail = "\n".join(log.read_text(errors="replace").splitlines()[-15:])
-        raise MeasureError(f"{' '.join(command)} ended with {process.wait()}:\n{tail}")
+        raise MeasureError(f"{' '.join(command)} exited with {process.wait()}:\n{tail}")
     return line
 
 

@@ -1,4 +1,4 @@
-"""What was measured, for people: tables for the terminal and for Markdown, one picture of bars a workload."""
+"""Render benchmark results as terminal tables, Markdown and SVG bar charts."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tests.benchmarks.samples import Row, Table
 
 _WIDTH, _LEFT, _RIGHT = 760, 190, 90
 _BAR, _GAP, _TOP, _PANEL = 18, 8, 44, 40
-#: Readable on white and on black, where the page that shows the picture does not say which it is.
+#: Colours that are readable on both light and dark backgrounds.
 _INK, _SOFT, _KIT, _OTHER = "#6e7781", "#8c959f", "#0b63ce", "#9aa4af"
 
 
 def number(value: float) -> str:
-    """Return a figure with no more digits than mean something."""
+    """Format a value with about three significant digits."""
     if value >= 100:
         return f"{value:,.0f}"
     return f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
 def columns(table: Table) -> dict[str, Callable[[Row], str]]:
-    """Return what the columns of a table are called, and what each says of a row."""
+    """Map each column heading to the function that formats its cell."""
     reference = table.rows[0].name.partition(",")[0]
     found: dict[str, Callable[[Row], str]] = {table.unit: lambda row: number(row.value)}
     if any(row.samples > 1 for row in table.rows):
@@ -42,7 +42,7 @@ def columns(table: Table) -> dict[str, Callable[[Row], str]]:
 
 
 def _groups(figures: dict[str, float]) -> dict[str, list[str]]:
-    """Put figures of one load into one column: "30% p50" and "30% p95" are "30% p50 / p95"."""
+    """Group percentiles into one column: "30% p50" and "30% p95" become "30% p50 / p95"."""
     groups: dict[str, list[str]] = {}
     for name in figures:
         head = name.partition(" p")[0] if re.search(r" p\d", name) else name
@@ -62,7 +62,7 @@ def _figure(value: float) -> str:
 
 
 def terminal(table: Table) -> RichTable:
-    """Return a table as the kit's command prints them."""
+    """Return the table for printing in a terminal."""
     shown = columns(table)
     found = new_table(f"{table.title}, medians of {_repeats(table)}", "system", *shown, right=tuple(shown))
     for row in table.rows:
@@ -71,13 +71,13 @@ def terminal(table: Table) -> RichTable:
 
 
 def footnotes(table: Table) -> str:
-    """Return what belongs under the terminal's table: what each system guarantees, how it was measured."""
+    """Return the text below a terminal table: each system's guarantees, then the method."""
     guarantees = (f"{name}: {text}" for name, text in table.guarantees.items())
     return "\n".join((*guarantees, *table.notes, ""))
 
 
 def markdown(table: Table, picture: str) -> str:
-    """Return a section of a page: picture, table, what each system guarantees, how it was measured."""
+    """Return the chart link, the table and the method as Markdown."""
     shown = columns(table)
     lines = [
         f"![{table.title}: a bar for each system]({picture})",
@@ -102,7 +102,7 @@ def _repeats(table: Table) -> str:
 
 
 def svg(table: Table) -> str:
-    """Return two panels of bars, the value and the CPU time a task, as a picture that needs nothing else."""
+    """Return a self-contained SVG with two bar charts: the main value and the CPU time."""
     panel = len(table.rows) * (_BAR + _GAP)
     height = _TOP + 2 * panel + _PANEL + 8
     parts = [
@@ -142,10 +142,10 @@ _MARK: Final = "<!-- {word} of bench {name}: written by make bench WRITE=1 -->"
 
 
 def between_marks(page: str, name: str, text: str) -> str:
-    """Return ``page`` with ``text`` instead of what is between the marks of ``name``.
+    """Return ``page`` with the content between the marker comments of ``name`` replaced by ``text``.
 
     Raises:
-        ValueError: the page does not have both marks.
+        ValueError: A marker is missing.
     """
     begin, end = (_MARK.format(word=word, name=name) for word in ("begin", "end"))
     head, found, rest = page.partition(begin)

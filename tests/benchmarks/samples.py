@@ -1,4 +1,4 @@
-"""Samples, pairs of them, and what is said about them: pure functions."""
+"""Benchmark samples and their statistics."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ class Sample:
     """One measurement of one system."""
 
     value: float
-    """What the workload is about, in its unit: tasks a second, mostly."""
+    """The workload's main result, usually in tasks per second."""
     cpu: float
-    """Microseconds of user and system time a task, of the publisher or of all worker processes."""
+    """CPU microseconds (user and system) per task, in the publisher or in all worker processes."""
     broker: float
-    """The same of the broker."""
+    """CPU microseconds per task in the broker."""
     figures: dict[str, float] = field(default_factory=dict)
-    """What else a workload measures, by name."""
+    """Additional measurements by column name."""
 
 
 @dataclass(frozen=True)
 class Pair:
-    """A peer and the system it is compared with, measured one right after the other."""
+    """Consecutive measurements of the reference system and one peer."""
 
     peer: str
     reference: Sample
@@ -33,16 +33,16 @@ class Pair:
 
 @dataclass(frozen=True)
 class Turn:
-    """Whom to measure now: the reference and a peer, in this order."""
+    """The order in which to measure the reference and one peer."""
 
     peer: str
     order: tuple[str, str]
 
 
 def turns(reference: str, peers: Sequence[str], repeats: int) -> Iterator[Turn]:
-    """Yield every pair as often as asked; each round begins with the other half of the pair.
+    """Yield each pair ``repeats`` times, swapping its order in every round.
 
-    So neither gains from a machine that gets slower or faster meanwhile, nor from being the second.
+    Swapping cancels out drift in the machine's speed and any advantage of running second.
     """
     for number in range(repeats):
         for peer in peers:
@@ -52,7 +52,7 @@ def turns(reference: str, peers: Sequence[str], repeats: int) -> Iterator[Turn]:
 
 @dataclass(frozen=True)
 class Row:
-    """A system's medians, and how the reference's pairs with it came out."""
+    """A system's medians and its ratio to the reference."""
 
     name: str
     value: float
@@ -62,7 +62,7 @@ class Row:
     broker: float
     figures: dict[str, float]
     ratio: float | None
-    """Median of the reference's value / this one's, pair by pair; None of the reference itself."""
+    """Median of the pairwise ratios reference / this system. None for the reference."""
     samples: int
 
 
@@ -73,7 +73,7 @@ class Table:
     bench: str
     title: str
     unit: str
-    """Of the values: messages/s, tasks/s, calls/s or ms."""
+    """The unit of the main value, such as tasks/s or ms."""
     rows: tuple[Row, ...]
     notes: tuple[str, ...]
     guarantees: dict[str, str]
@@ -81,17 +81,17 @@ class Table:
     seconds: float = 0.0
     """How long it took to measure."""
     logarithmic: bool = False
-    """Whether the picture's first bars are: their values are too far apart."""
-    cpu_of: str = "a task"
-    """What the microseconds are of."""
+    """Whether the chart of the main value uses a logarithmic scale."""
+    cpu_of: str = "per task"
+    """The denominator of the CPU time, for the chart's label."""
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the table as JSON-serialisable values."""
         return asdict(self)
 
 
 def rows(reference: str, pairs: Sequence[Pair]) -> tuple[Row, ...]:
-    """Return the reference's row, and one for each peer in the order in which they were first measured."""
+    """Return the reference's row, then one row per peer in order of first measurement."""
     peers = list(dict.fromkeys(pair.peer for pair in pairs))
     return (
         row(reference, [pair.reference for pair in pairs]),
@@ -104,7 +104,7 @@ def _of(peer: str, pairs: Sequence[Pair]) -> list[Pair]:
 
 
 def row(name: str, samples: Sequence[Sample], pairs: Sequence[Pair] = ()) -> Row:
-    """Return what ``samples`` of a system say, and ``pairs`` with the reference."""
+    """Summarise a system's ``samples`` and its ``pairs`` with the reference."""
     values = [sample.value for sample in samples]
     return Row(
         name=name,
@@ -128,6 +128,6 @@ def _median_ratio(values: Sequence[tuple[float, float]]) -> float | None:
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """Return the smallest of ``values`` that ``share`` (0 to 1) of them do not exceed: nearest rank."""
+    """Return the nearest-rank percentile of ``values``; ``share`` is between 0 and 1."""
     ordered = sorted(values)
     return ordered[max(-(-len(ordered) * round(share * 100) // 100) - 1, 0)]

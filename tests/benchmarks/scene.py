@@ -1,4 +1,4 @@
-"""Where the systems are measured: the cluster `bench`, one broker for all, and what of it may run."""
+"""The benchmark cluster: one broker for all systems, and helpers that run workers on it."""
 
 from __future__ import annotations
 
@@ -33,22 +33,22 @@ from tests.benchmarks.processes import Measured, MeasureError, in_turn, running,
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 _APP: Final = Path(__file__).parent / "app"
-#: Virtual host and user of the systems that the kit is measured against.
+#: The virtual host and user of the other systems.
 _PEERS: Final = "bench"
-#: Seconds within which a queue must hold what it should, and tasks must have run.
+#: Timeout in seconds for a queue to reach its expected length, and for tasks to run.
 _SETTLED_WITHIN, _DONE_WITHIN = 20.0, 120.0
 
 
 @dataclass(frozen=True)
 class Place:
-    """A queue on the broker; ``peers``: in the virtual host of all systems but the kit."""
+    """A queue. ``peers`` selects the other systems' virtual host instead of clusterkit's."""
 
     queue: str
     peers: bool = True
 
 
 class Scene:
-    """The cluster while it is measured on; ``cores`` is how many worker processes every system gets."""
+    """The running benchmark cluster. ``cores`` is the number of worker processes per system."""
 
     def __init__(self, cluster: Cluster, peers_url: str) -> None:
         peer = kombu.Connection(peers_url)
@@ -74,9 +74,9 @@ class Scene:
         }
 
     def quiet(self) -> None:
-        """Stop all of the cluster but broker and result store."""
+        """Stop all services except the broker and the result store."""
         for service in self._services("worker-.*|scheduler|flower"):
-            with contextlib.suppress(xmlrpc.client.Fault):  # it does not run
+            with contextlib.suppress(xmlrpc.client.Fault):  # not running
                 self._supervisor.stopProcess(service)
 
     def _services(self, pattern: str) -> list[str]:
@@ -93,7 +93,7 @@ class Scene:
 
     @contextlib.contextmanager
     def nodes(self, *names: str) -> Iterator[list[psutil.Process]]:
-        """Run worker nodes of the kit meanwhile, as it deployed them."""
+        """Run the named clusterkit worker nodes, as deployed, for the duration of the block."""
         services = [service for name in names for service in self._services(rf"worker-{name}(\.[b-z])?")]
         try:
             for service in services:
@@ -106,21 +106,21 @@ class Scene:
 
     @contextlib.contextmanager
     def processes(self, *commands: Sequence[str], **environment: str) -> Iterator[list[psutil.Process]]:
-        """Run commands of the checkout's environment meanwhile."""
+        """Run commands from the checkout's virtual environment for the duration of the block."""
         each = [_command(*command) for command in commands]
         with running(each, [{**self.environment, **environment}] * len(each), self.log) as started:
             yield started
 
     def _deployed(self, name: str) -> tuple[list[str], dict[str, str]]:
-        """Return the command and the environment that a worker node of the kit was deployed with."""
+        """Return the command and environment of a deployed worker node."""
         with self.nodes(name) as [node]:
-            while "--hostname" not in node.cmdline():  # it is still the supervisor's own
+            while "--hostname" not in node.cmdline():  # not yet exec'd by supervisord
                 time.sleep(0.01)
             return node.cmdline(), node.environ()
 
     @contextlib.contextmanager
     def copies(self, name: str, count: int) -> Iterator[list[psutil.Process]]:
-        """Run ``count`` worker nodes meanwhile, each as the kit deployed ``name`` but for its one process."""
+        """Run ``count`` copies of the deployed node ``name``, with one process each."""
         command, environment = self._deployed(name)
         size = self.directory / "one.json"
         size.write_text('{"concurrency": 1}', encoding="utf-8")
@@ -156,10 +156,10 @@ class Scene:
 
     @contextlib.contextmanager
     def fleet(self, module: str, nodes: int, *options: str) -> Iterator[None]:
-        """Simulate ``nodes`` idle worker nodes meanwhile, and have a reader of all events."""
+        """Simulate ``nodes`` idle worker nodes and one event consumer for the duration of the block."""
         command = _command("python", "-m", "benchwork.fleet", module, str(nodes), *options)
         environment = self.environment
-        if module == "kit":  # whose users may do what their role needs: nodes are workers, the reader is not
+        if module == "kit":  # nodes and the event consumer need users with different permissions
             worker = self._deployed("steady")[1][CONFIG_VARIABLE]
             environment = {**environment, CONFIG_VARIABLE: worker, "BENCH_READER": self._operator_file}
         with until_told(command, environment, self.log):
@@ -172,7 +172,7 @@ class Scene:
         itself: str = "",
         environment: Mapping[str, str] | None = None,
     ) -> Measured:
-        """Run a module of `benchwork` that measures, and watch the broker and ``workers`` meanwhile."""
+        """Run a `benchwork` module, and measure the CPU time of the broker and ``workers`` while it runs."""
         watched = {"broker": self.broker, "workers": workers}
         return in_turn(
             _command("python", "-m", *command),
@@ -183,26 +183,26 @@ class Scene:
         )
 
     def marks(self, count: int) -> Marks:
-        """Forget which tasks ran; the next ones are numbered from 0 to ``count`` - 1."""
+        """Reset the record of which tasks ran, for tasks numbered 0 to ``count`` - 1."""
         return Marks.new(self.directory, count)
 
     def purge(self, place: Place) -> None:
-        """Throw away what is in a queue."""
+        """Delete all messages in a queue."""
         with self._channel(place) as channel, contextlib.suppress(NotFound):
             channel.queue_purge(place.queue)
 
     def ready(self, place: Place) -> int:
-        """Return how many messages are in a queue, without those that a consumer has."""
+        """Return the number of ready messages in a queue."""
         with self._channel(place) as channel:
             return int(channel.queue_declare(place.queue, passive=True).message_count)
 
     def consumers(self, place: Place) -> int:
-        """Return how many consume from a queue."""
+        """Return the number of consumers of a queue."""
         with self._channel(place) as channel:
             return int(channel.queue_declare(place.queue, passive=True).consumer_count)
 
     def traffic(self) -> tuple[int, int]:
-        """Return how many messages the broker has taken and delivered since it began; a few seconds old."""
+        """Return the broker's totals of published and delivered messages, which lag by a few seconds."""
         answer = httpx.get(f"{self._api}/api/overview", auth=self._monitor, timeout=60, trust_env=False)
         counted = answer.raise_for_status().json().get("message_stats", {})
         return counted.get("publish", 0), counted.get("deliver_get", 0)
@@ -213,7 +213,7 @@ class Scene:
             yield connection.channel()
 
     def lost(self, what: str) -> NoReturn:
-        """Fail, because ``what`` makes the measurement void."""
+        """Raise `MeasureError` with ``what``, the reason why the measurement is invalid."""
         raise MeasureError(what)
 
     def all_ran(self, marks: Marks, least: int) -> None:
@@ -225,8 +225,8 @@ class Scene:
         deadline = time.monotonic() + _DONE_WITHIN
         while marks.done() < least:
             if time.monotonic() > deadline:
-                raise MeasureError(f"{marks.done()} of {marks.count} tasks ran; {self.log} may say why")
-            time.sleep(max(0.002, marks.count / 5e6))  # a look at a million takes a millisecond
+                raise MeasureError(f"{marks.done()} of {marks.count} tasks ran; see {self.log}")
+            time.sleep(max(0.002, marks.count / 5e6))  # checking a million marks takes 1 ms
 
     def consumed_by(self, place: Place, least: int, within: float = _DONE_WITHIN) -> None:
         """Wait until a queue has ``least`` consumers.
@@ -237,11 +237,11 @@ class Scene:
         deadline = time.monotonic() + within
         while (there := self.consumers(place)) < least:
             if time.monotonic() > deadline:
-                raise MeasureError(f"{there} of {least} consume from {place.queue}; {self.log} may say why")
+                raise MeasureError(f"{there} of {least} consumers on {place.queue}; see {self.log}")
             time.sleep(0.5)
 
     def holds(self, place: Place, count: int) -> None:
-        """Wait until ``count`` messages are in a queue: all that were published, or none that are left.
+        """Wait until a queue holds exactly ``count`` messages.
 
         Raises:
             MeasureError: there are more or fewer for 20 s.
@@ -249,7 +249,7 @@ class Scene:
         deadline = time.monotonic() + _SETTLED_WITHIN
         while (there := self.ready(place)) != count:
             if time.monotonic() > deadline:
-                raise MeasureError(f"{there} messages are in the queue {place.queue}, and not {count}")
+                raise MeasureError(f"queue {place.queue} has {there} messages, expected {count}")
             time.sleep(0.1)
 
 
@@ -259,14 +259,14 @@ def _command(name: str, *arguments: str) -> list[str]:
 
 @contextlib.contextmanager
 def opened(directory: Path) -> Iterator[Scene]:
-    """Bring the cluster of ``directory`` up, keep it quiet meanwhile, and stop it at the end."""
+    """Start the cluster in ``directory`` with only its broker and result store, and stop it afterwards."""
     _make("cluster-up", directory)
     try:
         cluster = loader.load(str(directory), ROOT)
         scene = Scene(cluster, _peers(cluster))
         scene.quiet()
-        # On a host that runs, the process that tells of dead letters is there and idle. Here each node would
-        # start it anew, and its imports would take a core within the measurement. Its lock keeps it waiting.
+        # In production the dead-letter notifier is already running and idle. Here each node would start it
+        # again, and its imports would occupy a core during the measurement. Holding its lock prevents that.
         with (cluster.home / "worker" / "cluster.json").open(encoding="utf-8") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield scene
@@ -289,7 +289,7 @@ def _make(target: str, directory: Path) -> None:
 
 
 def _peers(cluster: Cluster) -> str:
-    """Give the other systems a virtual host and a user on the broker; return its URL."""
+    """Create a virtual host and a user for the other systems, and return their broker URL."""
     password = secrets.token_hex(16)
     user = {
         "name": _PEERS,

@@ -1,4 +1,4 @@
-"""The systems: how each publishes, what runs its tasks, and what it guarantees."""
+"""The benchmarked systems: their publishers, workers and delivery guarantees."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import psutil
 
 from tests.benchmarks.scene import Place, Scene
 
-#: Kinds of work: no-ops, tasks that wait 10 ms, tasks that wait a second, tasks that compute (one at a time a
-#: process), tasks at a steady rate (one at a time a process), no-ops with results, short and long
-#: tasks (two nodes, one at a time each).
+#: noop: empty tasks. nap: sleep 10 ms. slow: sleep 1 s. compute: CPU-bound, one task at a time per process.
+#: paced: published at a set rate, one task at a time per process. stored: no-ops with results.
+#: mixed: short and long tasks on two nodes with one slot each.
 Kind = Literal["noop", "nap", "slow", "compute", "paced", "stored", "mixed"]
-#: Tasks at a time of a process whose tasks wait.
+#: Concurrency per process for tasks that sleep.
 WAITING: Final[dict[Kind, int]] = {"nap": 100, "slow": 1_000}
 
 Workers = Callable[[Scene, Kind], AbstractContextManager[list[psutil.Process]]]
@@ -28,26 +28,26 @@ class System:
 
     name: str
     module: str
-    """Of `benchwork`: has the tasks and the publisher."""
+    """The `benchwork` module that defines the tasks and the publisher."""
     publishes: str
-    """What a publish guarantees."""
+    """The publisher's guarantees."""
     runs: str
-    """What its workers guarantee; empty: it is measured as a publisher only."""
+    """The workers' guarantees. Empty if only the publisher is measured."""
     workers: Workers
     way: str = ""
-    """Which of its module's ways to publish."""
+    """The publishing mode, which the module interprets."""
     pipelined: bool = False
-    """Whether many publishes are under way at a time: these are measured with more messages."""
+    """Whether many publishes are in flight at once. Such publishers are given more messages."""
     queue: str = ""
-    """The queue that every kind of task goes to; empty: the usual one of the system, or of the kind."""
+    """The queue for all kinds of task. If empty, the system or the kind determines the queue."""
 
     @property
     def environment(self) -> dict[str, str]:
-        """Return what its publisher is told."""
+        """Return the publisher's environment variables."""
         return {"BENCH_WAY": self.way, "BENCH_QUEUE": self.queue}
 
     def place(self, kind: Kind) -> Place:
-        """Return the queue its tasks go through."""
+        """Return the queue for tasks of this kind."""
         if self.module == "benchwork.kit":
             return Place(self.queue or _KIT_QUEUES[kind], peers=False)
         return Place(self.queue or _PEER_QUEUES[self.module])
@@ -145,12 +145,12 @@ def _raw(scene: Scene, kind: Kind, /, **environment: str) -> AbstractContextMana
     return scene.processes(*[("python", "-m", "benchwork.raw")] * scene.cores, **environment)
 
 
-_LATE: Final = "acknowledged after the task; what a killed worker had runs again"
-_KIT_RUNS: Final = f"{_LATE}, at most 20 times, then dead letters"
-_STOCK_RUNS: Final = "acknowledged before the task: what a killed worker had is lost"
+_LATE: Final = "late ack, redelivered if the worker dies"
+_KIT_RUNS: Final = f"{_LATE}, dead-lettered after 20 redeliveries"
+_STOCK_RUNS: Final = "early ack, lost if the worker dies"
 
 KIT: Final = System(
-    "kit", "benchwork.kit", "confirmed, `mandatory`, 1,000 under way", _KIT_RUNS, _kit, pipelined=True
+    "kit", "benchwork.kit", "confirmed, `mandatory`, 1,000 in flight", _KIT_RUNS, _kit, pipelined=True
 )
 KIT_EACH: Final = System(
     "kit, apply_async", "benchwork.kit", "confirmed, `mandatory`, one at a time", "", _kit, "each"
@@ -158,12 +158,12 @@ KIT_EACH: Final = System(
 KIT_THREADS: Final = System(
     "kit, apply_async, 8 threads",
     "benchwork.kit",
-    "confirmed, `mandatory`, one at a time in each thread",
+    "confirmed, `mandatory`, one at a time per thread",
     "",
     _kit,
     "threads",
 )
-#: The kit under each profile, and with one message more in advance: a queue, and a node of the same name.
+#: clusterkit with each profile, and with a fixed prefetch. Each has a queue and a node of the same name.
 PROFILES: Final = tuple(
     System(
         profile,
@@ -175,17 +175,17 @@ PROFILES: Final = tuple(
         queue=queue,
     )
     for profile, queue in (
-        ("latency", "steady"),
-        ("latency, prefetch 2", "default"),
+        ("default", "steady"),
+        ("default, prefetch 2", "default"),
         ("throughput", "drain"),
         ("long-tasks", "long"),
     )
 )
-#: Without any setting.
+#: clusterkit with default settings.
 KIT_DEFAULT: Final = replace(PROFILES[0], name="kit")
 CELERY: Final = System("Celery", "benchwork.stock", "not confirmed", _STOCK_RUNS, _stock)
 CELERY_SILENT: Final = System(
-    "Celery, silent", "benchwork.stock", "not confirmed", f"{_STOCK_RUNS}; nobody sees it", _silent
+    "Celery, no heartbeat", "benchwork.stock", "not confirmed", f"{_STOCK_RUNS}; invisible to Flower", _silent
 )
 CELERY_TUNED: Final = System("Celery, tuned", "benchwork.stock", "not confirmed", _LATE, _stock_tuned)
 CELERY_CONFIRMS: Final = System(
@@ -194,7 +194,7 @@ CELERY_CONFIRMS: Final = System(
 CELERY_THREADS: Final = System(
     "Celery, confirm_publish, 8 threads",
     "benchwork.stock",
-    "confirmed, one at a time in each thread",
+    "confirmed, one at a time per thread",
     "",
     _stock,
     "threads",
@@ -215,7 +215,7 @@ TASKIQ: Final = System("taskiq", "benchwork.taskiq_tasks", "confirmed, one at a 
 TASKIQ_TOGETHER: Final = System(
     "taskiq, 1,000 at a time",
     "benchwork.taskiq_tasks",
-    "confirmed, 1,000 under way",
+    "confirmed, 1,000 in flight",
     _LATE,
     _taskiq,
     "together",
@@ -224,7 +224,7 @@ TASKIQ_TOGETHER: Final = System(
 RAW: Final = System(
     "raw py-amqp",
     "benchwork.raw",
-    "confirmed, `mandatory`, 1,000 under way",
+    "confirmed, `mandatory`, 1,000 in flight",
     f"{_LATE}; no task framework",
     _raw,
     pipelined=True,
@@ -232,6 +232,6 @@ RAW: Final = System(
 
 
 def raw(name: str, way: str) -> System:
-    """Return py-amqp alone, on a queue of its own that is used in some ``way`` (`benchwork.raw`)."""
+    """Return a plain py-amqp system with its own queue, configured by ``way`` (see `benchwork.raw`)."""
     system = replace(RAW, name=name, way=way, queue="-".join(("raw", *way.split())))
     return replace(system, workers=functools.partial(_raw, **system.environment))

@@ -1,4 +1,4 @@
-"""What a workload is, and how it is run: in pairs."""
+"""Workload definitions, and the loops that run them."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ MICRO = 1_000_000
 
 @dataclass(frozen=True)
 class Contender:
-    """A system under a workload."""
+    """One system in a workload, which is one row of its table."""
 
     name: str
     guarantees: str
     measure: Callable[[Scene, bool], Sample]
-    """Takes the scene, and whether the least will do."""
+    """Takes the scene and whether this is a quick run."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """The same work for several systems; the first is what the others are compared with."""
+    """The same work run on several systems. The first is the reference for the others."""
 
     name: str
     title: str
@@ -35,15 +35,15 @@ class Workload:
     notes: tuple[str, ...]
 
     def names(self, *, quick: bool) -> list[str]:
-        """Return what the rows are called."""
+        """Return the row names."""
         del quick
         return [contender.name for contender in self.contenders]
 
     def run(self, scene: Scene, repeats: int, say: Callable[[str], None], *, quick: bool) -> Table:
-        """Measure every pair ``repeats`` times; ``quick``: every system once.
+        """Measure each pair ``repeats`` times, or each system once if ``quick``.
 
         Raises:
-            MeasureError: a system could not be measured, or not all of its tasks ran.
+            MeasureError: A system could not be measured, or some of its tasks did not run.
         """
         began = time.monotonic()
         reference, *peers = self.contenders
@@ -70,27 +70,27 @@ class Workload:
 
 @dataclass(frozen=True)
 class Series:
-    """Measurements at growing sizes, once each and in no pairs: the largest takes minutes."""
+    """Unpaired measurements that run once each, because the largest takes minutes."""
 
     name: str
     title: str
     unit: str
     contenders: tuple[Contender, ...]
     least: tuple[Contender, ...]
-    """Those of a quick run."""
+    """The contenders of a quick run."""
     notes: tuple[str, ...]
     logarithmic: bool = False
-    cpu_of: str = "a task"
+    cpu_of: str = "per task"
 
     def names(self, *, quick: bool) -> list[str]:
-        """Return what the rows are called."""
+        """Return the row names."""
         return [contender.name for contender in (self.least if quick else self.contenders)]
 
     def run(self, scene: Scene, repeats: int, say: Callable[[str], None], *, quick: bool) -> Table:
-        """Measure each once, whatever ``repeats`` says.
+        """Measure each contender once, ignoring ``repeats``.
 
         Raises:
-            MeasureError: one could not be measured.
+            MeasureError: A contender could not be measured.
         """
         del repeats
         began = time.monotonic()

@@ -1,4 +1,4 @@
-"""A backlog of up to a million tasks: the rate at its head and at its tail, and the memory it takes."""
+"""Throughput and memory use with a backlog of up to a million tasks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.benchmarks.workloads import drain
 
 
 def _measure(count: int, scene: Scene, quick: bool) -> Sample:
-    del quick  # the smallest is
+    del quick  # a quick run uses only the smallest backlog
     marks = drain.fill(KIT_DEFAULT, "noop", count, (), scene)
     tenth = count // 10
     broker, node = mebibytes(scene.broker), 0.0
@@ -46,13 +46,16 @@ _SIZES = tuple(
 )
 WORKLOAD = Series(
     name="backlog",
-    title="No-op tasks, by how many wait",
+    title="No-op tasks, by backlog size",
     unit="tasks/s",
     contenders=_SIZES,
     least=_SIZES[:1],
     notes=(
-        "One worker node without any setting, with one process per core.",
-        "Head: the second tenth of the tasks. Tail: the last tenth. Memory: the most after any tenth.",
+        "One worker node with default settings and one process per core.",
+        (
+            "Head is the second 10 % of the tasks and tail the last 10 %. Memory is the peak of a sample"
+            " taken after every 10 %."
+        ),
         *drain.COUNTED,
     ),
 )

@@ -1,4 +1,4 @@
-"""What long tasks in their queue cost the short ones, beyond the slot that each takes."""
+"""How much long tasks slow down short ones in the same queue, apart from the slots that they occupy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.benchmarks.workload import Contender, Workload
 from tests.benchmarks.workloads import drain
 
 _COUNT, _NODES = 12_000, 2
-#: Has the long tasks come after the first tenth, and end before the last short one.
+#: Places the long tasks after the warm-up, and early enough to finish before the last short task.
 _STRETCH = 12
 
 
@@ -39,9 +39,9 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            f"A full queue, and {_NODES} nodes without any setting that run one task at a time. Two tasks"
-            f" take {' and '.join(map(str, work.LONG.values()))} s; the time for which they had a slot is not"
-            " counted."
+            f"A prefilled queue and {_NODES} nodes with default settings and one slot each. Two tasks take"
+            f" {' and '.join(map(str, work.LONG.values()))} s; the time for which they occupy a slot is"
+            " subtracted."
         ),
         *drain.COUNTED,
     ),

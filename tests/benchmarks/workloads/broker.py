@@ -1,4 +1,4 @@
-"""What a message costs the broker, and what of that comes from how the kit uses it."""
+"""Broker CPU time per message, and the share of each RabbitMQ feature that clusterkit uses."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ def _measure(system: System, scene: Scene, quick: bool) -> Sample:
 
 WORKLOAD = Workload(
     name="broker",
-    title="The broker's processor time for a message",
+    title="Broker CPU time per message",
     unit="us",
     contenders=tuple(
         Contender(name, lacks, functools.partial(_measure, systems.raw(name, way)))
         for name, way, lacks in (
-            ("kit's way", "topic policy", "quorum queue, dead letters at least once, limits, delayed tasks"),
-            ("no topic exchange", "policy", "no delayed tasks; who may publish may do so to every queue"),
-            ("no policy", "topic", "no dead letters, no limit of length"),
-            ("each acknowledged alone", "topic policy each", "the same as the kit's"),
-            ("classic queue", "topic classic", "on one broker only; no dead letters, no limits"),
+            ("kit", "topic policy", "quorum queue, at-least-once dead-lettering, limits, delayed tasks"),
+            ("no topic exchange", "policy", "no delayed tasks, no per-queue publish permissions"),
+            ("no policy", "topic", "no dead-lettering, no length limit"),
+            ("individual acks", "topic policy each", "same as kit"),
+            ("classic queue", "topic classic", "not replicated, no dead-lettering, no limits"),
         )
     ),
     notes=(
         (
-            f"py-amqp alone publishes {_COUNT:,} messages with confirms, 1,000 under way; then one consumer"
-            " per core takes them, and acknowledges 16 at a time. Each row differs from the first in what its"
-            " name says. Less is better."
+            f"Plain py-amqp publishes {_COUNT:,} messages with confirms, 1,000 in flight. One consumer per"
+            " core then acknowledges them 16 at a time. Each row changes one thing from the first. Lower is"
+            " better."
         ),
     ),
 )

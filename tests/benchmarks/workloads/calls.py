@@ -1,4 +1,4 @@
-"""A map of 100,000 tiny calls: what is left when a message carries many of them."""
+"""Executor throughput for a map of 100,000 tiny calls, sent in chunks."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from tests.benchmarks.samples import Sample
 from tests.benchmarks.scene import Scene
 from tests.benchmarks.workload import MICRO, Contender, Workload
 
-_IN_MEMORY = "in memory: all is lost with the calling process"
-_ON_DISK = "confirmed, on quorum queues, acknowledged late; results in the store"
+_IN_MEMORY = "in memory, lost if the caller dies"
+_ON_DISK = "confirmed, quorum queues, late ack, results stored"
 _COUNT, _CHUNK = 100_000, 1_000
-#: Without a chunk size the standard library sends each call alone.
+#: Without a chunk size, the standard library sends each call separately, so it gets fewer calls.
 _FEW, _AS_WRITTEN = 20_000, 0
 _QUICK_SHARE = 50
 
@@ -37,7 +37,7 @@ def measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
 def contenders(
     measured: Callable[[str], Callable[[Scene, bool], Sample]],
 ) -> tuple[Contender, ...]:
-    """Return the executors, each with what ``measured`` makes of its name."""
+    """Return a contender per executor. ``measured`` maps an executor's name to its measuring function."""
     return (
         Contender(
             "kit, ClusterExecutor",
@@ -50,7 +50,7 @@ def contenders(
 
 
 def as_written() -> tuple[Contender, ...]:
-    """Return the executors that do without a chunk size."""
+    """Return the contenders that call ``map`` without a chunk size."""
     return (
         Contender(
             "kit, no chunksize", _ON_DISK, functools.partial(measure, "cluster", _COUNT, _AS_WRITTEN, 0)
@@ -64,8 +64,8 @@ def as_written() -> tuple[Contender, ...]:
 
 
 NOTES = (
-    "The results are compared. CPU is that of the calling process and of all workers.",
-    "The column of the broker includes the result store.",
+    "Results are verified. CPU covers the caller and all workers.",
+    "Broker CPU includes the result store.",
 )
 
 WORKLOAD = Workload(
@@ -77,8 +77,8 @@ WORKLOAD = Workload(
         *as_written(),
     ),
     notes=(
-        f"{_CHUNK:,} calls in a message or job, one worker process per core.",
-        f"No chunksize: as code is written; {_COUNT:,} calls of the kit, {_FEW:,} of the standard library.",
+        f"{_CHUNK:,} calls per message or job, one worker process per core.",
+        f"Without a chunksize, clusterkit runs {_COUNT:,} calls and the standard library {_FEW:,}.",
         *NOTES,
     ),
 )

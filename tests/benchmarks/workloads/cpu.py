@@ -1,4 +1,4 @@
-"""Tasks that compute for 10 ms: what is left of the cores for them."""
+"""Throughput of CPU-bound tasks that take 10 ms."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.benchmarks.systems import System
 from tests.benchmarks.workload import Contender, Workload
 from tests.benchmarks.workloads import drain
 
-#: Seconds a task computes, on a core of its own.
+#: Seconds that a task computes on an idle core.
 _SECONDS = 0.01
 COUNT = 500
 
 
 @functools.cache
 def loops() -> int:
-    """Return how many loops take 10 ms here, by the fastest of several tries: the same work for all."""
+    """Return the number of loops that take 10 ms on this machine. Cached, so all systems do equal work."""
     sample = 20_000
 
     def once() -> float:
@@ -44,8 +44,8 @@ WORKLOAD = Workload(
         for system in drain.CONTENDERS
     ),
     notes=(
-        "One task at a time in one worker process per core; the broker runs on the same cores.",
-        "The kit is without any setting.",
+        "One worker process per core, each running one task at a time.",
+        "`kit` uses default settings.",
         *drain.COUNTED,
     ),
 )

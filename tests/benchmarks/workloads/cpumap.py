@@ -1,4 +1,4 @@
-"""A map of calls that compute for 10 ms: what a cluster adds to the work itself."""
+"""Executor overhead for a map of CPU-bound calls that take 10 ms."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ WORKLOAD = Workload(
     title=f"Map of {cpu.COUNT} calls that compute for 10 ms",
     unit="calls/s",
     contenders=calls.contenders(lambda name: lambda scene, quick: _measured(name, scene, quick)),
-    notes=(f"{_CHUNK} calls in a message or job, one worker process per core.", *calls.NOTES),
+    notes=(f"{_CHUNK} calls per message or job, one worker process per core.", *calls.NOTES),
 )

@@ -1,4 +1,4 @@
-"""Drain of a full queue: how fast workers get through no-ops, and through tasks that wait 10 ms."""
+"""Throughput of workers that drain a prefilled queue."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.benchmarks.scene import Scene
 from tests.benchmarks.systems import Kind, System
 from tests.benchmarks.workload import MICRO, Contender, Workload
 
-#: Of so many tasks the first tenth only gets the workers going.
+#: The first 1/WARM of the tasks are a warm-up and are not measured.
 WARM = 10
-#: Tasks of one publisher, which has two minutes.
+#: The most tasks per publisher process, which times out after two minutes.
 _AT_ONCE = 100_000
 
 
 def fill(system: System, kind: Kind, count: int, arguments: tuple[int, ...], scene: Scene) -> Marks:
-    """Have ``count`` tasks in the system's queue and nothing else; return where they mark that they ran."""
+    """Purge the system's queue, publish ``count`` tasks, and return the record of which ones have run."""
     scene.purge(system.place(kind))
     marks = scene.marks(count)
     for first in range(0, count, _AT_ONCE):
@@ -52,13 +52,7 @@ def measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
 
 
 CONTENDERS = (systems.KIT_DEFAULT, systems.CELERY, systems.DRAMATIQ, systems.TASKIQ)
-COUNTED = (
-    (
-        "Every task marks its number in shared memory, the same for all: all must have run, and afterwards"
-        " the queue must be empty."
-    ),
-    "Measured from the tenth part of the tasks to the last: no system's start counts. No results are stored.",
-)
+COUNTED = ("The first 10 % of the tasks are an unmeasured warm-up. No results are stored.",)
 
 
 def contender(system: System, kind: Kind, count: int) -> Contender:
@@ -81,10 +75,11 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            "Worker processes: one per core of every system. `kit` is without any setting, with events and"
-            " log lines; `kit, throughput` has neither: that profile, and `task_events: false`. Prefetch of"
-            " raw py-amqp is 64, of taskiq 100, of Celery and dramatiq the default. dramatiq has 8 threads a"
-            " process. Tuned: Celery with late acknowledgements and 64 messages a process, dramatiq with 100."
+            "One worker process per core. `kit` uses default settings, with task events and log lines."
+            " `kit, throughput` uses that profile and `task_events: false`, so it has neither. Prefetch is"
+            " 64 for raw py-amqp, 100 for taskiq, and the default for Celery and dramatiq. dramatiq has 8"
+            " threads per process. Tuned Celery uses late acks and prefetches 64 messages per process;"
+            " tuned dramatiq prefetches 100."
         ),
         *COUNTED,
     ),

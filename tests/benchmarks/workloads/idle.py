@@ -1,4 +1,4 @@
-"""Idle worker nodes: what they say to each other and to the broker, and what that costs, by their number."""
+"""Broker traffic and CPU time caused by idle worker nodes, by number of nodes."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from tests.benchmarks.samples import Sample
 from tests.benchmarks.scene import Place, Scene
 from tests.benchmarks.workload import MICRO, Contender, Series
 
-#: Seconds until what the start caused is over and the broker has counted it, and seconds that are measured.
-#: The broker's counts are 5 s old and more: in less than 10 s they may not have moved at all.
+#: Seconds to let start-up traffic settle, and seconds to measure. RabbitMQ's statistics lag by 5 s or more,
+#: so they may not change at all in under 10 s.
 _SETTLE, _MEASURE = 10.0, 20.0
 _QUICK_SETTLE, _QUICK_MEASURE = 1.0, 12.0
-#: Seconds all worker nodes together may take to start.
+#: Timeout in seconds for starting all worker nodes.
 _START_WITHIN = 240.0
 
 
 @dataclass(frozen=True)
 class Flags:
-    """Worker nodes of one kind: the kit's, or Celery's with these options."""
+    """A kind of worker node: clusterkit's, or stock Celery with the given options."""
 
     name: str
     module: str
-    """Of `benchwork`."""
+    """The `benchwork` module."""
     place: Place
     says: str
     options: tuple[str, ...] = ()
@@ -38,7 +38,7 @@ class Flags:
 KIT: Final = Flags(
     "kit", "kit", Place("steady", peers=False), "no gossip, no mingle, events on; control queues replicated"
 )
-DEFAULT: Final = Flags("Celery", "stock", Place("celery"), "default: gossip and mingle, no events of tasks")
+DEFAULT: Final = Flags("Celery", "stock", Place("celery"), "default: gossip and mingle, no task events")
 PLAIN: Final = Flags(
     "Celery without gossip",
     "stock",
@@ -50,7 +50,7 @@ PLAIN: Final = Flags(
 
 @dataclass(frozen=True)
 class Crowd:
-    """So many worker nodes of one kind: real ones of one process each, or simulated ones."""
+    """A number of worker nodes of one kind, either real (one process each) or simulated."""
 
     flags: Flags
     count: int
@@ -58,13 +58,13 @@ class Crowd:
 
     @property
     def contender(self) -> Contender:
-        """Its row of the table."""
+        """The table row for these nodes."""
         name = f"{self.flags.name}, {self.count:,}{' simulated' if self.simulated else ''}"
         return Contender(name, self.flags.says, self.measure)
 
     @contextlib.contextmanager
     def there(self, scene: Scene) -> Iterator[list[psutil.Process]]:
-        """Have the nodes meanwhile, and one reader of their events, as Flower is one."""
+        """Run the nodes and one event consumer, which stands in for Flower."""
         flags = self.flags
         if self.simulated:
             gossip = ("--gossip",) if flags is DEFAULT else ()
@@ -81,10 +81,10 @@ class Crowd:
             yield started
 
     def measure(self, scene: Scene, quick: bool) -> Sample:
-        """Have the nodes do nothing, and count.
+        """Measure traffic, CPU time and memory while the nodes are idle.
 
         Raises:
-            MeasureError: they did not all come, or one left.
+            MeasureError: A node did not start, or stopped during the measurement.
         """
         with self.there(scene) as workers:
             time.sleep(_QUICK_SETTLE if quick else _SETTLE)
@@ -95,7 +95,7 @@ class Crowd:
             seconds = time.monotonic() - began
             memory = mebibytes(scene.broker)
             if (there := scene.consumers(self.flags.place)) != self.count:
-                scene.lost(f"{there} of {self.count} worker nodes were there at the end")
+                scene.lost(f"{there} of {self.count} worker nodes were still consuming")
         taken, delivered = ((late - early) / seconds for early, late in zip(before, after, strict=True))
         return Sample(
             taken + delivered,
@@ -110,9 +110,9 @@ class Crowd:
         )
 
 
-#: The first of the simulated ones are as many as were real, to compare. With Celery's default flags what is
-#: said grows with the square of their number: after the last the broker has no CPU time left here.
-#: 4,300 of the kit's are more than the one process that simulates them gets connected on two cores.
+#: 40 nodes are measured both real and simulated, to validate the simulation. Gossip grows with the square of
+#: the node count and saturates the broker beyond 200 nodes. On two cores, the simulating process cannot
+#: connect 4,300 clusterkit nodes.
 CROWDS: Final = (
     *(Crowd(flags, count) for count in (1, 10, 40) for flags in (KIT, DEFAULT)),
     Crowd(PLAIN, 40),
@@ -123,15 +123,14 @@ _QUICK: Final = (*CROWDS[:2], Crowd(KIT, 40, simulated=True), Crowd(DEFAULT, 40,
 
 
 _NOTES: Final = (
-    "Every node has one process and consumes one queue; one connection more reads all events, as Flower.",
     (
-        "Messages/s: published and delivered, of all together. Microseconds are of a node and a second: its"
-        " own CPU time, and its share of the broker's."
+        "Each node has one process and consumes one queue. One more connection consumes all events, like"
+        " Flower."
     ),
+    "Messages/s is the total published and delivered. CPU times are per node and second.",
     (
-        "Simulated nodes are in one process: connections, consumers, control queues and heartbeats, made by"
-        " the libraries that real ones use. They throw away what they receive and have no CPU time of their"
-        " own here."
+        "Simulated nodes share one process. They use the real libraries for connections, consumers, control"
+        " queues and heartbeats, but discard what they receive. Their CPU time is not measured."
     ),
 )
 WORKLOAD: Final = Series(
@@ -142,5 +141,5 @@ WORKLOAD: Final = Series(
     least=tuple(crowd.contender for crowd in _QUICK),
     notes=_NOTES,
     logarithmic=True,
-    cpu_of="of a node in a second",
+    cpu_of="per node and second",
 )

@@ -1,4 +1,4 @@
-"""Latency: from when a task was due to be submitted to when it began, at three loads."""
+"""Latency from a task's scheduled publish time to its start, at three loads."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from tests.benchmarks.systems import Kind, System
 from tests.benchmarks.workload import MICRO, Contender, Workload
 from tests.benchmarks.workloads import drain
 
-#: Shares of what the worker processes can do.
+#: Fractions of the workers' capacity.
 _LOADS = (0.3, 0.6, 0.9)
 _SHARES = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
-#: Seconds of each load.
+#: Seconds to run each load.
 _SECONDS = 4.0
-#: Tasks that get workers and publisher going.
+#: Number of warm-up tasks.
 WARM = 20
 _MILLI = 1_000
 
 
 def warm(system: System, kind: Kind, scene: Scene, marks: Marks) -> None:
-    """Have the first tasks run, which do not count."""
+    """Run the warm-up tasks."""
     scene.measure("benchwork.produce", system.module, kind, str(WARM), environment=system.environment)
     scene.all_ran(marks, WARM)
 
@@ -39,7 +39,7 @@ def waits(  # noqa: PLR0913, PLR0917 - what varies between workloads
     numbers: range,
     rate: float,
 ) -> tuple[list[float], dict[str, float]]:
-    """Submit ``rate`` tasks a second; return each one's wait in ms, and CPU seconds of workers and broker."""
+    """Submit ``rate`` tasks per second; return their waits in ms, and worker and broker CPU seconds."""
     found = scene.measure(
         *("benchwork.produce", system.module, kind, str(len(numbers)), "--first", str(numbers.start)),
         *("--rate", str(rate), "--seed", str(numbers.start)),
@@ -52,7 +52,7 @@ def waits(  # noqa: PLR0913, PLR0917 - what varies between workloads
 
 
 def measure(system: System, scene: Scene, quick: bool) -> Sample:
-    """Submit at each load, and say how late tasks began, in ms."""
+    """Measure the percentiles of the wait, in ms, at each load."""
     capacity = scene.cores / work.NAP
     counts = [20 if quick else round(load * capacity * _SECONDS) for load in _LOADS]
     place = system.place("paced")
@@ -80,17 +80,18 @@ def measure(system: System, scene: Scene, quick: bool) -> Sample:
 
 WORKLOAD = Workload(
     name="latency",
-    title="Latency from submit to begin",
+    title="Latency from submit to start",
     unit="ms (p95 at 90 %)",
     contenders=tuple(
         Contender(system.name, system.runs, functools.partial(measure, system)) for system in drain.CONTENDERS
     ),
     notes=(
         (
-            "Tasks that wait 10 ms, one at a time in one process per core: 100 % are 100 tasks/s a process."
-            " They come at random (Poisson), at the same times for every system, each published by itself."
+            "Tasks sleep for 10 ms and run one at a time in one process per core, so 100 % load is 100"
+            " tasks/s per process. They are published individually at random (Poisson) times, the same for"
+            " every system."
         ),
-        "A task is late from when it was due to be published, so that a publisher that falls behind counts.",
-        "Less is better. CPU is the workers', their idle time between the tasks included.",
+        "Latency counts from the scheduled publish time, so it includes any lag in the publisher.",
+        "Lower is better. Worker CPU includes the idle time between tasks.",
     ),
 )

@@ -1,4 +1,4 @@
-"""Fairness: how long short tasks wait behind a long one, while another node has nothing to do."""
+"""Fairness: how long short tasks wait behind a long one while another node is idle."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.benchmarks.systems import KIT, System
 from tests.benchmarks.workload import MICRO, Contender, Workload
 from tests.benchmarks.workloads import drain, latency
 
-#: Tasks a second, and how many: the second long one comes when the first has ended.
+#: Tasks per second, and task counts. The second long task arrives after the first has finished.
 _RATE, _COUNT, _QUICK = 100, 700, 20
-#: Milliseconds from which a task counts as held up: the kit's bound of 100, and 200 to get elsewhere.
+#: A task is held up if it waits longer than this, in ms: `max_wait` (100) plus 200 to reach another node.
 _HELD_UP = 300
-_FAIRER = replace(KIT, name="kit, most_wait 0.02", workers=lambda scene, _: scene.nodes("fair-1", "fair-2"))
+_FAIRER = replace(KIT, name="kit, max_wait 0.02", workers=lambda scene, _: scene.nodes("fair-1", "fair-2"))
 
 
 def _measure(system: System, scene: Scene, quick: bool) -> Sample:
@@ -51,10 +51,10 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            f"Two nodes that run one task at a time. {_COUNT} tasks of one name come at random, {_RATE} a"
-            f" second. They take 1 ms, but two take {' and '.join(map(str, work.LONG.values()))} s, one after"
-            " the other: a node is always free."
+            f"Two nodes with one slot each. {_COUNT} tasks with the same name arrive at random, {_RATE} per"
+            f" second. They take 1 ms, except for two that take {' and '.join(map(str, work.LONG.values()))}"
+            " s and do not overlap, so one node is always free."
         ),
-        f"Held up: waited for more than {_HELD_UP} ms. `kit` is without any setting. Less is better.",
+        f"Held up means a wait of over {_HELD_UP} ms. `kit` uses default settings. Lower is better.",
     ),
 )

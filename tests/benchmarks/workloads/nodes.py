@@ -1,4 +1,4 @@
-"""What a no-op costs as more worker nodes share its queue."""
+"""Cost of a no-op task as more worker nodes share its queue."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.benchmarks.workloads import drain
 @contextmanager
 def _nodes(count: int, scene: Scene, kind: Kind) -> Iterator[list[psutil.Process]]:
     with scene.copies(KIT_DEFAULT.queue, count) as started:
-        scene.consumed_by(KIT_DEFAULT.place(kind), count)  # or the start of the last would count as work
+        scene.consumed_by(KIT_DEFAULT.place(kind), count)  # exclude start-up from the measurement
         yield started
 
 
@@ -35,8 +35,8 @@ WORKLOAD = Workload(
         for count in (1, 2, 4, 8)
     ),
     notes=(
-        "Each node is without any setting and has one process. All share the same cores: compare CPU times.",
-        "They write their logs to a file themselves; in other tables supervisord copies each line.",
+        "Each node has default settings and one process. All share the same cores, so compare CPU times.",
+        "These nodes log directly to a file; in the other tables, supervisord copies each line.",
         *drain.COUNTED,
     ),
 )

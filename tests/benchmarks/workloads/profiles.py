@@ -1,4 +1,4 @@
-"""The kit's profiles side by side: no-ops of a full queue, and how late tasks begin at three loads."""
+"""No-op throughput, and latency at three loads, for each profile."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.benchmarks.systems import System
 from tests.benchmarks.workload import Contender, Workload
 from tests.benchmarks.workloads import drain, latency
 
-#: Of a full queue.
+#: Number of tasks in the prefilled queue.
 _TASKS = 5_000
 
 
@@ -24,18 +24,18 @@ def _measure(system: System, scene: Scene, quick: bool) -> Sample:
 
 WORKLOAD = Workload(
     name="profiles",
-    title="The kit's profiles",
+    title="Profiles",
     unit="tasks/s",
     contenders=tuple(
         Contender(system.name, system.runs, functools.partial(_measure, system))
         for system in systems.PROFILES
     ),
     notes=(
-        "Tasks/s and CPU are of no-ops from a full queue, one worker process per core.",
+        "Tasks/s and CPU are for no-ops from a prefilled queue, with one worker process per core.",
         (
-            "Milliseconds are from when a task was due to be submitted to when it began: tasks that wait"
-            " 10 ms, at random, at 30, 60 and 90 % of what the processes can do."
+            "The ms columns give the latency from scheduled publish to start for 10 ms tasks that arrive at"
+            " random, at 30, 60 and 90 % of capacity."
         ),
-        "`long-tasks` is `latency` with a day for a task instead of an hour.",
+        "The `throughput` node also has `task_events: false`.",
     ),
 )

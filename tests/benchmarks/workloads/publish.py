@@ -1,4 +1,4 @@
-"""Confirmed publish: how many messages one publisher gets onto a quorum queue."""
+"""Throughput of one publisher to a quorum queue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.benchmarks.scene import Scene
 from tests.benchmarks.systems import System
 from tests.benchmarks.workload import MICRO, Contender, Workload
 
-#: Messages of a publisher that waits for each, and of one that has many under way.
+#: Message counts for a publisher that waits for each confirm, a pipelined publisher, and a quick run.
 _EACH, _PIPELINED, _QUICK = 2_500, 20_000, 100
 
 
@@ -52,7 +52,7 @@ WORKLOAD = Workload(
         )
     ),
     notes=(
-        "One publisher, one process; the task takes one number. CPU is the publisher's.",
-        "Afterwards every message must be in the queue.",
+        "One publisher process; the task has one numeric argument. CPU is the publisher's.",
+        "Every message must be in the queue afterwards.",
     ),
 )

@@ -1,4 +1,4 @@
-"""Tasks that wait a second, thousands at a time: how near a system comes to keeping every slot in use."""
+"""Slot utilisation with thousands of concurrent tasks that sleep for 1 s."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from tests.benchmarks.systems import WAITING
 from tests.benchmarks.workload import Workload
 from tests.benchmarks.workloads import drain
 
-#: A tenth of them, which does not count, fills the slots of two processes once.
+#: Chosen so that the 10 % warm-up fills the slots of two processes once.
 _COUNT = 20 * WAITING["slow"]
-#: Its queue is filled the fast way.
+#: Fills its queue with pipelined publishes, to save time.
 _TASKIQ = replace(systems.TASKIQ, way="together")
 
 WORKLOAD = Workload(
@@ -26,9 +26,9 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            f"One worker process per core, {WAITING['slow']:,} tasks at a time in each, so a process can do"
-            f" {WAITING['slow'] / work.SLOW:,.0f} a second at most. The kit is without any setting but pool"
-            " (gevent) and size; the others are as for tasks of 10 ms."
+            f"One worker process per core with {WAITING['slow']:,} slots each, so the limit is"
+            f" {WAITING['slow'] / work.SLOW:,.0f} tasks/s per process. `kit` sets only the pool (gevent) and"
+            " the concurrency. The other systems are configured as for the 10 ms tasks."
         ),
         *drain.COUNTED,
     ),

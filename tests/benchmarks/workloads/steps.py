@@ -1,4 +1,4 @@
-"""A profile of the kit's worker node: what a task's processor time is spent on."""
+"""CPU profile of a worker node, by processing step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.benchmarks.systems import KIT_DEFAULT, Kind
 from tests.benchmarks.workload import MICRO, Contender, Series
 from tests.benchmarks.workloads import drain, latency
 
-#: Share of what the processes can do, for tasks that come one by one.
+#: Fraction of the workers' capacity at which paced tasks arrive.
 _LOAD = 0.6
 
 
@@ -63,19 +63,19 @@ _CONTENDERS = tuple(
 )
 WORKLOAD = Series(
     name="steps",
-    title="A task's processor time, by step",
+    title="CPU time per task, by step",
     unit="us",
     contenders=_CONTENDERS,
     least=_CONTENDERS,
     notes=(
         (
-            "Microseconds a task, of one node without any setting: all its processes, the main one alone, and"
-            " each step. Sampled, which itself makes a node slower."
+            "CPU microseconds per task for one node with default settings: in total, in the main process,"
+            " and by step. The sampling profiler itself slows the node down."
         ),
         (
-            "read: frames and headers. check: the message's fields, and decoding its arguments. request:"
-            " Celery's account of a task in the main process. pool: to a process or greenlet and back."
-            " tracer: Celery's code around the task. loop: polling, timers and all else."
+            "read: frames and headers. check: validating the message and decoding its arguments. request:"
+            " Celery's bookkeeping in the main process. pool: the round trip to a process or greenlet."
+            " tracer: Celery's wrapper around the task. loop: polling, timers and everything else."
         ),
     ),
 )

@@ -12,7 +12,7 @@ WORKLOAD = Workload(
     unit="tasks/s",
     contenders=tuple(drain.contender(system, "stored", 10_000) for system in (systems.KIT, systems.CELERY)),
     notes=(
-        "As the no-ops, but each task's result goes to the result store, the same for both.",
-        "The kit is without any setting. The column of the broker includes the result store.",
+        "Like the no-op benchmark, but both systems write each result to the same result store.",
+        "`kit` uses default settings. Broker CPU includes the result store.",
     ),
 )

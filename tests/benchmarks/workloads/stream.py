@@ -1,4 +1,4 @@
-"""A burst of no-ops that workers take while it is published: publisher, broker and workers together."""
+"""End-to-end throughput of no-op tasks that are consumed while they are being published."""
 
 from __future__ import annotations
 
@@ -50,8 +50,9 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            f"The workers are idle, and one process publishes {_COUNT:,} tasks in its system's fastest way:"
-            " the kit with `submit_many`. Workers are as for the full queue; CPU is theirs."
+            f"The workers start idle, and one process publishes {_COUNT:,} tasks with its system's fastest"
+            " method (`submit_many` for clusterkit). Workers are configured as in the no-op benchmark. CPU"
+            " is the workers'."
         ),
         *drain.COUNTED,
     ),

@@ -1,4 +1,4 @@
-"""Tasks that wait 10 ms: how many a system keeps waiting at the same time, and what that costs."""
+"""Throughput of I/O-bound tasks that sleep for 10 ms."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.benchmarks.systems import WAITING
 from tests.benchmarks.workload import Workload
 from tests.benchmarks.workloads import drain
 
-#: Celery 5.7 reads its events' connection for up to 0.1 s after each message where greenlets run the tasks.
+#: With gevent, Celery 5.7 polls its event connection for up to 0.1 s per message, so it gets fewer tasks.
 _FEW, _MANY = 500, 10_000
 _DEFAULT = replace(systems.KIT_DEFAULT, workers=lambda scene, _: scene.nodes("naps-1", "naps-2"))
 
@@ -30,18 +30,17 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            f"One worker process per core, {WAITING['nap']} tasks at a time in each: greenlets (the kit and"
-            " Celery: gevent), threads (dramatiq), coroutines (taskiq)."
+            f"One worker process per core with {WAITING['nap']} slots each: gevent greenlets (clusterkit and"
+            " Celery), threads (dramatiq) or coroutines (taskiq)."
         ),
         (
-            "`kit` is without any setting but pool and size. `kit, throughput` has that profile (no log"
-            " lines), sends no task events, and takes two messages for each greenlet, as dramatiq does for"
-            " each thread."
+            "`kit` sets only the pool and the concurrency. `kit, throughput` uses that profile (no log"
+            " lines), sends no task events, and prefetches two messages per slot, as dramatiq does."
         ),
         (
-            "Celery 5.7 with gevent waits up to 0.1 s for its events' connection after each message; so it"
-            f" gets {_FEW} tasks, the others {_MANY:,}. Silent: `--without-gossip --without-mingle"
-            " --without-heartbeat`, which does without that connection, and without being seen by Flower."
+            "With gevent, Celery 5.7 polls its event connection for up to 0.1 s after each message, so it"
+            f" gets {_FEW} tasks and the others {_MANY:,}. `Celery, no heartbeat` avoids that connection"
+            " with `--without-gossip --without-mingle --without-heartbeat`."
         ),
         *drain.COUNTED,
     ),

@@ -1,4 +1,4 @@
-"""What it costs to be watched: no-ops with events, log lines and traces, and without."""
+"""Overhead of task events, log lines and traces on no-op tasks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _node(
 ) -> Iterator[list[psutil.Process]]:
     del kind
     with collecting() as (collector, url):
-        collector.answer = HTTPStatus.ACCEPTED  # and reads none: it would be on another host
+        collector.answer = HTTPStatus.ACCEPTED  # skip parsing: a real collector runs on another host
         more = {"traces": url, "log_format": "json"} if everything else {}
         with scene.variant(KIT_DEFAULT.queue, variables, **more) as started:
             yield started
@@ -43,7 +43,7 @@ def _node(
 
 WORKLOAD = Workload(
     name="watching",
-    title="No-op tasks, by what is told of them",
+    title="No-op tasks with events, logs and traces",
     unit="tasks/s",
     contenders=tuple(
         drain.contender(replace(KIT_DEFAULT, name=name, workers=workers), "noop", 10_000)
@@ -56,8 +56,8 @@ WORKLOAD = Workload(
     ),
     notes=(
         (
-            "By default a task has three events and two lines of log. All on: these lines are JSON, and each"
-            " task has a trace. All off: none of these. The counts for metrics cannot be switched off."
+            "By default, each task produces three events and two log lines. `all on` logs JSON and adds a"
+            " trace. `all off` has no events, log lines or traces. Metrics are always collected."
         ),
         *drain.COUNTED,
     ),
