@@ -28,8 +28,7 @@ class MeasureError(Exception):
 def cpu_seconds(roots: Sequence[psutil.Process]) -> float:
     """Return user and system seconds of ``roots`` and all their descendants so far.
 
-    Those of descendants that have ended are in their parents' account, as soon as these took notice: a pool
-    that replaces its processes loses nothing.
+    This includes descendants that have exited and been reaped, so replaced pool processes still count.
     """
     total = 0.0
     for process in _family(roots):
@@ -125,7 +124,7 @@ def in_turn(
 ) -> Measured:
     """Run a `benchwork` process, and measure it and the watched processes after its warm-up.
 
-    ``itself`` names the process and its descendants among what was watched.
+    ``itself`` is the group name under which the process and its descendants are reported.
 
     Raises:
         MeasureError: The process failed, or took longer than two minutes.

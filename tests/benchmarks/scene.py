@@ -140,9 +140,9 @@ class Scene:
     def variant(
         self, name: str, variables: Mapping[str, str], **settings: str
     ) -> Iterator[list[psutil.Process]]:
-        """Run the node ``name`` meanwhile, with more ``variables``, and ``settings`` in its cluster file.
+        """Run the node ``name`` with extra environment ``variables`` and cluster file ``settings``.
 
-        It takes in advance as it was deployed, whatever the profile. Its packages are the checkout's.
+        The node keeps its deployed prefetch, whatever the profile, and uses the checkout's packages.
         """
         command, environment = self._deployed(name)
         file = self.directory / "variant.json"
@@ -220,7 +220,7 @@ class Scene:
         """Wait until ``least`` tasks have run.
 
         Raises:
-            MeasureError: they did not within two minutes.
+            MeasureError: The tasks did not run within two minutes.
         """
         deadline = time.monotonic() + _DONE_WITHIN
         while marks.done() < least:
@@ -232,7 +232,7 @@ class Scene:
         """Wait until a queue has ``least`` consumers.
 
         Raises:
-            MeasureError: it has not ``within`` so many seconds.
+            MeasureError: The consumers did not appear in ``within`` seconds.
         """
         deadline = time.monotonic() + within
         while (there := self.consumers(place)) < least:
@@ -244,7 +244,7 @@ class Scene:
         """Wait until a queue holds exactly ``count`` messages.
 
         Raises:
-            MeasureError: there are more or fewer for 20 s.
+            MeasureError: The count was still different after 20 s.
         """
         deadline = time.monotonic() + _SETTLED_WITHIN
         while (there := self.ready(place)) != count:
