@@ -221,7 +221,7 @@ def test_a_node_that_is_full_leaves_tasks_of_its_other_queue_to_another_node(
         consumes(operator, node, {node, "solo"})
         short = echoes()
         eventually(
-            lambda: "went back to queue solo" in log.read_text(), what="it took them, and gave them back"
+            lambda: "requeued to queue solo" in log.read_text(), what="it took them, and gave them back"
         )
         end("other")
         assert [one.get(timeout=WAIT_TIMEOUT) for one in short] == [0, 1]
@@ -239,7 +239,7 @@ def test_a_node_that_is_full_leaves_tasks_of_its_other_queue_to_another_node(
 @pytest.mark.parametrize("command", REFUSED)
 def test_what_a_command_cannot_do_is_refused_with_what_does_it(operator: Celery, command: str) -> None:
     for answer in told(operator, command).values():
-        assert "make cluster-" in answer["error"]
+        assert " with cluster-" in answer["error"]
 
 
 def test_a_time_limit_that_is_set_acts_and_is_refused_where_the_pool_knows_none(

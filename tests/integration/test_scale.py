@@ -335,7 +335,7 @@ def test_a_node_gets_bounds_while_it_runs_and_sizes_itself_between_them(
     load.ran_once()
     eventually(lambda: children(cluster, "cpu") == 1, what="they have gone again", cluster=cluster)
     (sizing,) = (node["sizing"] for node in cluster.status()["nodes"] if node["name"].startswith("cpu@"))
-    assert "needed no more" in sizing["why"]
+    assert "no more were needed" in sizing["why"]
     assert pid(cluster, "cpu") == main, "it was not restarted"
 
 

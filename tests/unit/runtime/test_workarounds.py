@@ -47,3 +47,18 @@ def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]
     page = (ROOT / "docs" / "celery-extensions.md").read_text()
     assert [path for path in re.findall(r"`([\w/]+\.py)`", page) if not (RUNTIME / path).exists()] == []
     assert set(re.findall(r"`(test_\w+)`", page)) - test_names == set()
+
+
+@pytest.mark.parametrize(
+    ("pattern", "allowed_in"),
+    [
+        (r"noqa:.*SLF001", None),  # ruff allows private access in _compat, and refuses it elsewhere
+        (r"\b(?:get|set|has)attr\([^,]+, \"_[a-z]", "_compat"),
+        (r"from (?:amqp|billiard|celery|kombu|redbeat|redis)\S* import .*\b_[a-z]", "_compat"),
+        (r"cell_contents|getclosurevars|__closure__", None),
+        (r"consumer: Any\b", None),
+    ],
+)
+def test_library_internals_are_used_only_in_compat(pattern: str, allowed_in: str | None) -> None:
+    modules = [path for path in RUNTIME.rglob("*.py") if path.parent.name != allowed_in]
+    assert [path.name for path in modules if re.search(pattern, path.read_text())] == []

@@ -187,7 +187,7 @@ def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, 
     if not isinstance(wanted.concurrency, Sizes):  # Both values vary on a self-sizing node.
         if wanted.concurrency != "auto":
             yield "concurrency", worker.slots, wanted.concurrency
-        if not PROFILES[cluster.profile_of(wanted)].takes_as_needed(wanted.pool, wanted.prefetch_multiplier):
+        if not PROFILES[cluster.profile_of(wanted)].adapts_prefetch(wanted.pool, wanted.prefetch_multiplier):
             multiplier = worker.stats["prefetch_count"] // worker.slots
             yield "prefetch_multiplier", multiplier, wanted.prefetch_multiplier
     if wanted.pool == "prefork":

@@ -241,7 +241,7 @@ def propose(
         slots,
         better,
         node.prefetch_multiplier,
-        1 if profile.takes_as_needed(node.pool, 1) else prefetch_for(mean),
+        1 if profile.adapts_prefetch(node.pool, 1) else prefetch_for(mean),
         why,
     )
 

@@ -21,6 +21,7 @@ class Role(enum.Flag):
     PRODUCER = enum.auto()  # every process that joins a cluster
     SCHEDULER = enum.auto()
     WORKER = enum.auto()
+    CONSUMER = enum.auto()  # a worker with clusterkit's consumer; drills also run Celery's own
     GEVENT_WORKER = enum.auto()
     DEAD_LETTER_READER = enum.auto()
 
@@ -120,7 +121,7 @@ PATCHES: Final = (
         issue="celery #10107",
     ),
     Patch(
-        "properties:patch_property_decoding",
+        "wire:patch_property_decoding",
         fixes="A message with undecodable properties crashes every worker that receives it. Decoding headers"
         " takes a third of the main process's time for a short task.",
         versions="py-amqp 5.4",
@@ -132,6 +133,42 @@ PATCHES: Final = (
             "amqp.serialization:_read_item(buf, offset)",
         ),
         test="test_invalid_utf8_is_escaped_and_other_properties_are_kept",
+    ),
+    Patch(
+        "tracer:patch_tracer_builder",
+        fixes="A task that raises `SystemExit` or another `BaseException` kills its process, thread or"
+        " greenlet. The patch lets the worker wrap the tasks that define `__call__`, too.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=(
+            "celery.app.trace:task_has_custom(task, attr)",
+            "celery.app.trace:build_tracer(name, task, loader, hostname)",
+            "celery.worker.consumer.consumer:build_tracer",
+        ),
+        test="test_whatever_a_task_raises_is_its_failure",
+    ),
+    Patch(
+        "task_log:patch_task_log",
+        fixes="A task's two log lines take a third of the time of a short task, omit the sender, and include"
+        " up to 1,024 characters of the result.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=(
+            "logging:Logger._log(self, level, msg, args)",
+            "celery.app.trace:LOG_RECEIVED",
+            "celery.app.trace:LOG_SUCCESS",
+            "celery.worker.strategy:logger",
+        ),
+        test="test_each_line_is_the_one_that_logging_makes",
+    ),
+    Patch(
+        "green_pools:patch_subprocess_fork",
+        fixes="With OpenTelemetry, greenlets keep running in the child of a `subprocess` call, so tasks run"
+        " twice and the child reads the worker's messages.",
+        versions="gevent 26.9, OpenTelemetry 1.46",
+        roles=Role.GEVENT_WORKER,
+        requires=("gevent.subprocess:fork",),
+        test="test_no_greenlet_runs_in_the_child_that_becomes_a_program",
     ),
 )
 _applied: Final[set[Patch]] = set()

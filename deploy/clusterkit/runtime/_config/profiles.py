@@ -20,7 +20,7 @@ NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
 #: The node's `max_wait`, if the inventory sets it.
 WAIT_VARIABLE: Final = "CLUSTERKIT_MOST_WAIT"
 #: Default `max_wait`: the seconds of work prefetched per process, and the longest wait behind a long task.
-MOST_WAIT: Final = 0.1
+DEFAULT_MAX_WAIT: Final = 0.1
 #: A queue with a lower `delivery_limit` gets a fixed prefetch. Excess prefetch is requeued up to three times,
 #: which counts as deliveries, and three more must remain for shutdowns and crashes.
 MIN_DELIVERY_LIMIT: Final = 6
@@ -41,12 +41,12 @@ class Profile:
     log_tasks: bool = True
     """Whether to log each task that is received or succeeds."""
 
-    def takes_as_needed(self, pool: str, prefetch_multiplier: int) -> bool:
+    def adapts_prefetch(self, pool: str, prefetch_multiplier: int) -> bool:
         """Return whether a node with these settings uses `_worker.adaptive_prefetch`."""
-        return pool == "prefork" and self.batch > 1 and may_give_back(prefetch_multiplier)
+        return pool == "prefork" and self.batch > 1 and may_requeue_prefetched(prefetch_multiplier)
 
 
-def may_give_back(prefetch_multiplier: int) -> bool:
+def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
     """Return whether this node may requeue prefetched messages: only without an explicit prefetch."""
     return prefetch_multiplier == 1 and FIXED_VARIABLE not in os.environ
 
@@ -74,9 +74,9 @@ def current() -> Profile:
         ) from None
 
 
-def most_wait() -> float:
+def max_wait() -> float:
     """Return this node's `max_wait` in seconds."""
-    return float(os.environ.get(WAIT_VARIABLE, MOST_WAIT))
+    return float(os.environ.get(WAIT_VARIABLE, DEFAULT_MAX_WAIT))
 
 
 def apply(profile: Profile, app: Celery) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime._util.backoff import Pause
+from clusterkit.runtime._util.backoff import Backoff
 
 if TYPE_CHECKING:
     import logging
@@ -81,7 +81,7 @@ def _encoded(body: str, encoding: str) -> bytes:
         return body.encode("utf-8", "surrogatepass")
 
 
-class Notes:
+class Recorder:
     """Writes rejection records. Logs the store's errors instead of raising them."""
 
     def __init__(self, app: Celery, node: str) -> None:
@@ -89,7 +89,7 @@ class Notes:
         self._cluster = app.conf.get("clusterkit_cluster_file")
         self._store: redis.Redis | None = None
         self._waiting: deque[tuple[str, str]] = deque(maxlen=_MAX_BUFFERED)
-        self._pause = Pause()
+        self._backoff = Backoff()
         self._hour = time.monotonic()
         self._written = 0
 
@@ -103,15 +103,15 @@ class Notes:
 
     def flush(self) -> None:
         """Write the buffered records, unless backing off after a failure."""
-        if not self._waiting or not self._pause.is_over():
+        if not self._waiting or not self._backoff.is_over():
             return
         try:
             self._send()
-            self._pause.forget()
+            self._backoff.reset()
         except Exception as error:  # noqa: BLE001 - must never harm the worker
             logger.warning(
                 "Cannot record why a message was rejected (for `dlq list`); retrying in %d s: %s",
-                self._pause.begin(),
+                self._backoff.start(),
                 error,
             )
 
@@ -138,9 +138,9 @@ class Notes:
 
 
 @functools.cache
-def notes(app: Celery, node: str) -> Notes:
+def recorder(app: Celery, node: str) -> Recorder:
     """Return the shared recorder of the worker node ``node``."""
-    return Notes(app, node)
+    return Recorder(app, node)
 
 
 def read(store: redis.Redis, fingerprints: Iterable[str]) -> dict[str, Rejection]:

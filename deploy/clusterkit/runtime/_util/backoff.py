@@ -7,7 +7,7 @@ import time
 _FIRST, _LONGEST = 1.0, 60.0
 
 
-class Pause:
+class Backoff:
     """Tracks a delay that doubles after each failure, from 1 s up to 60 s."""
 
     def __init__(self) -> None:
@@ -18,13 +18,13 @@ class Pause:
         """Return whether the next attempt is due."""
         return time.monotonic() >= self._until
 
-    def begin(self) -> float:
+    def start(self) -> float:
         """Start the next delay after a failure, and return it in seconds."""
         seconds = self._seconds
         self._until = time.monotonic() + seconds
         self._seconds = min(2 * seconds, _LONGEST)
         return seconds
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset the delay after a success."""
         self._seconds = _FIRST

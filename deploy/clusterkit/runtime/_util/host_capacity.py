@@ -17,7 +17,7 @@ def is_full(free: int, size: int) -> bool:
     return free < min(FULL_BYTES, FULL_SHARE * size)
 
 
-def room() -> dict[str, float]:
+def measure() -> dict[str, float]:
     """Return free and total disk space and memory in bytes, and the 1-minute load average per core.
 
     The disk is the fuller of the filesystems of ``$CLUSTERKIT_HOME`` and /var/log.

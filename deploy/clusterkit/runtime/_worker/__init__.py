@@ -1,1 +1,1 @@
-"""What the kit changes in Celery's worker, so that no message ends it, is lost or is left behind."""
+"""The worker. Start with `lifecycle`, which follows a message from delivery to acknowledgement."""

@@ -22,7 +22,7 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 from multiprocessing import get_context
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
 from celery import bootsteps
@@ -31,17 +31,23 @@ from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.log import get_logger
 from kombu.utils.encoding import safe_repr
 
+from clusterkit.runtime._compat import prefork
+from clusterkit.runtime._compat.prefetch import TaskConsumer
+from clusterkit.runtime._compat.request import (
+    decoded_body,
+    exception_of,
+    terminates_on_start,
+    was_cancelled,
+    was_revoked,
+)
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime._worker import recycling, requeue, resize
-from clusterkit.runtime._worker.request import exception_of
+from clusterkit.runtime._worker import requeue, resize
+from clusterkit.runtime._worker.protocols import Settling
 
 if TYPE_CHECKING:
-    import logging
     from collections.abc import Callable, Iterator
 
-    from clusterkit.runtime._worker.adaptive_prefetch import Ahead
-
-logger: logging.Logger = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
 #: idles for about a millisecond between batches, which was too much at 90 % load with 0.02 (decision 66).
@@ -111,7 +117,7 @@ def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
     ``slot`` is the index of the batch's `Progress`; a single job needs none.
     """
     pid = os.getpid()
-    begin = started = time.monotonic()
+    first_started = started = time.monotonic()
     outcome: Any
     for job in jobs:
         try:
@@ -121,20 +127,20 @@ def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
         if not outcome[0] or outcome[1][0]:
             outcome = _Failure(outcome)
         now = time.monotonic()
-        if slot is None or job is jobs[-1] or now - begin > SPAN or recycling.limits.reached():
+        if slot is None or job is jobs[-1] or now - first_started > SPAN or prefork.limits.reached():
             break
         if not _progress[slot].advance((pid, started, now, outcome), first=job is jobs[0]):
             break
-        recycling.limits.tasks -= 1
+        prefork.limits.tasks -= 1
         started = now
-    return now - begin, outcome
+    return now - first_started, outcome
 
 
 class _Failure:
     """An unsuccessful outcome, which can always be pickled and unpickles as an `Outcome`.
 
     If the exception cannot be transferred, a stand-in with the same effect on the message replaces it. Only
-    the main process can tell: the exception's class may exist in the pool process alone.
+    the main process can detect that: the exception's class may exist in the pool process alone.
     """
 
     def __init__(self, outcome: Outcome) -> None:
@@ -170,7 +176,7 @@ class Batch:
     """The tasks of one job of the pool."""
 
     slot: int | None
-    """Index of its `Progress`, which the process may write to until the job ends; None for a single task."""
+    """Index of its `Progress`, which the process writes to until the job finishes; None for a single task."""
     requests: list[Any]
     """The tasks that are not known to have finished, in order."""
     finished: list[tuple[Any, Record]] = field(default_factory=list)
@@ -181,24 +187,57 @@ class Batch:
     """When a process accepted the job, on the monotonic clock."""
 
 
-class Batches:
-    """Passes the requests of a prefork worker's ``consumer`` to its pool.
+@dataclass
+class Sample:
+    """The tasks that have finished since the last review of the prefetch count."""
 
-    ``most`` is the maximum batch size. ``ahead`` adapts the prefetch count, unless the inventory fixes it.
-    Must be created before the pool forks, and used from the main thread.
+    on_full: Callable[[float], None]
+    """Called with the mean duration in seconds once there are ``full_at`` tasks."""
+    full_at: float
+    tasks: int = 0
+    seconds: float = 0.0
+    has_grown: bool = False
+
+    def add(self, tasks: int, seconds: float) -> None:
+        """Count a batch of ``tasks`` that took ``seconds`` in total."""
+        self.tasks += tasks
+        self.seconds += seconds
+        self.has_grown = True
+        if self.tasks >= self.full_at:
+            self.on_full(self.seconds / self.tasks)
+
+    def clear(self) -> None:
+        """Start a new sample."""
+        self.tasks, self.seconds = 0, 0.0
+
+
+class Batching(requeue.Backlog, Settling, Protocol):
+    """A consumer that may run its tasks in batches."""
+
+    batches: Batches | None
+
+
+class Batches:
+    """Passes the waiting requests of a prefork ``consumer`` to its pool, up to ``max_size`` per job.
+
+    With adaptive prefetch, ``sample`` receives the durations, and ``on_stall`` is called when no waiting task
+    has started for `max_wait`. Must be created before the pool forks, and used from the main thread.
     """
 
-    def __init__(self, consumer: Any, most: int, ahead: Ahead | None = None) -> None:
+    def __init__(
+        self,
+        consumer: Batching,
+        max_size: int,
+        sample: Sample | None = None,
+        on_stall: Callable[[], None] | None = None,
+    ) -> None:
         if not _progress:
             _progress.extend(Progress() for _ in range(_MAX_BATCHES))
-        self._consumer = consumer
-        self._most = most
-        self._most_wait = profiles.most_wait()
-        self._ahead = ahead
-        #: The requests that wait for a process, in order.
-        self.waiting: deque[Any] = ahead.waiting if ahead else deque()
+        self._consumer, self._waiting = consumer, consumer.waiting
+        self._max_size, self._max_wait = max_size, profiles.max_wait()
+        self._sample, self._on_stall = sample, on_stall
         #: Slots of the pool that were requested and not granted yet.
-        self._asked = 0
+        self._requested = 0
         #: Unused indexes into `_progress`. The oldest is reused first: a process that exceeded its time
         #: limit is killed only after its job has ended.
         self._free = deque(range(_MAX_BATCHES))
@@ -208,13 +247,13 @@ class Batches:
         self._running: dict[Any, Batch] = {}
         #: When the last job was sent, and whether a call of `_watch` is scheduled.
         self._sent = time.monotonic()
-        self._watches = False
+        self._watching = False
 
-    def take(self, request: Any) -> None:
+    def submit(self, request: Any) -> None:
         """Run ``request`` as soon as a process is idle."""
-        self.waiting.append(request)
-        self._ask()
-        if self.waiting:
+        self._waiting.append(request)
+        self._request_slots()
+        if self._waiting:
             self._watch_soon()
 
     def synchronize(self) -> None:
@@ -222,36 +261,36 @@ class Batches:
         # Returning unstarted tasks can start a new batch in an idle process.
         while unsettled := [each for each in self._running.values() if each.finished or each.requests[1:]]:
             for batch in unsettled:
-                self._again(self._stop(batch))
+                self._put_back(self._stop(batch))
 
     def withdraw(self) -> None:
         """Stop all batches and drop the tasks that have not started: the broker redelivers them."""
         for batch in tuple(self._running.values()):
             self._stop(batch)
-        self.waiting.clear()
-        self._asked = 0
+        self._waiting.clear()
+        self._requested = 0
 
     def requests(self) -> Iterator[Any]:
         """Yield the requests that wait for a process or were sent to one."""
-        yield from self.waiting
+        yield from self._waiting
         for batch in self._running.values():
             yield from batch.requests
 
-    def of(self, job: Any) -> list[Any]:
+    def requests_of(self, job: int) -> list[Any]:
         """Return the unsettled requests of the pool's ``job``; empty if it is not a batch."""
         return self._running[job].requests if job in self._running else []
 
-    def _ask(self) -> None:
+    def _request_slots(self) -> None:
         slots = self._consumer.controller.semaphore
-        while self._asked < min(len(self.waiting), slots.initial_value):
-            self._asked += 1
-            slots.acquire(self._begin)
+        while self._requested < min(len(self._waiting), slots.initial_value):
+            self._requested += 1
+            slots.acquire(self._send_next)
 
-    def _begin(self) -> None:
+    def _send_next(self) -> None:
         """Send the next batch; the pool has a free slot."""
-        self._asked = max(self._asked - 1, 0)
+        self._requested = max(self._requested - 1, 0)
         if not self._free:  # the pool forgets unaccepted jobs when the connection is lost
-            for job in self._running.keys() - self._consumer.pool._pool._cache.keys():  # noqa: SLF001
+            for job in self._running.keys() - prefork.jobs(self._consumer.pool).keys():
                 self._release(self._running.pop(job))
         batch = self._next_batch()
         if not batch:
@@ -259,26 +298,26 @@ class Batches:
         else:
             self._sent = time.monotonic()
             if self._needs_own_job(batch[0]):
-                self._consumer.controller._process_task(batch[0])  # noqa: SLF001 - what Celery would have called
+                self._consumer.boundary.process(batch[0])
             else:
                 self._send(batch)
-        self._ask()
+        self._request_slots()
 
     def _next_batch(self) -> list[Any]:
         """Remove the next batch from the waiting requests and return it."""
         batch: list[Any] = []
         # No more than a fair share: the busy processes may become idle long before this one does.
-        share = math.ceil(len(self.waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
-        most = min(self._most, share) if self._free else 1
+        share = math.ceil(len(self._waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
+        size = min(self._max_size, share) if self._free else 1
         seconds, limit = 0.0, None
-        while self.waiting and len(batch) < max(most, 1):
-            request = self.waiting[0]
+        while self._waiting and len(batch) < max(size, 1):
+            request = self._waiting[0]
             seconds += self._seconds.get(request.type, math.inf)
             # A redelivered task may have crashed a whole node, and would take its batch along again.
             alone = request.delivery_info["redelivered"] or self._needs_own_job(request)
             if batch and (alone or seconds > SPAN or self._limit_of(request) != limit):
                 break
-            self.waiting.popleft()
+            self._waiting.popleft()
             if request.revoked():
                 continue
             batch.append(request)
@@ -290,16 +329,16 @@ class Batches:
     def _needs_own_job(self, request: Any) -> bool:
         """Return whether Celery must act when ``request`` starts, or `rates` republishes it instead."""
         return bool(
-            getattr(request, "goes_alone", False)
+            getattr(request, "is_republished", False)
             or any(request.time_limits)
             or request.task.soft_time_limit
-            or self._consumer.pool._pool.soft_timeout  # noqa: SLF001 - billiard's pool, below Celery's
+            or prefork.inner(self._consumer.pool).soft_timeout
             or not request.task.acks_late
-            or request._terminate_on_ack  # noqa: SLF001 - terminated while it waited
+            or terminates_on_start(request)
         )
 
     def _limit_of(self, request: Any) -> float | None:
-        limit: float | None = request.task.time_limit or self._consumer.pool._pool.timeout  # noqa: SLF001
+        limit: float | None = request.task.time_limit or prefork.inner(self._consumer.pool).timeout
         return limit
 
     def _send(self, requests: list[Any]) -> None:
@@ -317,27 +356,28 @@ class Batches:
 
         def conclude() -> int:
             # Settle later, in `finish`, when the next batch is queued: this order measured faster.
-            self._again(self._cut(batch))
+            self._put_back(self._cut(batch))
             return len(batch.settled) + len(batch.finished) + 1
 
         def finish(outcome: Outcome) -> None:
-            self._again(self._stop(batch))
+            self._put_back(self._stop(batch))
             self._running.pop(job, None)
             self._release(batch)
             self._settle(batch.requests[0], outcome)
-            if not self.waiting:  # the prefetch may have to grow, and a process would wait for the timer
-                resize.fit_prefetch(self._consumer)
+            tasks = self._consumer.task_consumer
+            if not self._waiting and isinstance(tasks, TaskConsumer) and not tasks.fits:
+                resize.update_prefetch_soon(self._consumer)  # or the process would idle until the timer fires
 
         def returned(result: tuple[float, Outcome]) -> None:
             finish(result[1])
-            self._measured([*batch.settled, batch.requests[0].type], result[0])
+            self._record_duration([*batch.settled, batch.requests[0].type], result[0])
 
         def timed_out(soft: bool, timeout: float) -> None:  # noqa: FBT001, ARG001 - billiard's signature
             self._notify(batch.requests[0], batch.requests[0].on_timeout, soft, limit)
 
         # The payload is decoded already, so the process need not decode it again.
-        jobs = [(each.type, each.id, each.request_dict, each._payload, None, None) for each in requests]  # noqa: SLF001
-        result = self._consumer.pool.apply_async(
+        jobs = [(each.type, each.id, each.request_dict, decoded_body(each), None, None) for each in requests]
+        result = self._consumer.boundary.apply_unguarded(
             run,
             args=(batch.slot, jobs),
             accept_callback=accepted,
@@ -351,8 +391,7 @@ class Batches:
         if result is None:  # the pool is closed; the broker requeues the messages when the connection closes
             self._release(batch)
         else:
-            job = result._job  # noqa: SLF001
-            result.conclude = conclude  # for `replacement.Pool.on_job_ready`
+            job = prefork.track_job(result, conclude)
             self._running[job] = batch
 
     def _release(self, batch: Batch) -> None:
@@ -373,7 +412,7 @@ class Batches:
         return requests[count + 1 :]
 
     def _stop(self, batch: Batch) -> list[Any]:
-        """Do what `_cut` does, and settle the tasks that have finished."""
+        """Cut ``batch`` short, settle its finished tasks, and return its unstarted tasks."""
         unstarted = self._cut(batch)
         finished, batch.finished = batch.finished, []
         for request, (pid, started, _, outcome) in finished:
@@ -381,8 +420,8 @@ class Batches:
             self._start(request, pid, started)
             self._settle(request, outcome)
         if finished:
-            pid, _, ended, _ = finished[-1][1]
-            self._start(batch.requests[0], pid, ended)
+            pid, _, finished_at, _ = finished[-1][1]
+            self._start(batch.requests[0], pid, finished_at)
         return unstarted
 
     def _start(self, request: Any, pid: int, started: float) -> None:
@@ -394,55 +433,55 @@ class Batches:
 
     def _settle(self, request: Any, outcome: Outcome) -> None:
         # Otherwise it was terminated, or cancelled because the broker redelivers its message.
-        if not (request.acknowledged or request._already_cancelled or request._already_revoked):  # noqa: SLF001
+        if not (request.acknowledged or was_cancelled(request) or was_revoked(request)):
             returned, value = outcome
             self._notify(request, request.on_success if returned else request.on_failure, value)
 
     def _notify(self, request: Any, callback: Callable[..., Any], *args: Any) -> None:
         """Call one of Celery's callbacks for ``request``; an error does not affect the rest of its batch."""
         try:
-            self._consumer.guard.kept(request, callback)(*args)
-        except self._consumer.guard.connection_trouble as error:  # the read loop sees it too
+            self._consumer.settle(request, callback, *args)
+        except self._consumer.boundary.connection_errors as error:  # the read loop sees it too
             logger.warning("cannot settle task %s[%s]: %r", request.name, request.id, error)
 
-    def _again(self, requests: list[Any]) -> None:
-        """Put ``requests``, which were sent to a process but not started, back at the head of the line."""
+    def _put_back(self, requests: list[Any]) -> None:
+        """Put ``requests``, which were sent to a process but not started, back at the head of the queue."""
         if self._consumer.blueprint.state != bootsteps.RUN:
             requeue.requeue(self._consumer, requests)
         elif requests:
-            self.waiting.extendleft(reversed(requests))
-            self._ask()
+            self._waiting.extendleft(reversed(requests))
+            self._request_slots()
             self._watch_soon()
 
-    def _measured(self, names: list[str], seconds: float) -> None:
+    def _record_duration(self, names: list[str], seconds: float) -> None:
         """Update the expected durations with a batch of tasks that took ``seconds`` in total."""
-        if self._ahead:
-            self._ahead.ran(len(names), seconds)
+        if self._sample:
+            self._sample.add(len(names), seconds)
         mean = seconds / len(names)
         for name in names:
             before = self._seconds.get(name, mean)
             self._seconds[name] = before + _WEIGHT * (mean - before)
 
     def _watch_soon(self) -> None:
-        if not self._watches:
-            self._watches = True
-            self._consumer.timer.call_after(self._most_wait, self._watch)
+        if not self._watching:
+            self._watching = True
+            self._consumer.timer.call_after(self._max_wait, self._watch)
 
     def _watch(self) -> None:
         """Move tasks that wait behind an unexpectedly long task to another process or node."""
-        self._watches = False
+        self._watching = False
         if self._consumer.blueprint.state != bootsteps.RUN:  # during shutdown another thread fires timers
             return
-        latest = time.monotonic() - self._most_wait
+        latest = time.monotonic() - self._max_wait
         for batch in [each for each in self._running.values() if each.since < latest]:
-            self._again(self._stop(batch))
-        if self.waiting and self._sent < latest and self._ahead:
+            self._put_back(self._stop(batch))
+        if self._waiting and self._sent < latest and self._on_stall:
             # In the loop, not in this timer: the hub swallows a timer's errors, so a channel that the broker
             # closes meanwhile would stay without consumers. The loop also reads pending results first.
-            self._consumer.call_soon(self._give_back)
-        if self.waiting or any(len(batch.requests) > 1 for batch in self._running.values()):
+            self._consumer.call_soon(self._report_stall)
+        if self._waiting or any(len(batch.requests) > 1 for batch in self._running.values()):
             self._watch_soon()
 
-    def _give_back(self) -> None:
-        if self.waiting and self._sent < time.monotonic() - self._most_wait and self._ahead:
-            self._ahead.give_back()
+    def _report_stall(self) -> None:
+        if self._waiting and self._sent < time.monotonic() - self._max_wait and self._on_stall:
+            self._on_stall()

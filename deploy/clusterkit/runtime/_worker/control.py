@@ -7,35 +7,34 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import celery.worker.consumer.control
-import celery.worker.pidbox
 import kombu.pidbox
 from celery.utils.log import get_logger
 from celery.worker.control import Panel
 
+from clusterkit.runtime._compat.consumer import GreenPidbox
 from clusterkit.runtime._config.queues import EXCHANGE
 from clusterkit.runtime._worker import revokes
 
 if TYPE_CHECKING:
-    import logging
+    from clusterkit.runtime._worker.protocols import Connected
 
+logger = get_logger(__name__)
 
-logger: logging.Logger = get_logger(__name__)
-
-#: Seconds until a lost connection for control commands is made anew.
-_PAUSE = 1.0
+#: Seconds to wait before reconnecting for control commands.
+_RECONNECT_DELAY = 1.0
 
 
 class Node(kombu.pidbox.Node):
-    """Where a worker node's control commands arrive."""
+    """The worker's end of the control mailbox."""
 
     def listen(self, channel: Any = None, callback: Any = None) -> Any:
-        """Begin to take commands, and to learn what was revoked before."""
+        """Start consuming commands, and load the revokes that were sent earlier."""
         consumer = super().listen(channel, callback)
-        revokes.learn(self.state.app, self.state.consumer)
+        revokes.load(self.state.app, self.state.consumer)
         return consumer
 
     def handle_message(self, body: dict[str, Any], message: Any = None) -> Any:
-        """Do what a command says; one that came through the exchange of tasks may only revoke."""
+        """Execute a command. One that arrived through the task exchange may only revoke."""
         if message and message.delivery_info.get("exchange") == EXCHANGE:
             if body["method"] not in revokes.COMMANDS:
                 logger.warning("control command %r refused: its sender may only revoke", body["method"])
@@ -45,43 +44,40 @@ class Node(kombu.pidbox.Node):
         return super().handle_message(body, message)
 
 
-class GreenPidbox(celery.worker.pidbox.gPidbox):
-    """What gevent and eventlet workers take control commands with: a connection of its own, kept up.
+class ReconnectingPidbox(GreenPidbox):
+    """Listens for commands on gevent and eventlet. Celery's listener exits if its connection is lost."""
 
-    Celery's ends with its connection, and the worker answers no command any more until it is restarted.
-    """
-
-    def loop(self, c: Any) -> None:
-        """Take commands until the worker stops."""
+    def loop(self, c: Connected) -> None:
+        """Handle commands until the worker stops."""
         while True:
-            revokes.doubt()
+            revokes.invalidate()
             try:
                 super().loop(c)
             except (*c.connection_errors, *c.channel_errors) as error:
-                logger.warning("connection for control commands lost, connecting again: %r", error)
+                logger.warning("connection for control commands lost, reconnecting: %r", error)
             else:
                 return
-            shutdown = self._node_shutdown
-            if shutdown.is_set():
+            stop = self.stop_event
+            if stop.is_set():
                 return
-            time.sleep(_PAUSE)  # the pool has patched it: only this greenlet waits
-            # Meanwhile the worker may have stopped, or lost its own connection and begun another loop.
-            if self._node_shutdown is not shutdown or shutdown.is_set() or not c.connection:
+            time.sleep(_RECONNECT_DELAY)  # monkey-patched, so only this greenlet waits
+            # Meanwhile the worker may have stopped, or reconnected and started another loop.
+            if self.stop_event is not stop or stop.is_set() or not c.connection:
                 return
 
 
 class ControlStep(celery.worker.consumer.control.Control):
-    """The step of a worker's start that begins to take control commands."""
+    """Bootstep that starts listening for control commands."""
 
-    def __init__(self, c: Any, **kwargs: Any) -> None:
+    def __init__(self, c: Connected, **kwargs: Any) -> None:
         super().__init__(c, **kwargs)
         if self.is_green:
-            self.box = GreenPidbox(c)
+            self.box = ReconnectingPidbox(c)
             self.stop, self.shutdown = self.box.stop, self.box.shutdown
         self.start = self._start  # Celery's step sets it on the instance
         self._has_listened = False
 
-    def _start(self, c: Any) -> None:
+    def _start(self, c: Connected) -> None:
         if not self._has_listened:  # after a reconnect the waiting commands were meant for this process
             _discard_stale_commands(c.connection, self.box.node)
             self._has_listened = True
@@ -92,7 +88,7 @@ def _discard_stale_commands(connection: kombu.Connection, node: Node) -> None:
     """Remove the commands that would reconfigure ``node`` and were sent before it started.
 
     Celery's own control queue is deleted with its worker, but this one outlives it. The position in the queue
-    shows what is older than the node, so this needs no clock and works for every sender. Revokes and queries
+    shows which commands are older than the node, without a clock and for every sender. Revokes and queries
     stay unacknowledged: closing the channel requeues them, and the node then handles them as usual.
     """
     discarded: Counter[str] = Counter()

@@ -41,7 +41,7 @@ class DelayedDelivery(delayed_delivery.DelayedDelivery):
                 connection.connect()
                 try:
                     connection.channel().exchange_declare(_DELAY_EXCHANGE, "topic", passive=True)
-                except NotFound:  # a broker that the kit did not set up
+                except NotFound:  # a broker that clusterkit did not set up
                     queue_type = c.app.conf.broker_native_delayed_delivery_queue_type
                     declare_native_delayed_delivery_exchanges_and_queues(connection, queue_type)
                 _bind(c.app, connection)

@@ -1,126 +1,114 @@
-"""A worker on its way out: what it has not begun goes back, what it runs is run once.
+"""Warm shutdown: requeues the tasks that have not started, and keeps running tasks from running twice.
 
-Celery 5.7 keeps the messages a stopping worker took in advance until its last task has ended, does not see
-that its connection is gone meanwhile (the broker then gives the running task to another worker: it runs
-twice at once), and with the pool ``threads`` sends no heartbeats, which has the same end after a minute.
+A stopping Celery 5.7 worker holds its prefetched messages until its last task finishes. It does not notice a
+lost connection, after which the broker gives the running tasks to another worker. With the ``threads`` pool
+it also stops sending heartbeats, which loses the connection after a minute.
 """
 
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from amqp.exceptions import RecoverableConnectionError
-from celery.concurrency.prefork import _run_ready_callbacks
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests
 
-from clusterkit.runtime._worker.request import held
+from clusterkit.runtime._compat import prefork
+from clusterkit.runtime._compat.consumer import run_timers, slot_waiters
+from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._worker.batches import Batching
 
 if TYPE_CHECKING:
-    import logging
     from collections.abc import Iterator
 
-logger: logging.Logger = get_logger(__name__)
+logger = get_logger(__name__)
 
-#: Seconds between two looks at the connection.
+#: Seconds between checks of the connection, and for which each check waits for data.
 INTERVAL: Final = 1.0
-#: Seconds a look waits for something to read.
-_LOOK: Final = 0.01
+_READ_TIMEOUT: Final = 0.01
+
+
+class _Consumer(Batching, Protocol):
+    def withdraw(self) -> list[Any]: ...
 
 
 class Drain:
-    """The end of a worker's ``consumer``, from when it stopped consuming until its connection is closed."""
+    """Manages ``consumer`` from when it stops consuming until its connection is closed."""
 
-    def __init__(self, consumer: Any) -> None:
+    def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._connection: Any = None
         self._timer: Any = None
-        self._pump: threading.Thread | None = None
+        self._timer_thread: threading.Thread | None = None
 
-    def begin(self) -> None:
-        """Give back what was not begun, and watch the connection while the rest runs."""
+    def start(self) -> None:
+        """Requeue the tasks that have not started, and monitor the connection while the others run."""
         consumer = self._consumer
         if consumer.hub and not consumer.pool.uses_semaphore:
-            # Prefork fires the timers itself while it waits for its processes; threads do not.
-            self._pump = threading.Thread(target=self._fire_timers, name="drain", daemon=True)
-            self._pump.start()
+            # The prefork pool fires timers while it waits for its tasks; the thread pool does not.
+            self._timer_thread = threading.Thread(target=self._fire_timers, name="drain", daemon=True)
+            self._timer_thread.start()
         if not consumer.connection:
             return
-        # amqp's: kombu makes a connection that it finds dead anew, and that one would look well.
+        # py-amqp's connection: kombu's would silently reconnect and appear healthy.
         self._connection = consumer.task_consumer.channel.connection
-        waiting = sorted(set(_not_begun(consumer)), key=lambda request: request.message.delivery_tag)
-        consumer.requeues.record(waiting)
+        waiting = sorted(set(self._withdraw_unstarted()), key=lambda request: request.message.delivery_tag)
+        consumer.requeue_log.record(waiting)
         for request in waiting:
-            self._give_back(request)
-        logger.info("stopping: %d messages given back, %d tasks run", len(waiting), len(active_requests))
-        self._timer = consumer.timer.call_repeatedly(INTERVAL, self._look)
+            request.message.reject_log_error(logger, consumer.connection_errors, requeue=True)
+            request.acknowledged = True
+        logger.info("stopping: %d messages requeued, %d tasks running", len(waiting), len(active_requests))
+        self._timer = consumer.timer.call_repeatedly(INTERVAL, self._check_connection)
 
-    def end(self) -> None:
-        """Stop watching; the connection is about to be closed."""
-        self._over.set()
+    def stop(self) -> None:
+        """Stop monitoring the connection, which is about to be closed."""
+        self._stopped.set()
         if self._timer:
             self._timer.cancel()
-        if self._pump:
-            self._pump.join(timeout=2 * INTERVAL)
+        if self._timer_thread:
+            self._timer_thread.join(timeout=2 * INTERVAL)
 
-    def _give_back(self, request: Any) -> None:
-        request.message.reject_log_error(logger, self._consumer.connection_errors, requeue=True)
-        request.acknowledged = True
+    def _withdraw_unstarted(self) -> Iterator[Any]:
+        consumer = self._consumer
+        yield from consumer.withdraw()
+        if not consumer.pool.uses_semaphore or consumer.controller.semaphore is None:
+            return
+        slot_waiters(consumer.controller.semaphore).clear()
+        sent = set()
+        for job_id, job in prefork.discard_unsent_jobs(consumer.pool).items():
+            batch = consumer.batches.requests_of(job_id) if consumer.batches else []
+            sent |= {request.id for request in batch} or {job.correlation_id}
+        for request in snapshot(reserved_requests):
+            if request not in active_requests and request.id not in sent and not request.acknowledged:
+                yield request
 
     def _fire_timers(self) -> None:
-        while not self._over.wait(INTERVAL / 2):
-            self._consumer.hub.fire_timers()
-            _run_ready_callbacks(self._consumer.hub)
+        while not self._stopped.wait(INTERVAL / 2):
+            run_timers(self._consumer.hub)
 
-    def _look(self) -> None:
-        if self._over.is_set():
+    def _check_connection(self) -> None:
+        if self._stopped.is_set():
             return
         try:
             if not self._connection.connected:
                 raise RecoverableConnectionError("the connection is closed")
-            self._connection.drain_events(timeout=_LOOK)
+            self._connection.drain_events(timeout=_READ_TIMEOUT)
         except TimeoutError:
             return
-        except (*self._consumer.connection_errors, *self._consumer.channel_errors) as error:
+        except self._consumer.boundary.connection_errors as error:
             logger.warning("connection lost while stopping: %r", error)
-            self._over.set()  # the timer stays: a greenlet's would end this very greenlet
-            self._end_tasks()
-
-    def _end_tasks(self) -> None:
-        """End what runs: its messages are in their queues again, and other workers take them."""
-        for request in held(active_requests):
-            if request.task.acks_late and not request.acknowledged:
-                end_task(request, self._consumer.pool)
+            self._stopped.set()  # cancelling the timer would kill this very greenlet
+            for request in snapshot(active_requests):
+                if request.task.acks_late and not request.acknowledged:
+                    cancel_task(request, self._consumer.pool)
 
 
-def end_task(request: Any, pool: Any) -> None:
-    """End a task whose message the broker has taken back; threads cannot be ended, and go on."""
-    logger.warning("ending task %s[%s], which another worker runs now", request.name, request.id)
+def cancel_task(request: Any, pool: Any) -> None:
+    """Terminate a task whose message the broker has requeued. A task in a thread cannot be terminated."""
+    logger.warning("cancelling task %s[%s]: the broker has requeued its message", request.name, request.id)
     try:
         request.cancel(pool)
-    except Exception as error:  # noqa: BLE001 - the others are to be ended all the same
-        logger.warning("task %s[%s] goes on: %r", request.name, request.id, error)
-
-
-def _not_begun(consumer: Any) -> Iterator[Any]:
-    """Yield the requests that have not begun, and see to it that none gets them any more."""
-    yield from consumer.withdraw()
-    semaphore = consumer.controller.semaphore
-    if not consumer.pool.uses_semaphore or semaphore is None:
-        return
-    pool = consumer.pool._pool  # noqa: SLF001 - billiard's, below Celery's
-    semaphore._waiting.clear()  # noqa: SLF001
-    pool.outbound_buffer.clear()
-    batches = consumer.batches
-    written = set()
-    for job in tuple(pool._cache.values()):  # noqa: SLF001
-        if job._write_to:  # noqa: SLF001
-            together = batches.of(job._job) if batches else []  # noqa: SLF001
-            written |= {request.id for request in together} or {job.correlation_id}
-        else:
-            job.discard()
-    for request in held(reserved_requests):
-        if request not in active_requests and request.id not in written and not request.acknowledged:
-            yield request
+    except Exception as error:  # noqa: BLE001 - the other tasks must still be cancelled
+        logger.warning("cannot cancel task %s[%s], so it keeps running: %r", request.name, request.id, error)

@@ -18,31 +18,25 @@ from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._store import backend as results
 
 if TYPE_CHECKING:
-    import logging
     from collections.abc import Mapping
 
-logger: logging.Logger = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: Task id and publish time of this process's latest successes, for tasks that store no result. The length is
 #: that of Celery's own list (``SUCCESSFUL_MAX``).
-_recent: Final[deque[tuple[str, float | None]]] = deque(maxlen=1_000)
-
-
-def record_success(task_id: str, request: Mapping[str, Any]) -> None:
-    """Remember that the task of ``request`` has succeeded in this process."""
-    _recent.append((task_id, request.get(SENT)))
+recent_successes: Final[deque[tuple[str, float | None]]] = deque(maxlen=1_000)
 
 
 def skip(task: Any, task_id: str, request: Mapping[str, Any]) -> bool:
-    """Return whether ``request`` is a duplicate that must not run. Only a redelivery queries the store.
+    """Return whether ``request`` is a redelivery that has already succeeded, and must not run again.
 
     Raises:
-        redis.exceptions.RedisError: the result store answered with a permanent error.
+        redis.exceptions.RedisError: the result store returned a permanent error.
     """
     if not (request.get("delivery_info") or {}).get("redelivered") or request.get(SENT) is None:
         return False
     context = Context(request, id=task_id)
-    remembered = get_actual_ignore_result(task, context) and (task_id, request[SENT]) in _recent
+    remembered = get_actual_ignore_result(task, context) and (task_id, request[SENT]) in recent_successes
     if not (remembered or _finish_from_store(task.backend, context)):
         return False
     logger.info("Task %s[%s] is skipped: this message has already succeeded", task.name, task_id)
@@ -59,6 +53,6 @@ def _finish_from_store(backend: Any, request: Context) -> bool:
     if (request.callbacks or request.chain) and not stored.get("children"):
         return False  # no proof that the callbacks were sent: the task may have stored its state itself
     if request.chord:
-        # The first run may have ended between storing the result and counting it. No part counts twice.
+        # The first run may have died between storing the result and counting it. No part counts twice.
         backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
     return True

@@ -1,8 +1,8 @@
-"""Less work for Python's garbage collector in a worker's main process.
+"""Reduces garbage collection in a worker's main process, where it took 12 % of a gevent worker's CPU time.
 
-It looks for cycles whenever there are 700 objects more than before (2,000 from Python 3.13): a few tasks. And
-now and then it goes through all that was imported, which stops the node for 90 ms; Celery has it do so for
-each new process of the pool. That was 12 % of the processor time of a gevent node (decision 65).
+Python checks for cycles after every 700 new objects (2,000 from Python 3.13), which is a few tasks. A full
+collection scans all imported modules and blocks the worker for 90 ms, and Celery runs one for each new pool
+process (decision 65).
 
 The collector counts objects, not bytes. With the threads, gevent, eventlet and solo pools, tasks run in the
 main process, and a few large objects in reference cycles would pile up; `Growth` bounds that by memory.
@@ -21,10 +21,10 @@ from celery import signals
 
 from clusterkit.runtime._util.memory import resident
 
-#: Objects more than before from which it looks: above what comes and goes with a hundred tasks.
+#: New objects that trigger a collection: more than a hundred tasks allocate.
 THRESHOLD: Final = 10_000
-#: Python's own, up to 3.12 and from 3.13.
-_USUAL: Final = (700, 2_000)
+#: Python's defaults, up to 3.12 and from 3.13.
+_DEFAULTS: Final = (700, 2_000)
 #: Growth of the resident memory that triggers a collection: in KiB and as a share, whichever is larger.
 _MIN_GROWTH, _GROWTH_SHARE = 64 * 1024, 0.25
 #: Seconds between two readings of the resident memory, each of which takes about 20 µs.
@@ -57,19 +57,18 @@ class Growth:
 growth: Final = Growth()
 
 
-def _relieve(**_: object) -> None:
-    """Have it leave out what there is now, and look less often.
+def _tune(**_: object) -> None:
+    """Freeze the existing objects and raise the threshold, unless the app has set one.
 
-    A threshold that the app has set stays. A pool's processes get Python's own: they have one task at a time.
+    Pool processes keep Python's default, because they run one task at a time.
     """
     gc.collect()
     gc.freeze()
     before = gc.get_threshold()[0]
-    if before in _USUAL:
+    if before in _DEFAULTS:
         gc.set_threshold(THRESHOLD)
         os.register_at_fork(after_in_child=lambda: gc.set_threshold(before))
 
 
-# `celery worker` sends it when the app is imported, before the pool has processes. A worker within an app's
-# tests does not.
-signals.celeryd_after_setup.connect(_relieve)
+# `celery worker` sends it after importing the app and before forking. A worker embedded in tests does not.
+signals.celeryd_after_setup.connect(_tune)

@@ -1,9 +1,8 @@
-"""Keep one dead-letter notifier running on each host (`clusterkit.runtime.services.deadletter_notifier`).
+"""Keeps one dead-letter notifier (`clusterkit.runtime.services.deadletter_notifier`) running on each host.
 
-Each worker node starts one beside its main process. The first takes a lock of the host and gets to work; the
-others wait for the lock, which costs next to nothing, for until then they are this file and standard modules
-alone. Each ends with the main process it belongs to. It is a process of its own because telling means to wait
-for the result store and the broker, which a main process must not, and no message harms a worker there.
+Each worker starts this file as a separate process, which exits with the worker. The one that gets the host's
+lock becomes the notifier; the others wait cheaply, with only the standard library loaded. It is a separate
+process because it blocks on the result store and the broker, and so that no message can harm a worker.
 """
 
 from __future__ import annotations
@@ -19,44 +18,47 @@ import sys
 import time
 from typing import Final
 
-#: Names the cluster's file, whose lock it is (`clusterkit.runtime._config.cluster_file`).
+#: The variable with the path of the cluster file, which serves as the lock.
 _CONFIG: Final = "CLUSTERKIT_CONFIG"
-#: What the process becomes when it has the lock.
-_WORK: Final = "clusterkit.runtime.services.deadletter_notifier"
-#: Seconds between two tries to get the lock.
-_LOOK: Final = 1.0
-#: Seconds from one start to the next: one that cannot work at all must not keep a core busy with trying.
-_PAUSE: Final = 30.0
+_MODULE: Final = "clusterkit.runtime.services.deadletter_notifier"
+#: Seconds between attempts to get the lock.
+_POLL_INTERVAL: Final = 1.0
+#: Minimum seconds between starts, so that a crash loop does not occupy a core.
+_RESTART_DELAY: Final = 30.0
 
 
 class Notifier:
-    """What a main process knows of its own."""
+    """A worker's handle on its notifier process."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._socket: socket.socket | None = None
-        self._began = -_PAUSE
+        self._started_at = -_RESTART_DELAY
 
     def start(self) -> None:
-        """Start it, unless it is there, or was a moment ago; without a cluster there is none."""
-        if not os.environ.get(_CONFIG) or self._is_there() or time.monotonic() - self._began < _PAUSE:
+        """Start the process, unless it is running, was started recently, or the app is not on a cluster."""
+        if (
+            not os.environ.get(_CONFIG)
+            or self._is_running()
+            or time.monotonic() - self._started_at < _RESTART_DELAY
+        ):
             return
         if not self._socket:
-            # A pool's process must not hold the socket open: its end tells that the main process is gone.
+            # Pool processes must not keep the socket open: EOF signals that the main process has exited.
             os.register_at_fork(after_in_child=self._close)
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._socket, theirs = socket.socketpair()
         self._socket.settimeout(0)
         with theirs:
             command = [sys.executable, "-I", "-S", __file__, self._node]
             subprocess.run(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, check=False)
 
-    def _is_there(self) -> bool:
+    def _is_running(self) -> bool:
         if not self._socket:
             return False
         try:
             return bool(self._socket.recv(1))
-        except BlockingIOError:  # it says nothing, and has not ended
+        except BlockingIOError:  # no EOF, so it is running
             return True
         except OSError:
             return False
@@ -67,10 +69,10 @@ class Notifier:
 
 
 def main(node: str) -> None:
-    """Wait for the host's lock, then get to work; end with the main process, whose socket is stdin."""
+    """Wait for the host's lock, then run the notifier. Exit when the worker closes its socket, stdin."""
     if os.fork():
-        return  # no child of the main process, whose children are its pool
-    # Who stops the service stops the main process, which may need it until its last task has ended.
+        return  # detach: the worker's children should be its pool only
+    # A stopping worker may need the notifier until its last task has finished.
     for ignored in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         signal.signal(ignored, signal.SIG_IGN)
     lock = os.open(os.environ[_CONFIG], os.O_RDONLY)
@@ -78,10 +80,10 @@ def main(node: str) -> None:
         with contextlib.suppress(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             break
-        if select.select([0], [], [], _LOOK)[0]:
+        if select.select([0], [], [], _POLL_INTERVAL)[0]:
             return
-    os.set_inheritable(lock, True)  # noqa: FBT003 - by place alone
-    os.execv(sys.executable, [sys.executable, "-P", "-m", _WORK, node])  # noqa: S606 - no shell is wanted
+    os.set_inheritable(lock, True)  # noqa: FBT003 - positional-only
+    os.execv(sys.executable, [sys.executable, "-P", "-m", _MODULE, node])  # noqa: S606 - no shell needed
 
 
 if __name__ == "__main__":

@@ -1,8 +1,4 @@
-"""How many tasks wait in a worker node's queues, and how many consumers each has.
-
-The node asks on the connection that its tasks arrive on, and takes the answer when it comes: whoever waits
-for a broker that hangs does nothing else.
-"""
+"""Queries the length and consumer count of queues, without blocking on a broker that may be hung."""
 
 from __future__ import annotations
 
@@ -11,35 +7,38 @@ from typing import TYPE_CHECKING, Any
 
 from amqp import spec
 
+from clusterkit.runtime._compat.consumer import on_queue_declared
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from clusterkit.runtime._worker.protocols import Connected
 
-class Depths:
-    """Asks the broker for a worker's ``consumer``."""
 
-    def __init__(self, consumer: Any) -> None:
+class QueueDepths:
+    """Sends the queries on the task channel of ``consumer``, and handles the replies when they arrive."""
+
+    def __init__(self, consumer: Connected) -> None:
         self._consumer = consumer
         self._channel: Any = None
-        #: Queue -> tasks that wait in it, as the broker said last.
+        #: Queue -> ready messages in the latest reply.
         self.ready: dict[str, int] = {}
-        #: Called with each answer: the queue, the tasks that wait in it, its consumers.
+        #: Called for each reply with the queue, its ready messages and its consumers.
         self.listeners: list[Callable[[str, int, int], None]] = []
 
-    def ask(self, queues: Iterable[str]) -> None:
-        """Ask about ``queues``, and return at once."""
+    def query(self, queues: Iterable[str]) -> None:
+        """Send a passive queue.declare for each of ``queues``, and return at once."""
         channel = self._consumer.task_consumer.channel
         if channel is not self._channel:
             self._channel, self.ready = channel, {}
-            # py-amqp has no other way to take an answer without waiting for it.
-            channel._callbacks[spec.Queue.DeclareOk] = self._told  # noqa: SLF001
-        with contextlib.suppress(*self._consumer.connection_errors):  # who reads it is told, too
+            on_queue_declared(channel, self._on_reply)
+        with contextlib.suppress(*self._consumer.connection_errors):  # the read loop sees them too
             for queue in queues:
-                # "Is it there?" That says how many are in it. The last but one: an answer is wanted.
-                question: tuple[Any, ...] = (0, queue, True, False, False, False, False, {})
-                channel.send_method(spec.Queue.Declare, "BsbbbbbF", question)
+                # ticket, queue, passive, durable, exclusive, auto_delete, nowait, arguments
+                arguments: tuple[Any, ...] = (0, queue, True, False, False, False, False, {})
+                channel.send_method(spec.Queue.Declare, "BsbbbbbF", arguments)
 
-    def _told(self, queue: str, messages: int, consumers: int) -> None:
+    def _on_reply(self, queue: str, messages: int, consumers: int) -> None:
         self.ready[queue] = messages
         for listener in self.listeners:
             listener(queue, messages, consumers)

@@ -1,12 +1,11 @@
-"""Tasks with a ``rate_limit``: what has to wait for its rate waits in the broker, not at the worker node.
+"""Enforces ``rate_limit`` by delaying tasks in the broker instead of holding them in the worker.
 
-Celery 5.7 keeps such a task at the node that took it, in one of the places for messages taken in advance.
-When all are taken so, no other task arrives. Here the message is published again with a delay, as a task with
-a countdown, and acknowledged when the broker has it. A slot of the pool does that, as with a retry.
+Celery 5.7 holds such tasks in the worker, where they fill the prefetch count and block all other tasks. Here
+a pool slot republishes the message with a countdown, and the original is acknowledged once that is confirmed.
 
-Each task gets a turn, and comes back when it is due: a backlog costs a few publishes for each task, not one
-for each task and second. But whether a task may begin is decided by when the last one did. So a backlog that
-comes back late and all at once, after an outage, waits for new turns.
+Each delayed task reserves a start time, its turn, so a backlog costs a few publishes per task rather than one
+per task and second. Whether a task may start depends only on the latest starts, so a backlog that returns all
+at once after an outage gets new turns.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import math
 import time
 from dataclasses import astuple, dataclass, field
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import redis.exceptions
 from celery import bootsteps, current_app
@@ -29,147 +28,147 @@ from celery.worker.state import task_ready, task_reserved
 from kombu.exceptions import OperationalError
 from kombu.transport.native_delayed_delivery import MAX_LEVEL, calculate_routing_key, level_name
 
+from clusterkit.runtime._compat.request import replace_execution
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._worker.requeue import Backlog
 
 if TYPE_CHECKING:
-    import logging
+    from collections.abc import Callable
 
-logger: logging.Logger = get_logger(__name__)
+logger = get_logger(__name__)
 
-#: Header: when the turn of a task is, in seconds since 1970.
+#: Header: the start time reserved for the task (its turn), as a Unix timestamp.
 TURN: Final = "clusterkit-turn"
-#: Header: how often the messages before this one were delivered again, each time because a process or a
-#: connection was lost. The broker counts anew for each message, and would never reach its limit.
+#: Header: the redeliveries of the task's earlier messages. The broker counts each message from zero.
 DELIVERIES: Final = "clusterkit-deliveries"
-#: The default of a queue's `delivery_limit`; what the queue has a worker does not know.
-_MOST_DELIVERIES: Final = 20
-#: Seconds that a task may wait at the node: the broker's delays are whole seconds.
+#: The default `delivery_limit`. A worker does not know a queue's actual limit.
+_MAX_DELIVERIES: Final = 20
+#: Seconds that a task may wait in the worker, because the broker's delays are whole seconds.
 HOLD: Final = 1.0
-#: Seconds that each may: to publish it again would take as long.
-_SHORT: Final = 0.02
-#: Tasks that begin together at most, where the rate is above one a second.
-_MOST_TOGETHER: Final = 50
-#: Turns are this much further apart than the rate allows: else one that is late makes all after it wait here.
-_SPARE: Final = 1.02
-#: Seconds after which a turn that nobody took is free for all: who had it was revoked, or began elsewhere.
-_LATE: Final = 5.0
-#: Seconds after which a task looks whether it may begin before its turn: the rate may have been changed, or
-#: tasks before it revoked. Where there are many, so many seconds for each of them.
-_LOOK: Final = 30.0
-_LOOK_FOR_EACH: Final = 0.5
+#: Seconds that a task may wait even without spare prefetch capacity: republishing takes as long.
+_MIN_HOLD: Final = 0.02
+#: Maximum number of tasks that start at once, at rates above one per second.
+_MAX_BURST: Final = 50
+#: Turns are spaced this much wider than the rate, so that one late task does not delay all later ones.
+_SPACING: Final = 1.02
+#: Seconds after which unused turns are released: their tasks were revoked or ran on another worker.
+_TURN_EXPIRY: Final = 5.0
+#: Seconds after which a task returns early, in case the rate has changed or earlier tasks were revoked. With
+#: a long backlog, the second number applies for each earlier task.
+_RECHECK, _RECHECK_PER_TASK = 30.0, 0.5
 #: Headers in which RabbitMQ counts the deliveries of one message.
 _COUNTS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
-#: Properties of a message that the next one does not take over, or that are said otherwise.
-_NOT_KEPT: Final = frozenset(
-    {
-        *("application_headers", "content_type", "content_encoding", "delivery_mode"),
-        *("expiration", "priority", "user_id"),
-    }
+#: Message properties that are dropped, or passed separately, when republishing.
+_NOT_COPIED: Final = frozenset(
+    {"application_headers", "content_type", "content_encoding", "delivery_mode", "expiration", "user_id"}
 )
-#: Followed by the task's name: the schedule of one whose rate counts for the cluster.
+#: Key prefix of the cluster-wide schedules in the result store. The task name follows.
 PREFIX: Final = "clusterkit:executions:rate:"
-#: Seconds that the store may take to answer, and in which it is not asked after it did not.
-_TIMEOUT: Final = 1.0
-_PAUSE: Final = 10.0
+#: Seconds to wait for the result store, and to skip it after a failure.
+_TIMEOUT, _RETRY_DELAY = 1.0, 10.0
+
+
+class _Consumer(Backlog, Protocol):
+    on_task_request: Callable[[Any], None]
 
 
 class DeliveredTooOftenError(RuntimeError):
-    """A task was delivered too often: each time it requeued itself, or lost its process or connection."""
+    """A task was redelivered too often: it kept requeueing itself, or losing its process or connection."""
 
 
 @dataclass
 class Schedule:
-    """When tasks of one name begin; times are seconds since 1970."""
+    """The start times of the tasks of one name, as Unix timestamps."""
 
-    begun: list[float] = field(default_factory=list)
-    """When the last ones did, or will in a moment."""
+    starts: list[float] = field(default_factory=list)
+    """The latest start times, which may be slightly in the future."""
     end: float = 0.0
-    """The end of all turns that were given."""
+    """The end of the last reserved turn."""
 
-    def ask(
+    def reserve(
         self, now: float, per_second: float, *, turn: float | None, hold: float, until: float
     ) -> tuple[bool, float]:
-        """Return True and when a task begins, within ``hold`` seconds; or False and when its turn is.
+        """Return ``(True, start time)`` if a task may start within ``hold`` seconds, else ``(False, turn)``.
 
-        ``turn`` is the one that it was given before. After ``until`` it need not run.
+        ``turn`` is the task's earlier reservation. Nothing is reserved after ``until``, its expiry time.
         """
-        together = min(max(int(per_second), 1), _MOST_TOGETHER)
+        burst = min(max(int(per_second), 1), _MAX_BURST)
         latest = now + max(hold, HOLD)
-        self.begun = [at for at in self.begun if at <= latest][-together:]  # later if a clock was put back
-        if not self.begun or self.begun[-1] + 1 / per_second + _LATE < now:
+        self.starts = [at for at in self.starts if at <= latest][-burst:]  # drops times after a clock reset
+        if not self.starts or self.starts[-1] + 1 / per_second + _TURN_EXPIRY < now:
             self.end = min(self.end, now)
-        free_at = self.begun[0] + together / per_second if len(self.begun) == together else now
+        free_at = self.starts[0] + burst / per_second if len(self.starts) == burst else now
         if free_at <= now + hold and (self.end if turn is None else min(turn, self.end)) <= now + hold:
-            self.begun.append(max(free_at, now))
-            return True, self.begun[-1]
+            self.starts.append(max(free_at, now))
+            return True, self.starts[-1]
         if turn is None or not now < turn <= self.end:
             turn = max(free_at, self.end, now)
             if turn <= until:
-                self.end = turn + _SPARE / per_second
+                self.end = turn + _SPACING / per_second
         return False, turn
 
 
 @dataclass(eq=False)
 class Rate:
-    """How often one task may begin at this node; Celery keeps it for the task."""
+    """One task's rate limit on this worker. Replaces Celery's token bucket."""
 
     per_second: float
     held: set[Any]
-    """Requests that wait at this node, for whatever rate."""
+    """The requests that wait in this worker, shared by all rate limits."""
     schedule: Schedule = field(default_factory=Schedule)
 
     def clear_pending(self) -> None:
-        """Forget what waits here: Celery has lost the connection, and it is delivered again."""
+        """Drop the waiting requests. Celery calls this after a lost connection."""
         self.held.clear()
 
-    def ask(self, **task: Any) -> tuple[float, bool, float]:
-        """Return what time it is, and what the schedule answers."""
+    def reserve(self, **task: Any) -> tuple[float, bool, float]:
+        """Return the current time, followed by the result of `Schedule.reserve`."""
         now = time.time()
-        return now, *self.schedule.ask(now, self.per_second, **task)
+        return now, *self.schedule.reserve(now, self.per_second, **task)
 
 
 @dataclass(eq=False)
 class ClusterRate(Rate):
-    """How often one task may begin at all nodes together; without the result store, at each."""
+    """A rate limit shared by all workers. It applies per worker while the result store is down."""
 
     name: str = ""
     store: Any = None
-    _silent_until: float = 0.0
+    _skip_store_until: float = 0.0
 
-    def ask(self, **task: Any) -> tuple[float, bool, float]:
-        """Return the store's time, and what the cluster's schedule answers."""
-        if time.monotonic() >= self._silent_until:
+    def reserve(self, **task: Any) -> tuple[float, bool, float]:
+        """Return the result store's time, followed by the result of `Schedule.reserve`."""
+        if time.monotonic() >= self._skip_store_until:
             try:
-                return self._ask_store(**task)
+                return self._reserve_in_store(**task)
             except (redis.exceptions.RedisError, OSError) as error:
-                logger.warning("the rate of %s is kept by each node alone: %s", self.name, error)
-                self._silent_until = time.monotonic() + _PAUSE
-        return super().ask(**task)
+                logger.warning("the rate limit of %s applies per worker for now: %s", self.name, error)
+                self._skip_store_until = time.monotonic() + _RETRY_DELAY
+        return super().reserve(**task)
 
-    def _ask_store(self, **task: Any) -> tuple[float, bool, float]:
+    def _reserve_in_store(self, **task: Any) -> tuple[float, bool, float]:
         key = PREFIX + self.name
         while True:
             with self.store.pipeline(transaction=False) as commands:
                 (seconds, micros), found = commands.time().get(key).execute()
             now = seconds + micros / 1e6
             schedule = Schedule(*json.loads(found or "[]"))
-            begins, at = schedule.ask(now, self.per_second, **task)
-            kept = math.ceil(max(schedule.end - now, 0) + _MOST_TOGETHER / self.per_second + _LATE)
+            may_start, at = schedule.reserve(now, self.per_second, **task)
+            kept = math.ceil(max(schedule.end - now, 0) + _MAX_BURST / self.per_second + _TURN_EXPIRY)
             updated = json.dumps(astuple(schedule))
             if self.store.eval(backend.COMPARE_AND_SET, 1, key, found or b"", updated, kept):
-                return now, begins, at
+                return now, may_start, at
 
 
 class Limiter:
-    """Has the tasks of a worker's ``consumer`` begin as often as their rates allow."""
+    """Starts the tasks of ``consumer`` as fast as their rate limits allow."""
 
-    def __init__(self, consumer: Any) -> None:
+    def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer
         self._held: set[Any] = set()
 
-    def rate(self, task: Any, per_second: float) -> Rate:
-        """Return the limit of ``task``, with nothing begun yet."""
+    def create_rate(self, task: Any, per_second: float) -> Rate:
+        """Return a new rate limit for ``task``."""
         cluster = self._consumer.app.conf.get("clusterkit_cluster_file")
         if cluster and getattr(task, "rate_limit_per_cluster", False):
             store = store_client(cluster, retry_for=0, timeout=_TIMEOUT)
@@ -178,50 +177,49 @@ class Limiter:
 
     @functools.cached_property
     def _can_delay(self) -> bool:
-        """Whether the broker has queues for delays."""
+        """Whether the broker supports native delayed delivery."""
         app = self._consumer.app
         return bool(detect_quorum_queues(app, app.connection_for_write().transport.driver_type)[0])
 
-    def take(self, request: Any, rate: Rate) -> None:
-        """Have ``request`` run when its ``rate`` allows it."""
+    def submit(self, request: Any, rate: Rate) -> None:
+        """Run ``request`` now, after a short wait, or after a delay in the broker."""
         turn = request.message.headers.get(TURN)
-        now, begins, at = rate.ask(
+        now, may_start, at = rate.reserve(
             turn=turn,
-            hold=self._hold(rate, comes_back=turn is not None),
+            hold=self._hold(rate, has_turn=turn is not None),
             until=request.expires.timestamp() if request.expires else math.inf,
         )
-        if not begins:
-            self._send_on(request, rate, at, at - now)
+        if not may_start:
+            self._delay(request, rate, at, at - now)
         elif at <= now:
-            self._begin(request)
+            self._start(request)
         else:
             self._held.add(request)
             self._consumer.timer.call_after(at - now, self._end_hold, (request,))
 
-    def _hold(self, rate: Rate, *, comes_back: bool) -> float:
-        """Return how many seconds a task may wait here.
+    def _hold(self, rate: Rate, *, has_turn: bool) -> float:
+        """Return the seconds that a task may wait in this worker.
 
-        One that comes back has next to nothing to wait for if it has a second for itself. Where several begin
-        in a second, waiting would take the places of a small node for most of it: of those for messages that
-        are taken in advance, beyond one for each slot, half are for others.
+        A task that returns for its turn may wait if the rate is at most one per second. Other waiting tasks
+        may use only half of the prefetch count beyond one per slot, or they would block a small worker.
         """
         if not self._can_delay:
             return math.inf
-        in_advance = self._consumer.initial_prefetch_count - self._consumer.controller.concurrency
-        has_room = (comes_back and rate.per_second <= 1) or len(self._held) < in_advance // 2
-        return HOLD if has_room else _SHORT
+        spare = self._consumer.initial_prefetch_count - self._consumer.controller.concurrency
+        may_wait = (has_turn and rate.per_second <= 1) or len(self._held) < spare // 2
+        return HOLD if may_wait else _MIN_HOLD
 
     def _end_hold(self, request: Any) -> None:
         if request not in self._held:  # its connection was lost
             return
         self._held.discard(request)
         if self._consumer.blueprint.state == bootsteps.RUN:
-            self._begin(request)
+            self._start(request)
         else:
             request.reject(requeue=True)
 
-    def _begin(self, request: Any) -> None:
-        for header in (TURN, DELIVERIES):  # a retry would take them over
+    def _start(self, request: Any) -> None:
+        for header in (TURN, DELIVERIES):  # a retry would copy them
             request.request_dict.pop(header, None)
         self._to_pool(request)
 
@@ -229,36 +227,32 @@ class Limiter:
         task_reserved(request)
         self._consumer.on_task_request(request)
 
-    def _send_on(self, request: Any, rate: Rate, turn: float, seconds: float) -> None:
-        """Have a slot of the pool, when one is free, publish ``request`` again, for in ``seconds``."""
+    def _delay(self, request: Any, rate: Rate, turn: float, seconds: float) -> None:
+        """Republish ``request`` from a slot, with a delay of about ``seconds``."""
         headers = request.message.headers
         deliveries = (headers.get(DELIVERIES) or 0) + (headers.get("x-delivery-count") or 0)
-        if deliveries > _MOST_DELIVERIES:
-            error = DeliveredTooOftenError(f"it was delivered again {deliveries} times")
-            self._consumer.guard.settle(request, error)
+        if deliveries > _MAX_DELIVERIES:
+            error = DeliveredTooOftenError(f"the task was redelivered {deliveries} times")
+            self._consumer.boundary.abandon(request, error)
             return
-        seconds = min(seconds, max(_LOOK, seconds * rate.per_second * _LOOK_FOR_EACH))
-        if request.expires:  # who waits for it is told then
+        seconds = min(seconds, max(_RECHECK, seconds * rate.per_second * _RECHECK_PER_TASK))
+        if request.expires:  # return in time to report the expiry
             seconds = min(seconds, request.expires.timestamp() - time.time() + HOLD)
         more = {TURN: turn, DELIVERIES: deliveries}
-        request.execute_using_pool = functools.partial(
-            self._publish, request, more, time.monotonic() + seconds
+        replace_execution(
+            request, functools.partial(self._publish, request, more, time.monotonic() + seconds)
         )
-        request.goes_alone = True
+        request.is_republished = True
         self._to_pool(request)
 
     def _publish(self, request: Any, headers: dict[str, Any], due: float, pool: Any, **_: Any) -> None:
-        """Publish ``request`` again; in the place of its ``execute_using_pool``.
-
-        Raises:
-            TaskRevokedError: it was revoked.
-        """
+        """Replace ``execute_using_pool``. Like Celery's method, raise `TaskRevokedError` if it is revoked."""
         if request.revoked():
             raise TaskRevokedError(request.id)
         message = request.message
         seconds = max(math.ceil(due - time.monotonic()), 1)
-        logger.info("Task %s[%s] waits for its rate, back in %d s", request.name, request.id, seconds)
-        properties = {name: value for name, value in message.properties.items() if name not in _NOT_KEPT}
+        logger.info("Task %s[%s] is rate-limited; delayed by %d s", request.name, request.id, seconds)
+        properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
         properties |= {
             "content_type": message.content_type,
             "content_encoding": message.content_encoding,
@@ -285,15 +279,15 @@ class Limiter:
             task_ready(request)
 
     def _failed(self, request: Any, problem: Any, *_: Any) -> None:
-        """Give the message back; should the broker have the other one as well, the task runs twice."""
+        """Requeue the original message. If the broker also has the copy, the task runs twice."""
         if not request.acknowledged:
-            error = OperationalError(f"it has to wait for its rate, and was not published again: {problem}")
-            self._consumer.guard.settle(request, error)
+            error = OperationalError(f"cannot republish the rate-limited task: {problem}")
+            self._consumer.boundary.abandon(request, error)
 
 
 def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
-    """Publish a message into the broker's delays, from a slot of the pool; return what went wrong, or ""."""
-    # With what RabbitMQ noted of earlier delays it may take this one for a message that goes in circles.
+    """Publish a message to the delay exchange; return the error as text, or "". Runs in a pool slot."""
+    # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
     kept = {name: headers[name] for name in headers.keys() - X_DEATH_HEADERS - _COUNTS}
     try:
         with current_app.producer_or_acquire() as producer:
@@ -307,6 +301,6 @@ def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, An
                 retry=True,
                 **properties,
             )
-    except Exception as error:  # noqa: BLE001 - whatever it was, the message goes back to its queue
+    except Exception as error:  # noqa: BLE001 - the caller requeues the message
         return f"{type(error).__name__}: {error}"
     return ""

@@ -1,89 +1,87 @@
-"""A node with several queues leaves to other nodes what it has no slot for.
+"""Requeues the tasks for which a worker with several queues has no free slot.
 
-On quorum queues the prefetch is of each queue. So a node whose slots all run long tasks of one queue still
-takes as many of the next, and they would wait here beside an idle node. Such tasks go back, and the node
-takes none of their queue until one of its own has ended (docs/decisions/0071).
+On quorum queues the prefetch count applies to each queue. A worker whose slots all run long tasks from one
+queue still prefetches from the others, and those tasks would wait while another worker is idle. The worker
+requeues them, and pauses their queue until one of its tasks finishes (docs/decisions/0071).
 """
 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests
 
+from clusterkit.runtime._compat.request import snapshot
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._worker import requeue, resize
-from clusterkit.runtime._worker.request import held
-from clusterkit.runtime._worker.workload import slots
+from clusterkit.runtime._worker.workload import slot_usage
 
-if TYPE_CHECKING:
-    import logging
+logger = get_logger(__name__)
 
-logger: logging.Logger = get_logger(__name__)
-
-#: Seconds after which a task has waited long, and between two looks for such tasks.
-LONG: Final = 1.0
+#: Seconds that a task may wait for a slot, and the interval between checks.
+LONG_WAIT: Final = 1.0
 
 
-class Surplus:
-    """Gives back what waits at a worker's ``consumer`` while other nodes could run it."""
+class Rebalancer:
+    """Requeues the tasks that wait in ``consumer`` while other workers could run them."""
 
-    def __init__(self, consumer: Any) -> None:
+    def __init__(self, consumer: requeue.Backlog) -> None:
         self._consumer = consumer
-        self._most_wait = profiles.most_wait()
-        consumer.depths.listeners.append(self._told)
-        consumer.timer.call_repeatedly(LONG, self.look)
+        self._max_wait = profiles.max_wait()
+        consumer.depths.listeners.append(self._on_queue_depth)
+        consumer.timer.call_repeatedly(LONG_WAIT, self.check)
 
-    def look(self) -> None:
-        """Ask the broker about the queues whose tasks have waited long here."""
-        if self._consumes() and len(self._consumer.task_consumer.queues) > 1:
-            self._consumer.depths.ask(self._waited_long())
+    def check(self) -> None:
+        """Query the broker about the queues whose tasks have waited too long in this worker."""
+        if self._is_consuming() and len(self._consumer.task_consumer.queues) > 1:
+            self._consumer.depths.query(self._stalled_queues())
 
-    def _consumes(self) -> bool:
+    def _is_consuming(self) -> bool:
         consumer = self._consumer
-        runs = consumer.blueprint.state == bootsteps.RUN and consumer.connection and consumer.task_consumer
-        return bool(runs and not consumer.qos_global)  # classic queues share one prefetch
+        running = consumer.blueprint.state == bootsteps.RUN and consumer.connection and consumer.task_consumer
+        return bool(running and not consumer.qos_global)  # classic queues share one prefetch count
 
-    def _waited_long(self) -> set[str]:
-        since = time.monotonic() - LONG
-        queues = {_queue_of(each) for each in self._leavers() if each.message.arrived < since}
+    def _stalled_queues(self) -> set[str]:
+        cutoff = time.monotonic() - LONG_WAIT
+        queues = {_queue_of(each) for each in self._candidates() if each.message.arrived < cutoff}
         return {queue.name for queue in self._consumer.task_consumer.queues if queue.name in queues}
 
-    def _leavers(self) -> list[Any]:
-        return [each for each in requeue.waiting(self._consumer) if requeue.may_leave(each)]
+    def _candidates(self) -> list[Any]:
+        return [each for each in requeue.waiting(self._consumer) if requeue.may_requeue(each)]
 
-    def _told(self, queue: str, ready: int, consumers: int) -> None:
-        # While tasks wait at the broker, too, no node is idle: ours would only come back.
-        if self._consumes() and not ready and consumers > requeue.consumers_here(self._consumer, queue):
-            self._consumer.call_soon(self._leave, queue)  # only the loop may wait for the broker
+    def _on_queue_depth(self, queue: str, ready: int, consumers: int) -> None:
+        # If the queue has ready messages, no worker is idle, and requeued tasks would only return.
+        if self._is_consuming() and not ready and consumers > requeue.own_consumers(self._consumer, queue):
+            self._consumer.call_soon(self._pause, queue)  # only the loop may wait for the broker
 
-    def _leave(self, queue: str) -> None:
+    def _pause(self, queue: str) -> None:
         tasks = self._consumer.task_consumer
-        if not self._consumes() or len(tasks.queues) == 1 or queue not in self._waited_long():
+        if not self._is_consuming() or len(tasks.queues) == 1 or queue not in self._stalled_queues():
             return
-        running = held(active_requests)
+        running = snapshot(active_requests)
         tasks.paused.add(queue)
-        resize.set_prefetch(self._consumer)  # first, or the broker sends them here again
-        given = requeue.send_back(self._consumer, {one for one in self._leavers() if _queue_of(one) == queue})
-        logger.info("%d messages went back to queue %s: all slots here are taken", given, queue)
+        resize.update_prefetch(self._consumer)  # first, or the broker redelivers them here
+        requests = {each for each in self._candidates() if _queue_of(each) == queue}
+        count = requeue.requeue_waiting(self._consumer, requests)
+        logger.info("%d messages requeued to queue %s: all slots of this worker are busy", count, queue)
         self._resume(tasks, queue, running)
 
     def _resume(self, tasks: Any, queue: str, running: set[Any]) -> None:
-        """Take from ``queue`` again once a slot is free, or one of the requests ``running`` has ended."""
-        if tasks is not self._consumer.task_consumer or not self._consumes():
-            return  # a new connection begins with all queues
-        size, taken = slots(self._consumer)
-        if taken >= size and running and running <= held(active_requests):
-            self._consumer.timer.call_after(self._most_wait, self._resume, (tasks, queue, running))
+        """Resume ``queue`` once a slot is free or one of the ``running`` requests has finished."""
+        if tasks is not self._consumer.task_consumer or not self._is_consuming():
+            return  # a new connection starts with all queues
+        size, busy = slot_usage(self._consumer)
+        if busy >= size and running and running <= snapshot(active_requests):
+            self._consumer.timer.call_after(self._max_wait, self._resume, (tasks, queue, running))
             return
         tasks.paused.discard(queue)
         tasks.fits = False
-        resize.fit_prefetch(self._consumer)
-        self._consumer.depths.ask([queue])  # the answer wakes a loop of greenlets, which may wait for seconds
+        resize.update_prefetch_soon(self._consumer)
+        self._consumer.depths.query([queue])  # the reply wakes a gevent loop, which may block for seconds
 
 
 def _queue_of(request: Any) -> str | None:

@@ -16,15 +16,15 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime._util.backoff import Pause
+from clusterkit.runtime._util.backoff import Backoff
 
 if TYPE_CHECKING:
-    import logging
     from collections.abc import Mapping, Sequence
 
     from celery import Celery
+    from kombu import Message
 
-logger: logging.Logger = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: Key prefix of the lists of delivery numbers; within the workers' permissions at the store.
 PREFIX: Final = "clusterkit:executions:requeued:"
@@ -34,17 +34,17 @@ _EXPIRES: Final = 86_400
 _TIMEOUT: Final = 1.0
 
 
-class Requeues:
+class RequeueLog:
     """Records the deliveries that a worker of ``app`` requeues without starting their tasks."""
 
     def __init__(self, app: Celery) -> None:
         cluster = app.conf.get("clusterkit_cluster_file")
         self._store = cluster and store_client(cluster, retry_for=0, timeout=_TIMEOUT)
-        self._pause = Pause()
+        self._backoff = Backoff()
 
     def record(self, requests: Sequence[Any]) -> None:
         """Record that ``requests`` have not started; call before requeueing them. Store errors are logged."""
-        if not (requests and self._store and self._pause.is_over()):
+        if not (requests and self._store and self._backoff.is_over()):
             return
         try:
             with self._store.pipeline(transaction=False) as commands:
@@ -53,10 +53,10 @@ class Requeues:
                     commands.expire(_key(request), _EXPIRES)
                 commands.execute()
         except (RedisError, OSError) as error:
-            self._pause.begin()
+            self._backoff.start()
             logger.warning("%d requeued tasks will have `redelivered` set: %s", len(requests), error)
         else:
-            self._pause.forget()
+            self._backoff.reset()
 
 
 def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
@@ -73,6 +73,16 @@ def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
         return
     if len(set(recorded)) == earlier:
         request["delivery_info"]["redelivered"] = False
+
+
+def has_uncounted_delivery(message: Message) -> bool:
+    """Return whether a redelivered ``message`` must be requeued once more to raise its delivery count.
+
+    From RabbitMQ 4.3 a consumer timeout does not count towards the delivery limit, so a task that never
+    finishes would be redelivered forever. A rejection does count.
+    """
+    delivered, counted = (message.headers.get(name) or 0 for name in ("x-acquired-count", "x-delivery-count"))
+    return bool(delivered > 2 * counted)  # each uncounted delivery is followed by one rejection
 
 
 def _key(request: Mapping[str, Any]) -> str:

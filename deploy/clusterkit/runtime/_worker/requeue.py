@@ -1,87 +1,98 @@
-"""What a worker node has taken in advance goes back to its queue; also the control command ``give_back``.
+"""Requeues prefetched messages, and implements the ``give_back`` control command.
 
-Celery's ``cancel_consumer`` keeps what was prefetched, and runs it as slots get free: a node that shall stop
-would first work off a backlog that others could have.
+After Celery's ``cancel_consumer`` a worker still runs everything that it has prefetched, although other
+workers could take those tasks.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections import Counter, deque
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from celery.utils.log import get_logger
 from celery.worker.control import control_command
-from celery.worker.state import task_ready
+from celery.worker.state import reserved_requests, task_ready
 
-from clusterkit.runtime._worker.request import unacknowledged_by_consumer
+from clusterkit.runtime._compat.consumer import slot_waiters
+from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._worker.protocols import ControlState, PoolOwner, Prefetching
 
 if TYPE_CHECKING:
-    import logging
-    from collections.abc import Container, Sequence
+    from collections.abc import Collection, Container, Sequence
 
-logger: logging.Logger = get_logger(__name__)
+    from clusterkit.runtime._worker.error_boundary import ErrorBoundary
+    from clusterkit.runtime._worker.queue_depth import QueueDepths
+    from clusterkit.runtime._worker.redelivery import RequeueLog
 
-#: Earlier deliveries with which a message stays here: at its queue's limit it would become a dead letter.
-_MOST_DELIVERIES: Final = 3
+logger = get_logger(__name__)
+
+#: A message redelivered this often is not requeued voluntarily: it could reach its queue's delivery limit.
+_MAX_DELIVERIES: Final = 3
+
+
+class Backlog(Prefetching, PoolOwner, Protocol):
+    """A consumer's prefetched requests, and the means to requeue them."""
+
+    waiting: deque[Any]
+    boundary: ErrorBoundary
+    depths: QueueDepths
+    requeue_log: RequeueLog
 
 
 @control_command()  # type: ignore[untyped-decorator]
-def give_back(state: Any) -> dict[str, int]:
-    """Reject, back to its queue, each message that waits for a slot; say how many there were."""
-    given = send_back(state.consumer, set(waiting(state.consumer)))
-    if given:
-        logger.info("%d messages that waited for a slot went back to their queues", given)
-    return {"ok": given}
+def give_back(state: ControlState[Backlog]) -> dict[str, int]:
+    """Requeue all messages that are waiting for a pool slot, and return their number."""
+    count = requeue_waiting(state.consumer, set(waiting(state.consumer)))
+    if count:
+        logger.info("requeued %d messages that were waiting for a slot", count)
+    return {"ok": count}
 
 
-def may_leave(request: Any) -> bool:
-    """Whether ``request`` may go back although its node does not stop."""
-    return (request.message.headers.get("x-delivery-count") or 0) < _MOST_DELIVERIES
+def may_requeue(request: Any) -> bool:
+    """Return whether ``request`` is far enough from its delivery limit to be requeued voluntarily."""
+    return (request.message.headers.get("x-delivery-count") or 0) < _MAX_DELIVERIES
 
 
-def waiting(consumer: Any) -> list[Any]:
-    """Return the requests that wait for a slot of a worker's ``consumer``, whatever its pool."""
-    return [
-        *(request for line in _lines(consumer) for request in line),
-        *(request for _, (request,), _ in _at_semaphore(consumer)),
-        *consumer.guard.waiting(),
-    ]
+def waiting(consumer: Backlog) -> list[Any]:
+    """Return the requests that are waiting for a slot, on any pool."""
+    unbatched = (request for _, (request,), _ in _unbatched_calls(consumer))
+    return [*consumer.waiting, *unbatched, *consumer.boundary.waiting()]
 
 
-def send_back(consumer: Any, requests: Container[Any]) -> int:
-    """Reject those of ``requests`` that still wait for a slot, back to their queues; return how many."""
-    given = consumer.guard.withdraw(requests)
-    for line in _lines(consumer):
-        for request in [each for each in line if each in requests]:
-            line.remove(request)
-            given.append(request)
-    for entry in _at_semaphore(consumer):
-        if (request := entry[1][0]) in requests:
-            consumer.controller.semaphore._waiting.remove(entry)  # noqa: SLF001 - no other way
-            given.append(request)
-    requeue(consumer, given)  # only now: a greenlet that writes lets others run
-    return len(given)
+def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
+    """Requeue those of ``requests`` that are still waiting for a slot, and return their number."""
+    removed = consumer.boundary.withdraw(requests)
+    for request in [each for each in consumer.waiting if each in requests]:
+        consumer.waiting.remove(request)
+        removed.append(request)
+    for call in _unbatched_calls(consumer):
+        if (request := call[1][0]) in requests:
+            slot_waiters(consumer.controller.semaphore).remove(call)
+            removed.append(request)
+    requeue(consumer, removed)  # last, because writing to the broker lets other greenlets run
+    return len(removed)
 
 
-def requeue(consumer: Any, requests: Sequence[Any]) -> None:
+def requeue(consumer: Backlog, requests: Sequence[Any]) -> None:
     """Requeue the messages of ``requests``, none of which has started."""
-    consumer.requeues.record(requests)
+    consumer.requeue_log.record(requests)
     for request in requests:
         request.reject(requeue=True)
         task_ready(request)
 
 
-def consumers_here(consumer: Any, queue: str) -> int:
+def unacknowledged_by_tag(excluding: Collection[Any] = ()) -> Counter[str]:
+    """Return the number of this node's unsettled requests for each consumer tag."""
+    requests = snapshot(reserved_requests).difference(excluding)
+    return Counter(request.message.delivery_info.get("consumer_tag") for request in requests)
+
+
+def own_consumers(consumer: Backlog, queue: str) -> int:
     """Return how many of the consumers that the broker counts for ``queue`` belong to this node."""
-    return int(consumer.task_consumer.consumers_of(queue, unacknowledged_by_consumer()))
+    return consumer.task_consumer.consumers_of(queue, unacknowledged_by_tag())
 
 
-def _lines(consumer: Any) -> list[Any]:
-    """Return where requests wait for a greenlet, or for a process that takes batches."""
-    return [keeper.waiting for keeper in (consumer.slots, consumer.batches) if keeper]
-
-
-def _at_semaphore(consumer: Any) -> list[Any]:
-    """Return the calls, each with one request, that wait for a process which takes no batches."""
-    worker = consumer.controller
-    calls = getattr(worker.semaphore, "_waiting", None) or ()
-    return [call for call in calls if call[0] == worker._process_task]  # noqa: SLF001 - no other way
+def _unbatched_calls(consumer: Backlog) -> list[Any]:
+    """Return the calls, each with one request, that wait for a slot of a prefork pool without batching."""
+    calls = slot_waiters(consumer.controller.semaphore)
+    return [call for call in calls if call[0] == consumer.boundary.process]

@@ -1,7 +1,7 @@
-"""Sends traces of the tasks that run here to a collector (`traces` in the inventory).
+"""Exports a span for each task to an OpenTelemetry collector (`traces` in the inventory).
 
-Without OpenTelemetry's own instrumentation of Celery: docs/decisions/0062. Only clusters with traces install
-what this module imports.
+It does not use OpenTelemetry's Celery instrumentation (docs/decisions/0062). Its dependencies are installed
+only on clusters with `traces`.
 """
 
 from __future__ import annotations
@@ -30,73 +30,75 @@ if TYPE_CHECKING:
 
     from opentelemetry.sdk.trace import ReadableSpan
 
-#: Seconds that the end of a process waits for its last spans to be sent.
-_PATIENCE: Final = 1.0
+#: Seconds that an exiting process waits for its last spans to be exported.
+_SHUTDOWN_TIMEOUT: Final = 1.0
 
 
 class Exporter(OTLPSpanExporter):
-    """Sends spans, and knows whether the collector took the newest."""
+    """An OTLP exporter that remembers whether its latest export succeeded."""
 
-    taken = False
+    succeeded = False
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        """Send ``spans``; of a collector that takes none the log tells once, with the reason."""
+        """Export ``spans``. While the collector is down, only the first failure is logged."""
         result = super().export(spans)
-        self.taken = result is SpanExportResult.SUCCESS
-        logging.getLogger(OTLPSpanExporter.__module__).disabled = not self.taken
+        self.succeeded = result is SpanExportResult.SUCCESS
+        logging.getLogger(OTLPSpanExporter.__module__).disabled = not self.succeeded
         return result
 
 
 def attach(collector: str, pool: Any) -> None:
-    """Have the tasks that ``pool`` runs traced; call it before it starts."""
-    failures.around = traced
-    if pool.uses_semaphore:  # of processes: a thread that sends spans has to begin after the fork
-        signals.worker_process_init.connect(lambda **_: begin(collector), weak=False)
+    """Trace the tasks of ``pool``. Must be called before the pool starts."""
+    failures.instrument = traced
+    if pool.uses_semaphore:  # prefork: the exporter thread must start after the fork
+        signals.worker_process_init.connect(lambda **_: start_exporting(collector), weak=False)
     else:
-        begin(collector)
+        start_exporting(collector)
 
 
-def begin(collector: str) -> None:
-    """Send the spans of this process to ``collector``, unless the app itself sends them somewhere.
+def start_exporting(collector: str) -> None:
+    """Export the spans of this process to ``collector``, unless the app has set its own tracer provider.
 
-    A thread sends them, a few seconds later. While the collector does not answer, spans are dropped.
+    A thread exports them every few seconds. They are dropped while the collector is unreachable.
     """
     if not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
         return
-    about = {
+    attributes = {
         "service.name": logical(os.environ.get("CLUSTERKIT_SERVICE", "")),
         "service.version": os.environ.get("CLUSTERKIT_RELEASE", ""),
         "host.name": socket.gethostname(),
     }
-    provider = TracerProvider(resource=Resource.create(about), shutdown_on_exit=False)
+    provider = TracerProvider(resource=Resource.create(attributes), shutdown_on_exit=False)
     exporter = Exporter(f"{collector}/v1/traces")
     provider.add_span_processor(BatchSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
 
-    def end(**_: Any) -> None:
-        if exporter.taken:  # else tasks would wait for the process that follows
+    def flush(**_: Any) -> None:
+        if exporter.succeeded:  # otherwise waiting would only delay the replacement process
             last = threading.Thread(target=provider.shutdown, daemon=True)
             last.start()
-            last.join(_PATIENCE)  # OpenTelemetry itself waits for up to half a minute
+            last.join(_SHUTDOWN_TIMEOUT)  # OpenTelemetry itself waits for up to half a minute
 
     for signal in (signals.worker_process_shutdown, signals.worker_shutdown):
-        signal.connect(end, weak=False)
+        signal.connect(flush, weak=False)
 
 
 def traced(task: Any, tracer: Callable[..., Any]) -> Callable[..., Any]:
-    """Return ``tracer``, which runs ``task``, with a span around each run."""
+    """Wrap the ``tracer`` of ``task`` in a span."""
     spans = trace.get_tracer("clusterkit")
     headers = propagate.get_global_textmap().fields
 
     def run(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        said = request or {}
-        # Whoever sent the message may have written anything.
-        context = propagate.extract({name: said[name] for name in headers if isinstance(said.get(name), str)})
+        fields = request or {}
+        # The headers come from the producer and may have any type.
+        context = propagate.extract(
+            {name: fields[name] for name in headers if isinstance(fields.get(name), str)}
+        )
         attributes = {
             "celery.task_name": task.name,
-            "celery.retries": said.get("retries") or 0,
+            "celery.retries": fields.get("retries") or 0,
             "messaging.message.id": uuid,
-            "messaging.destination.name": named(said.get("delivery_info") or {}) or "",
+            "messaging.destination.name": named(fields.get("delivery_info") or {}) or "",
         }
         with spans.start_as_current_span(
             f"run/{task.name}",
@@ -108,23 +110,23 @@ def traced(task: Any, tracer: Callable[..., Any]) -> Callable[..., Any]:
         ) as span:
             outcome = tracer(uuid, args, kwargs, request)
             if outcome.info:
-                _tell(span, outcome)
+                _record_outcome(span, outcome)
             return outcome
 
     return run
 
 
-def _tell(span: trace.Span, outcome: Any) -> None:
-    """Have ``span`` say how its task ended, which did not return."""
+def _record_outcome(span: trace.Span, outcome: Any) -> None:
+    """Record the state and exception of an unsuccessful task in ``span``."""
     state, error = outcome.info.state, outcome.info.retval
     span.set_attribute("celery.state", state)
     if state == states.FAILURE:
         # Not OpenTelemetry's record_exception, which fails for errors that cannot be printed.
         text = size_limits.shortened(safe_repr(error))
         span.set_status(trace.StatusCode.ERROR, text)
-        about = {
+        attributes = {
             "exception.type": type(error).__name__,
             "exception.message": text,
             "exception.stacktrace": size_limits.shortened(str(outcome.retval.traceback)),
         }
-        span.add_event("exception", about)
+        span.add_event("exception", attributes)

@@ -1,13 +1,12 @@
-"""What a task message must be: one table of all that a worker, its pools and the result store read of it.
+"""Validates a task message before Celery sees it: every field that the worker or the result backend reads.
 
-Celery 5.7 looks at little of this when a message arrives. A wrong type then comes to light anywhere: in the
-main process, which ends, and after it the next worker's; or in a greenlet, which ends without a word and
-leaves its message unacknowledged for ever. So all of it is checked before Celery sees the message.
+Celery 5.7 checks little on arrival. A wrong type later crashes the main process, and then the next worker's,
+or silently kills a greenlet and leaves its message unacknowledged forever.
 
-What Celery itself would run passes: anything may be missing or null, and unknown headers are the app's own.
-So does what Celery tolerates from clients in other languages, such as ``[]`` for an empty object. Where a
-harmless value has the wrong type, it is converted (`_CONVERSIONS`).
-Sources: Celery's message protocol (docs.celeryq.dev, internals/protocol, versions 1 and 2), and what celery
+Whatever Celery would run passes: fields may be missing or null, unknown headers belong to the app, and
+clients in other languages may send ``[]`` for an empty object. Harmless values of the wrong type are
+converted.
+Sources: Celery's message protocol (docs.celeryq.dev, internals/protocol, versions 1 and 2), and what Celery
 5.7 reads in ``worker/request.py``, ``worker/strategy.py``, ``app/task.py:Context`` and ``app/trace.py``.
 """
 
@@ -25,7 +24,7 @@ from celery.app.task import Context
 from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
 
-from clusterkit.runtime._compat.properties import UNREADABLE
+from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.publish_ids import FIRST_SENT
 from clusterkit.runtime._worker import rates
@@ -35,24 +34,24 @@ if TYPE_CHECKING:
 
 #: args, kwargs and embed (callbacks, errbacks, chain, chord) of message protocol 2.
 BODY_PARTS: Final = 3
-#: Characters of an id: it becomes the correlation id of what the task publishes, a short string of AMQP.
-LONGEST_ID: Final = 255
-#: Seconds: no thread of Python waits longer (292 years), and no timer of a pool needs to.
-LONGEST_LIMIT: Final = threading.TIMEOUT_MAX
-#: Years between which a time can be moved into any time zone; Python's calendar ends a year further.
+#: Bytes in a task id. It is used as a correlation id, which is an AMQP short string.
+MAX_ID_BYTES: Final = 255
+#: Seconds in a time limit: Python's longest thread timeout, 292 years.
+MAX_TIME_LIMIT: Final = threading.TIMEOUT_MAX
+#: Years in which a time can be converted to any time zone without leaving Python's range.
 FIRST_YEAR, LAST_YEAR = 2, 9998
-#: What a signature may nest; Celery goes through it by recursion.
-DEEPEST: Final = 100
+#: Nesting depth of signatures, which Celery processes recursively.
+MAX_DEPTH: Final = 100
 
 _Rule = Callable[[Any], str]
 
 
 class MalformedTaskError(ValueError):
-    """A message names a task and does not carry one, or names none."""
+    """A message is not a valid Celery task message."""
 
 
 def _kind(value: Any) -> str:
-    """Return what ``value`` is, as JSON calls it."""
+    """Return the JSON type of ``value``, for an error message."""
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -68,7 +67,7 @@ def _none_or(rule: _Rule) -> _Rule:
 
 
 def _empty_or(rule: _Rule) -> _Rule:
-    """For a field that Celery only reads if it is true: null, [], {}, "", 0 and false all mean none."""
+    """Skip ``rule`` for falsy values, for a field that Celery reads only if it is truthy."""
     return lambda value: rule(value) if value else ""
 
 
@@ -86,13 +85,13 @@ def _text(value: Any) -> str:
 
 def _id(value: Any) -> str:
     problem = _text(value)
-    if problem or 0 < len(value) <= LONGEST_ID / 4 or 0 < len(value.encode()) <= LONGEST_ID:
+    if problem or 0 < len(value) <= MAX_ID_BYTES / 4 or 0 < len(value.encode()) <= MAX_ID_BYTES:
         return problem
-    return f"must have 1 to {LONGEST_ID} bytes, not {len(value.encode())}"
+    return f"must have 1 to {MAX_ID_BYTES} bytes, not {len(value.encode())}"
 
 
 def _number(value: Any) -> str:
-    # JSON of other languages may have 1.0 for 1.
+    # Clients in other languages may send 1.0 for 1.
     is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
     if isinstance(value, bool) or not is_whole:
         return f"must be a whole number, not {_kind(value)}"
@@ -102,8 +101,8 @@ def _number(value: Any) -> str:
 def _seconds(value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return f"must be a number of seconds, not {_kind(value)}"
-    if not (math.isfinite(value) and 0 <= value <= LONGEST_LIMIT):
-        return f"must be from 0 to {LONGEST_LIMIT:.0f} seconds"
+    if not (math.isfinite(value) and 0 <= value <= MAX_TIME_LIMIT):
+        return f"must be from 0 to {MAX_TIME_LIMIT:.0f} seconds"
     return ""
 
 
@@ -126,7 +125,7 @@ def _time(value: Any, last_year: int = LAST_YEAR) -> str:
     return ""
 
 
-def _end(value: Any) -> str:
+def _expiry(value: Any) -> str:
     # Python's datetime.max and .NET's MaxValue mean never.
     return _time(value, MAXYEAR)
 
@@ -146,7 +145,7 @@ def _list(value: Any) -> str:
 
 
 def _args(value: Any) -> str:
-    # Celery unpacks any iterable, but the names of an object or the letters of a text are nobody's arguments.
+    # Celery unpacks any iterable, but an object's keys or a string's characters are never meant.
     return "" if value in ({}, "") else _list(value)
 
 
@@ -162,13 +161,13 @@ def _list_of(rule: _Rule) -> _Rule:
 
 
 def _signature(value: Any, depth: int = 0) -> str:
-    """Check a task that is called later; those that it consists of (a chain, a group, a chord) as well."""
+    """Check a signature, including the signatures nested in a chain, group or chord."""
     problem = _object(value)
     if problem:
         return problem
-    if depth > DEEPEST:
-        return f"must not be nested more than {DEEPEST} times"
-    problem = _first(_SIGNATURE, value) or ("" if value.get("task") else "must name a task")
+    if depth > MAX_DEPTH:
+        return f"must not be nested more than {MAX_DEPTH} times"
+    problem = _first_problem(_SIGNATURE, value) or ("" if value.get("task") else "must name a task")
     return problem or _nested(value.get("kwargs") or {}, depth + 1)
 
 
@@ -176,7 +175,7 @@ def _nested(kwargs: Mapping[str, Any], depth: int) -> str:
     for name in ("tasks", "header", "body"):
         parts = kwargs.get(name)
         for part in parts if isinstance(parts, (list, tuple)) else [parts]:
-            # A task of the app may have an argument of this name: only what looks like a signature is one.
+            # An app's task may have an argument with this name, so check only values that are signatures.
             if isinstance(part, dict) and "task" in part and "subtask_type" in part:
                 problem = _signature(part, depth)
                 if problem:
@@ -185,7 +184,7 @@ def _nested(kwargs: Mapping[str, Any], depth: int) -> str:
 
 
 def _signature_type(value: Any) -> str:
-    return "" if value in _signature_types() else "must be a kind of signature that Celery has"
+    return "" if value in _signature_types() else "must be a signature type that Celery knows"
 
 
 @cache
@@ -194,7 +193,7 @@ def _signature_types() -> frozenset[str]:
 
 
 def _reserved(_: Any) -> str:
-    return "must not be there: the worker sets it"
+    return "must not be present: the worker sets it"
 
 
 _SIGNATURE: Final[dict[str, _Rule]] = {
@@ -204,12 +203,12 @@ _SIGNATURE: Final[dict[str, _Rule]] = {
     "options": _none_or(_object),
     "subtask_type": _empty_or(lambda value: _text(value) or _signature_type(value)),
 }
-#: Numbers that Celery counts on.
+#: Fields that Celery uses as integers.
 _WHOLE: Final = ("retries", "group_index", "replaced_task_nesting")
 _SIGNATURES: Final = _empty_or(_list_of(_signature))
 
-#: Name -> what it must be, of all that is read: of the headers, of the third part of the body (Celery puts
-#: both into one namespace), and of the body of protocol 1.
+#: Field name -> rule, which returns the problem or "". The rules apply to the headers, to the body's third
+#: part (Celery merges the two), and to a protocol 1 body.
 FIELDS: Final[dict[str, _Rule]] = {
     "task": lambda value: _text(value) or ("" if value else "must not be empty"),
     "id": _id,
@@ -226,7 +225,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     "kwargsrepr": _none_or(_text),
     "compression": _none_or(_text),
     "eta": _none_or(_time),
-    "expires": _none_or(_end),
+    "expires": _none_or(_expiry),
     "utc": _none_or(_bool),
     "retries": _none_or(_number),
     "timelimit": _none_or(_limits),
@@ -246,22 +245,15 @@ FIELDS: Final[dict[str, _Rule]] = {
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
 }
-#: What the worker sets itself, and what the third part of the body would put something else in the place of.
+#: Request fields that the worker sets, and that the body's third part would overwrite.
 SET_BY_WORKER: Final = frozenset(
     {
         *("id", "task", "args", "kwargs", "properties", "reply_to", "correlation_id", "hostname"),
-        *(
-            "delivery_info",
-            "is_eager",
-            "called_directly",
-            "loglevel",
-            "logfile",
-            "time_limit",
-            "soft_time_limit",
-        ),
+        *("delivery_info", "is_eager", "called_directly", "loglevel", "logfile"),
+        *("time_limit", "soft_time_limit"),
     }
 )
-#: Methods of Celery's request that it is asked by, which a header of the same name would hide.
+#: Methods of ``task.request`` that a header with the same name would shadow.
 METHODS: Final = frozenset(name for name, value in vars(Context).items() if callable(value)) - {
     "update",
     "clear",
@@ -270,7 +262,7 @@ _HEADERS: Final = {**FIELDS, **dict.fromkeys(METHODS, _reserved)}
 _EMBED: Final = {**_HEADERS, **dict.fromkeys(SET_BY_WORKER, _reserved)}
 _PARTS: Final = {"args": _args, "kwargs": _object, "embed": _empty_or(_object)}
 _PROTOCOL_1: Final = {**_HEADERS, **{name: _PARTS[name] for name in ("args", "kwargs")}}
-#: What may be missing, but not null.
+#: Fields that may be missing, but not null.
 _NEVER_NULL: Final = frozenset(
     name for rules in (_EMBED, _PARTS, _PROTOCOL_1) for name, rule in rules.items() if rule(None)
 )
@@ -294,8 +286,8 @@ def _as_eta(value: Any) -> Any:
     return None if str(text).startswith("0001-01-01") else text
 
 
-#: Name -> what converts a value that fails its rule in `FIELDS`; None removes the field. Not for the third
-#: part of the body: a pool process decodes that again.
+#: Field name -> converter for a value that fails its rule in `FIELDS`; None removes the field. Not for the
+#: third part of the body: a pool process decodes that again.
 _CONVERSIONS: Final[dict[str, Callable[[Any], Any]]] = {
     **dict.fromkeys(("root_id", "parent_id", "group", "taskset"), _as_text),
     **dict.fromkeys(("lang", "meth", "shadow", "origin", "argsrepr", "kwargsrepr"), _as_text),
@@ -310,13 +302,12 @@ _CONVERSIONS: Final[dict[str, Callable[[Any], Any]]] = {
 
 
 def check(message: Message) -> None:
-    """Raise unless ``message`` is one that Celery can take; one that names no task is Celery's to reject.
+    """Validate ``message``, and convert harmless values in place. Celery itself rejects one without a task.
 
-    This looks into the body, and the message keeps what it found: a good one costs this process no second
-    decoding.
+    The message caches its decoded body, so validation costs no second decoding.
 
     Raises:
-        MalformedTaskError: it is none; says which field is not as it must be.
+        MalformedTaskError: a field is invalid. The error names the field.
         Exception: the body cannot be decoded; a decoder may raise anything.
     """
     headers = message.headers or {}
@@ -340,14 +331,14 @@ def check(message: Message) -> None:
 
 
 def explain(message: Message, error: Exception) -> Exception:
-    """Return why ``message`` could not be decoded: ``error``, or the header that it comes from."""
+    """Return the invalid header that kept ``message`` from being decoded as an error, or else ``error``."""
     headers = message.headers or {}
-    problem = _first(_HEADERS, headers)
+    problem = _first_problem(_HEADERS, headers)
     if problem:
         return MalformedTaskError(f"header {problem}")
     if isinstance(error, KeyError) and headers.get("compression"):
         return MalformedTaskError(
-            f"header compression names none that the worker has: {headers['compression']}"
+            f"header compression is not supported by this worker: {headers['compression']}"
         )
     return error
 
@@ -357,28 +348,28 @@ def _check_protocol_1(body: dict[str, Any]) -> None:
 
 
 def _check_fields(where: str, rules: Mapping[str, _Rule], fields: dict[str, Any]) -> None:
-    if _first(rules, fields):
+    if _first_problem(rules, fields):
         _convert(fields)
-        _raise_for(where, _first(rules, fields))
+        _raise_for(where, _first_problem(rules, fields))
     _simplify(fields)
 
 
 def _convert(fields: dict[str, Any]) -> None:
     for name in _CONVERSIONS.keys() & fields.keys():
         if fields[name] is not None and FIELDS[name](fields[name]):
-            with contextlib.suppress(ValueError):  # it stays as it is, and is refused
+            with contextlib.suppress(ValueError):  # the value stays invalid and is rejected
                 fields[name] = _CONVERSIONS[name](fields[name])
             if fields[name] is None:
                 del fields[name]
 
 
 def _simplify(fields: dict[str, Any]) -> None:
-    """Write what passed the check as Celery can use it: 1.0 as 1, and no end for one that is never."""
+    """Normalize valid fields for Celery: 1.0 becomes 1, and an expiry in the year 9999 becomes None."""
     for name in _WHOLE:
         if isinstance(fields.get(name), float):
             fields[name] = int(fields[name])
     expires = fields.get("expires")
-    # East of UTC the last day of Python's calendar cannot be moved into the app's time zone.
+    # East of UTC, converting the last day of year 9999 to the app's time zone overflows.
     if expires and str(expires).startswith(str(MAXYEAR)):
         fields["expires"] = None
 
@@ -387,15 +378,12 @@ def _check_protocol_2(body: Any) -> None:
     if not isinstance(body, (list, tuple)) or len(body) != BODY_PARTS:
         raise MalformedTaskError(f"the body must be [args, kwargs, embed], not {_kind(body)}")
     args, kwargs, embed = body
-    _raise_for("", _first(_PARTS, {"args": args, "kwargs": kwargs, "embed": embed}))
-    _raise_for("in the third part of the body,", _first(_EMBED, embed or {}))
+    _raise_for("", _first_problem(_PARTS, {"args": args, "kwargs": kwargs, "embed": embed}))
+    _raise_for("in the third part of the body,", _first_problem(_EMBED, embed or {}))
 
 
-def _first(rules: Mapping[str, _Rule], values: Mapping[Any, Any]) -> str:
-    """Return the first problem, with the field's name; empty if there is none.
-
-    This runs for each message: most fields are null, which most may be, and no function is called for these.
-    """
+def _first_problem(rules: Mapping[str, _Rule], values: Mapping[Any, Any]) -> str:
+    """Return the first problem with its field name, or "". For speed, null fields skip their rule."""
     for name, value in values.items():
         rule = rules.get(name)
         if rule is None:

@@ -29,12 +29,12 @@ from kombu.utils import json as kombu_json
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._builtin.errbacks import ERRBACKS
 from clusterkit.runtime._compat import internals, registry
+from clusterkit.runtime._compat.events import without_confirms
 from clusterkit.runtime._config import counters, publish_ids, x_death
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import rejections, settled
 from clusterkit.runtime._worker import validation
-from clusterkit.runtime._worker.events import without_confirms
 from clusterkit.runtime.app import app
 from clusterkit.runtime.errors import DeadLetterError
 

@@ -140,7 +140,7 @@ def test_members_that_are_down_count_only_on_brokers_that_run(monkeypatch: pytes
 
 
 def test_reports_free_capacity_of_hosts_and_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    room = host_capacity.room()
+    room = host_capacity.measure()
     nodes = {name: replace(report(0), host={**room, "of_a_later_version": 1}) for name in ("io@h1", "cpu@h1")}
     found = samples(monkeypatch, {**nodes, "cpu@h2": report(0)})
     assert {name: found[f"clusterkit_host_{name}", ("h1",)] for name in room} == room

@@ -11,7 +11,7 @@ from kombu.message import Message
 
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store import rejections
-from clusterkit.runtime._store.rejections import Notes, fingerprint
+from clusterkit.runtime._store.rejections import Recorder, fingerprint
 from clusterkit.runtime._util import backoff
 
 
@@ -25,7 +25,7 @@ def message(body: bytes | str = b"{", **headers: Any) -> Message:
     )
 
 
-def notes(result_url: str) -> Notes:
+def recorder(result_url: str) -> Recorder:
     app = Celery("shop")
     app.conf.clusterkit_cluster_file = ClusterFile(
         cluster="test",
@@ -36,7 +36,7 @@ def notes(result_url: str) -> Notes:
         default_queue="default",
         celery_app="shop:app",
     )
-    return Notes(app, "cpu@h1")
+    return Recorder(app, "cpu@h1")
 
 
 class Store:
@@ -75,12 +75,12 @@ def test_failed_write_is_retried_by_flush(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backoff, "_FIRST", 600.0)
-    store, server = notes("redis://127.0.0.1:1/0"), Store()
+    store, server = recorder("redis://127.0.0.1:1/0"), Store()
     store.write(message(), ValueError("no"))
     monkeypatch.setattr(store, "_connected", lambda: server)
     store.flush()
     assert not server.written, "the store was silent a moment ago"
-    store._pause = backoff.Pause()
+    store._backoff = backoff.Backoff()
     store.flush()
     store.flush()
     assert server.written == [rejections.PREFIX + fingerprint(message())]
@@ -90,7 +90,7 @@ def test_store_outage_delays_the_worker_only_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backoff, "_FIRST", 600.0)
-    store = notes("redis://127.0.0.1:1/0")
+    store = recorder("redis://127.0.0.1:1/0")
     connected, asked = store._connected, list[Any]()
 
     def connect() -> Any:
@@ -107,11 +107,11 @@ def test_store_outage_delays_the_worker_only_once(
 
 
 def test_nothing_is_written_without_a_cluster() -> None:
-    Notes(Celery("shop"), "cpu@h1").write(message(), ValueError("no"))
+    Recorder(Celery("shop"), "cpu@h1").write(message(), ValueError("no"))
 
 
 def test_a_flood_of_bad_messages_does_not_fill_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    store, server = notes("redis://127.0.0.1:1/0"), Store()
+    store, server = recorder("redis://127.0.0.1:1/0"), Store()
     monkeypatch.setattr(store, "_connected", lambda: server)
     for number in range(rejections.MOST_PER_HOUR + 100):
         store.write(message(id=str(number)), ValueError("no"))
@@ -122,10 +122,10 @@ def test_a_flood_of_bad_messages_does_not_fill_the_store(monkeypatch: pytest.Mon
 def test_records_buffered_in_an_outage_are_written_with_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    store, server = notes("redis://127.0.0.1:1/0"), Store()
+    store, server = recorder("redis://127.0.0.1:1/0"), Store()
     store.write(message(id="1"), ValueError("no"))
     store.write(message(id="2"), ValueError("no"))
     monkeypatch.setattr(store, "_connected", lambda: server)
-    store._pause = backoff.Pause()
+    store._backoff = backoff.Backoff()
     store.write(message(id="3"), ValueError("no"))
     assert len(server.written) == 3

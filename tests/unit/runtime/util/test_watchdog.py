@@ -247,7 +247,7 @@ def test_timer_sends_keepalives_only_where_it_reflects_the_loop(
 ) -> None:
     consumer: Any = Consumer.__new__(Consumer)
     consumer.hub, consumer._drain = hub, drain
-    consumer._connects = False
+    consumer._connecting = False
     spoken: list[int] = []
     monkeypatch.setattr(module.watchdog, "beat", lambda: spoken.append(1))
     consumer._beat()
@@ -260,7 +260,7 @@ def test_blocked_loop_extends_the_timeout_on_the_stop_signal(
     """Its loop waits for a broker, and may not see the signal for long."""
     consumer: Any = Consumer.__new__(Consumer)
     consumer.hub = consumer._drain = None
-    consumer._connects = True
+    consumer._connecting = True
     asked: list[int] = []
     monkeypatch.setattr(module.watchdog, "stopping", lambda: asked.append(1))
     consumer._beat()

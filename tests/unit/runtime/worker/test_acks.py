@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from amqp.method_framing import frame_writer
 
-from clusterkit.runtime._worker.acks import Acks
+from clusterkit.runtime._compat.wire import Acks
 
 FRAME = struct.Struct(">BHIHHQBB")
 
@@ -40,7 +40,7 @@ class Loop:
             SimpleNamespace(channel=self.channel, delivery_tag=tag, acknowledged=False) for tag in tags
         ]
         for message in messages:
-            self.acks.seen(message)
+            self.acks.track(message)
         return messages
 
     def done(self, *messages: Any) -> None:
@@ -142,9 +142,20 @@ def test_a_task_that_ends_while_others_are_acknowledged_has_its_turn_after_them(
 def test_while_py_amqp_writes_nothing_is_written_in_between(loop: Loop) -> None:
     loop.done(*loop.deliver(1))
     sent = Thread(target=loop.turn)
-    with loop.acks._lock:
+    with loop.channel.connection.frame_writer.lock:
         sent.start()
         sent.join(0.05)
         assert sent.is_alive()
     sent.join(60)
     assert not sent.is_alive()
+
+
+def test_py_amqp_writes_under_the_same_lock(loop: Loop) -> None:
+    loop.deliver(1)
+    heartbeat = Thread(target=loop.channel.connection.frame_writer, args=(8, 0, None, None, None))
+    with loop.acks._lock:
+        heartbeat.start()
+        heartbeat.join(0.05)
+        assert loop.writes == []
+    heartbeat.join(60)
+    assert len(loop.writes) == 1

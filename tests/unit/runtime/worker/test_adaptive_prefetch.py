@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -13,10 +14,10 @@ from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._worker import resize
-from clusterkit.runtime._worker.adaptive_prefetch import MAX_HOLD, Ahead
+from clusterkit.runtime._worker.adaptive_prefetch import MAX_HOLD, AdaptivePrefetch
 
 
-class Node:
+class Node(SimpleNamespace):
     """The consumer of a worker node with two processes."""
 
     def __init__(self, multiplier: int = 1) -> None:
@@ -26,31 +27,31 @@ class Node:
         self.timer = SimpleNamespace(call_repeatedly=lambda *_: None)
         self.connection, self.task_consumer = None, SimpleNamespace(queues=[SimpleNamespace(name="cpu")])
         self.task_consumer.consumers_of = lambda *_: 1
-        self.asked: list[str] = []
-        self.depths = SimpleNamespace(ask=self.asked.extend, listeners=[])
-        self.requeues = SimpleNamespace(record=lambda _: None)
+        self.queried: list[str] = []
+        self.depths = SimpleNamespace(query=self.queried.extend, listeners=[])
+        self.requeue_log = SimpleNamespace(record=lambda _: None)
         self.soon: list[Any] = []
         self.call_soon = lambda call, *args: self.soon.append(partial(call, *args) if args else call)
-        self.ahead = Ahead(self)
-        self.slots, self.batches = None, SimpleNamespace(waiting=self.ahead.waiting)
-        self.guard = SimpleNamespace(withdraw=lambda _: [])
+        self.waiting: deque[Request] = deque()
+        self.prefetch = AdaptivePrefetch(self)  # type: ignore[arg-type]
+        self.boundary = SimpleNamespace(withdraw=lambda _: [])
 
-    def give_back(self, *waiting: Request, consumers: int = 2) -> list[Request]:
+    def stall(self, *waiting: Request, consumers: int = 2) -> list[Request]:
         """Have so many tasks wait behind long ones; return those that stay."""
-        self.ahead.waiting.extend(waiting)
-        self.ahead.give_back()
-        while self.asked:
-            self.depths.listeners[0](self.asked.pop(), 0, consumers)
+        self.waiting.extend(waiting)
+        self.prefetch.requeue_excess()
+        while self.queried:
+            self.depths.listeners[0](self.queried.pop(), 0, consumers)
         while self.soon:
             self.soon.pop()()
-        return list(self.ahead.waiting)
+        return list(self.waiting)
 
     def second(self, tasks: int, each: float, consumers: int = 2) -> int:
         """Have so many ``tasks`` end in a second; return what the node takes for each process then."""
-        self.ahead.ran(tasks, tasks * each)
-        self.ahead.look()
-        while self.asked:
-            self.depths.listeners[0](self.asked.pop(), 0, consumers)
+        self.prefetch.sample.add(tasks, tasks * each)
+        self.prefetch.review()
+        while self.queried:
+            self.depths.listeners[0](self.queried.pop(), 0, consumers)
         assert self.initial_prefetch_count == 2 * self.prefetch_multiplier
         return self.prefetch_multiplier
 
@@ -63,10 +64,10 @@ class Request:
         self.message = SimpleNamespace(
             headers=headers, arrived=time.monotonic() - waited, delivery_info={"routing_key": "cpu"}
         )
-        self.id, self.given_back = "1", False
+        self.id, self.requeued = "1", False
 
     def reject(self, requeue: bool) -> None:
-        self.given_back = requeue
+        self.requeued = requeue
 
 
 @pytest.mark.parametrize(("milliseconds", "taken"), [(0.05, 60), (3, 16), (10, 8), (20, 4), (40, 1)])
@@ -74,11 +75,11 @@ def test_the_shorter_tasks_are_the_more_are_taken(milliseconds: float, taken: in
     assert Node().second(50, milliseconds / 1_000) == taken
 
 
-@pytest.mark.parametrize(("most_wait", "taken"), [("0.02", 1), ("0.2", 16), ("1", 60)])
+@pytest.mark.parametrize(("max_wait", "taken"), [("0.02", 1), ("0.2", 16), ("1", 60)])
 def test_the_longer_tasks_may_wait_the_more_are_taken(
-    most_wait: str, taken: int, monkeypatch: pytest.MonkeyPatch
+    max_wait: str, taken: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(profiles.WAIT_VARIABLE, most_wait)
+    monkeypatch.setenv(profiles.WAIT_VARIABLE, max_wait)
     assert Node().second(50, 0.01) == taken
 
 
@@ -89,9 +90,9 @@ def test_a_few_tasks_change_nothing() -> None:
 
 def test_after_a_pause_no_second_is_waited_for() -> None:
     node = Node()
-    node.ahead.ran(19, 0.002)
+    node.prefetch.sample.add(19, 0.002)
     assert node.prefetch_multiplier == 1
-    node.ahead.ran(1, 0.0001)
+    node.prefetch.sample.add(1, 0.0001)
     assert node.prefetch_multiplier == 60
 
 
@@ -99,7 +100,7 @@ def test_short_tasks_between_long_ones_are_no_reason_to_take_more_at_once() -> N
     node = Node()
     node.controller.semaphore.acquire(lambda: None)  # a long one runs
     node.second(5, 0.05)
-    node.ahead.ran(100, 0.01)
+    node.prefetch.sample.add(100, 0.01)
     assert node.prefetch_multiplier == 1
 
 
@@ -117,62 +118,62 @@ def test_the_prefetch_shrinks_only_when_the_queue_has_another_consumer() -> None
 
 def test_what_waits_behind_long_tasks_goes_back_once() -> None:
     node, waiting = Node(16), [Request(None), Request(1)]
-    assert node.give_back(*waiting) == []
-    assert [request.given_back for request in waiting] == [True, True]
+    assert node.stall(*waiting) == []
+    assert [request.requeued for request in waiting] == [True, True]
     assert node.prefetch_multiplier == 1
     other = Request(None)
-    assert node.give_back(other) == [other]
+    assert node.stall(other) == [other]
 
 
 def test_the_only_consumer_keeps_its_prefetched_tasks() -> None:
     node, waiting = Node(16), [Request(None), Request(None)]
-    assert node.give_back(*waiting, consumers=1) == waiting
+    assert node.stall(*waiting, consumers=1) == waiting
     assert node.prefetch_multiplier == 16
 
 
 def test_the_only_consumer_requeues_before_the_consumer_timeout() -> None:
-    assert Node(16).give_back(Request(None, waited=MAX_HOLD + 1), Request(None), consumers=1) == []
+    assert Node(16).stall(Request(None, waited=MAX_HOLD + 1), Request(None), consumers=1) == []
 
 
 def test_what_was_taken_before_the_tasks_got_longer_goes_back_too() -> None:
     node = Node(60)
     assert node.second(20, 0.05) == 1
-    assert node.give_back(*(Request(None) for _ in range(100))) == []
+    assert node.stall(*(Request(None) for _ in range(100))) == []
 
 
 def test_what_waits_for_seconds_goes_back_though_now_and_then_a_task_ends() -> None:
     node = Node(60)
-    node.ahead.waiting.extend(Request(None) for _ in range(100))
+    node.waiting.extend(Request(None) for _ in range(100))
     assert node.second(5, 0.05) == 60
     assert not node.soon  # they may have come a moment ago
     node.second(5, 0.05)
-    assert node.soon == [node.ahead.give_back]
+    assert node.soon == [node.prefetch.requeue_excess]
 
 
 def test_short_tasks_before_long_ones_do_not_have_more_taken_again() -> None:
     node = Node(16)
-    node.ahead.ran(500, 0.5)
-    node.give_back(Request(None))
-    node.ahead.look()
+    node.prefetch.sample.add(500, 0.5)
+    node.stall(Request(None))
+    node.prefetch.review()
     assert node.prefetch_multiplier == 1
 
 
 def test_what_arrives_while_the_broker_is_told_goes_back_as_well(monkeypatch: pytest.MonkeyPatch) -> None:
     node, late = Node(16), Request(None)
-    monkeypatch.setattr(resize, "set_prefetch", lambda *_, **__: node.ahead.waiting.append(late))
-    assert node.give_back(Request(None)) == []
-    assert late.given_back
+    monkeypatch.setattr(resize, "update_prefetch", lambda *_, **__: node.waiting.append(late))
+    assert node.stall(Request(None)) == []
+    assert late.requeued
 
 
 def test_a_node_whose_messages_may_not_come_back_takes_what_the_inventory_says(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert profiles.current().takes_as_needed("prefork", 1)
+    assert profiles.current().adapts_prefetch("prefork", 1)
     monkeypatch.setenv(profiles.FIXED_VARIABLE, "1")
-    assert not profiles.current().takes_as_needed("prefork", 1)
+    assert not profiles.current().adapts_prefetch("prefork", 1)
 
 
 def test_what_came_back_often_stays_so_that_it_never_dies_of_it() -> None:
     often = Request(3)
-    assert Node(16).give_back(Request(0), often) == [often]
-    assert not often.given_back
+    assert Node(16).stall(Request(0), often) == [often]
+    assert not often.requeued

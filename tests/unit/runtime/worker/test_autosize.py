@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import pytest
 
-from clusterkit.runtime._worker.autosize import Bounds, Look, Sizer, share
+from clusterkit.runtime._worker.autosize import Bounds, Load, Sizer, share
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 class Rule(Protocol):
     """Says each second what size a node should have."""
 
-    def size(self, size: int, look: Look) -> int:
+    def size(self, size: int, load: Load) -> int:
         """Return it."""
 
 
 class Fixed:
     """`concurrency: N`."""
 
-    def size(self, size: int, look: Look) -> int:
+    def size(self, size: int, load: Load) -> int:
         """Return the same size."""
-        del look
+        del load
         return size
 
 
@@ -45,13 +45,13 @@ class Autoscaler:
     def __init__(self, smallest: int, largest: int) -> None:
         self.smallest, self.largest, self.grown = smallest, largest, 0.0
 
-    def size(self, size: int, look: Look) -> int:
+    def size(self, size: int, load: Load) -> int:
         """Return the size for the messages that it holds."""
-        held = min(look.busy + look.waiting, self.largest)
+        held = min(load.busy + load.waiting, self.largest)
         if held > size:
-            self.grown = look.at
+            self.grown = load.at
             return held
-        if held < size and look.at - self.grown > 30:
+        if held < size and load.at - self.grown > 30:
             return max(held, self.smallest)
         return size
 
@@ -67,11 +67,11 @@ class Keda:
     def __init__(self, largest: int, length: int) -> None:
         self.largest, self.length, self.wanted = largest, length, deque([1], maxlen=300 // 15)
 
-    def size(self, size: int, look: Look) -> int:
+    def size(self, size: int, load: Load) -> int:
         """Return the size for the queue's length."""
-        if look.at % 15:
+        if load.at % 15:
             return size
-        pods = (look.busy + look.waiting) / self.length
+        pods = (load.busy + load.waiting) / self.length
         wanted = size if abs(pods / size - 1) <= 0.1 else max(math.ceil(pods), 1)
         self.wanted.append(wanted)
         return (
@@ -114,7 +114,7 @@ def simulate(rule: Rule, tasks: list[tuple[float, float]], size: int, seconds: i
     ended, ran, run = 0, 0.0, Run([], [])
     for second in range(seconds):
         age = median_low([second - end + took for end, took in running] or [0.0])
-        size = rule.size(size, Look(second, len(running), len(queue), ended, ran, age))
+        size = rule.size(size, Load(second, len(running), len(queue), ended, ran, age))
         run.sizes.append(max(size, len(running)))
         now = float(second)
         while now < second + 1:
@@ -194,14 +194,14 @@ def test_a_steady_load_changes_the_size_less_often_than_celerys_autoscaler() -> 
 def test_a_node_grows_at_once_in_steps_and_no_further_than_its_host_has_room() -> None:
     sizer, sizes = Sizer(BOUNDS, 1), [1]
     for second in range(4):
-        sizes.append(sizer.size(sizes[-1], Look(second, sizes[-1], 100, 10, 10.0), most=12))
+        sizes.append(sizer.size(sizes[-1], Load(second, sizes[-1], 100, 10, 10.0), capacity=12))
     assert sizes == [1, 5, 10, 12, 12]
     assert sizer.need > 12
 
 
 def test_a_node_that_had_a_size_keeps_it_until_it_has_needed_less_for_a_while() -> None:
     sizer = Sizer(BOUNDS, 8)
-    idle = [sizer.size(8, Look(second, 0, 0, 0, 0.0)) for second in range(int(BOUNDS.hold))]
+    idle = [sizer.size(8, Load(second, 0, 0, 0, 0.0)) for second in range(int(BOUNDS.hold))]
     assert idle == [8] * (len(idle) - 1) + [1]
 
 

@@ -14,7 +14,7 @@ from amqp.transport import TCPTransport
 from celery import bootsteps
 
 from clusterkit.runtime._worker import broker_liveness
-from clusterkit.runtime._worker.broker_liveness import Listener
+from clusterkit.runtime._worker.broker_liveness import Pinger
 
 
 @pytest.fixture
@@ -48,10 +48,10 @@ def consumer(asked: list[Any], ends: tuple[socket.socket, socket.socket]) -> Any
 def test_one_that_answers_is_asked_now_and_then_and_kept(
     consumer: Any, asked: list[Any], ends: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(broker_liveness, "_PATIENCE", 0)
-    listener = Listener(consumer)
+    monkeypatch.setattr(broker_liveness, "_REPLY_TIMEOUT", 0)
+    pinger = Pinger(consumer)
     for _ in range(3):
-        listener.look()
+        pinger.check()
         consumer.connection.connection.bytes_recv += 1
     assert asked == [spec.Channel.Flow] * 3
     ends[1].sendall(b"a task")
@@ -61,31 +61,29 @@ def test_one_that_answers_is_asked_now_and_then_and_kept(
 def test_who_reads_a_connection_that_nobody_answers_on_is_told_that_it_ended(
     consumer: Any, asked: list[Any], ends: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listener = Listener(consumer)
-    listener.look()
-    listener.look()
+    pinger = Pinger(consumer)
+    pinger.check()
+    pinger.check()
     assert asked == [spec.Channel.Flow], "it has its time for an answer"
-    monkeypatch.setattr(broker_liveness, "_PATIENCE", 0)
-    listener.look()
+    monkeypatch.setattr(broker_liveness, "_REPLY_TIMEOUT", 0)
+    pinger.check()
     assert ends[0].recv(10) == b""
 
 
 @pytest.fixture
-def connection(consumer: Any, ends: Any) -> amqp.Connection:
+def connection(consumer: Any, ends: Any, monkeypatch: pytest.MonkeyPatch) -> amqp.Connection:
     """A connection of py-amqp to a broker that says nothing, on which the consumer waits for answers."""
+    monkeypatch.setattr(broker_liveness, "_REPLY_TIMEOUT", 0.01)
     transport = TCPTransport("localhost")
     transport.sock = ends[0]
     transport._setup_transport()
     connection = amqp.Connection()
     connection.transport = transport
-    broker_liveness.bound(SimpleNamespace(connection=connection), consumer)
+    broker_liveness.limit_waits(SimpleNamespace(connection=connection), consumer)
     return connection
 
 
-def test_who_needs_an_answer_does_not_wait_for_it_for_ever(
-    connection: amqp.Connection, ends: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(broker_liveness, "_PATIENCE", 0.01)
+def test_who_needs_an_answer_does_not_wait_for_it_for_ever(connection: amqp.Connection, ends: Any) -> None:
     with pytest.raises(RecoverableConnectionError, match=r"has not answered for 0\.01 s"):
         connection.wait(spec.Connection.CloseOk)
     assert ends[1].recv(10) == b"", "the connection is given up"

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 from types import SimpleNamespace
 from typing import Any
 
+import amqp
 import pytest
+from amqp.transport import TCPTransport
 
-from clusterkit.runtime._worker import buffered_reads
+from clusterkit.runtime._compat import wire
 
 FRAME = b"\x01\x00\x01\x00\x00\x00\x02ab\xce"
 
@@ -32,7 +36,7 @@ class Connection:
 def turn(read: bytes, **state: Any) -> Connection:
     connection = Connection(read)
     vars(connection).update(state)
-    buffered_reads._drain(connection, timeout=2)
+    wire._drain_events(connection, timeout=2)
     return connection
 
 
@@ -47,5 +51,26 @@ def test_a_turn_ends_with_its_connection() -> None:
 
 
 def test_a_turn_ends_when_its_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(buffered_reads, "TURN", 0.0)
+    monkeypatch.setattr(wire, "_MAX_DRAIN_TIME", 0.0)
     assert turn(FRAME * 3).waits == [2]
+
+
+@pytest.mark.parametrize(
+    ("code", "raised", "connected"),
+    [(errno.ETIMEDOUT, ConnectionResetError, False), (None, TimeoutError, True)],
+)
+def test_a_kernel_timeout_closes_the_connection_but_a_read_timeout_does_not(
+    code: int | None, raised: type[OSError], connected: bool
+) -> None:
+    def receive(_size: int) -> bytes:
+        raise TimeoutError(code, "timed out")
+
+    connection = amqp.Connection()
+    transport = connection.transport = TCPTransport("localhost")
+    connection.frame_writer = print
+    with socket.socket() as transport.sock:
+        transport.connected, transport._quick_recv = True, receive
+        wire.buffer_reads(SimpleNamespace(connection=connection, transport=SimpleNamespace()))
+        with pytest.raises(raised):
+            transport.read_frame()
+    assert transport.connected is connected

@@ -11,14 +11,16 @@ import pytest
 from amqp.exceptions import RecoverableConnectionError
 from celery import Celery
 from celery.concurrency import solo, thread
+from fuzz import Fuzzed
 from kombu.asynchronous import Hub
 from kombu.asynchronous.timer import Timer
+from workernode import Node
 
+from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime._worker import consumer as consumer_module
-from clusterkit.runtime._worker.consumer import Consumer, _came_back_uncounted
-from clusterkit.runtime._worker.events import GATHER
+from clusterkit.runtime._worker.consumer import Consumer
 
 
 @pytest.mark.parametrize(("pool", "expected"), [(solo.TaskPool, 0), (thread.TaskPool, 30)])
@@ -57,8 +59,8 @@ def looping(**connection: Any) -> Consumer:
     consumer.hub = None
     consumer._drain = None
     consumer._pending_operations = []
-    consumer._begun_on = "first"
-    consumer._greenlets_ran = time.monotonic()
+    consumer._loop_connection = "first"
+    consumer._last_timer_tick = time.monotonic()
     consumer.event_dispatcher = None
     consumer.connection = SimpleNamespace(**{"connected": True, "connection": "first", **connection})
     return consumer
@@ -75,7 +77,7 @@ def test_a_green_worker_whose_greenlets_do_not_run_is_not_alive(monkeypatch: pyt
     consumer: Any = looping()
     consumer.perform_pending_operations()
     assert signs == [1]
-    consumer._greenlets_ran -= 60
+    consumer._last_timer_tick -= 60
     consumer.perform_pending_operations()
     assert signs == [1]
 
@@ -89,10 +91,10 @@ def test_a_green_worker_whose_connection_was_replaced_begins_again(lost: dict[st
 def gathering(hub: Hub, flushed: list[str]) -> Consumer:
     """A prefork worker's consumer in the loop of ``hub``, whose events leave into ``flushed``."""
     consumer: Consumer = Consumer.__new__(Consumer)
-    consumer._drain, consumer._gathers_events = None, False
+    consumer._drain, consumer._flush_scheduled = None, False
     consumer.hub, consumer.timer, consumer.batches, consumer.slots = hub, hub.timer, None, None
     consumer.controller = consumer.pool = None
-    consumer.guard = SimpleNamespace(withdraw=list)  # type: ignore[assignment]
+    consumer.boundary = SimpleNamespace(withdraw=list)  # type: ignore[assignment]
     consumer.task_buckets, consumer._too_late = {}, []
     consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))
     return consumer
@@ -119,7 +121,7 @@ def test_events_leave_again_after_a_connection_was_lost_at_the_worst_moment() ->
     consumer.on_close()
     consumer.on_send_event_buffered()
     turn(hub)
-    time.sleep(GATHER * 2)
+    time.sleep(FLUSH_DELAY * 2)
     turn(hub)
     assert flushed == ["all"]
     hub.close()
@@ -129,14 +131,14 @@ def test_events_of_tasks_are_sent_together_a_moment_after_the_first() -> None:
     consumer: Consumer = Consumer.__new__(Consumer)
     soon: list[Any] = []
     flushed: list[str] = []
-    consumer._drain, consumer._gathers_events = None, False
+    consumer._drain, consumer._flush_scheduled = None, False
     consumer.call_soon = lambda act, *args: act(*args)
     consumer.timer = SimpleNamespace(call_after=lambda seconds, act: soon.append((seconds, act)))
     consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))
     for _ in range(3):
         consumer.on_send_event_buffered()
     [(seconds, flush)] = soon
-    assert seconds == GATHER
+    assert seconds == FLUSH_DELAY
     flush()
     assert flushed == ["all"]
     consumer.on_send_event_buffered()
@@ -144,7 +146,7 @@ def test_events_of_tasks_are_sent_together_a_moment_after_the_first() -> None:
 
 
 @pytest.mark.parametrize(
-    ("redelivered", "acquired", "counted", "goes_back"),
+    ("redelivered", "acquired", "counted", "requeued"),
     [
         (False, 7, None, False),  # written in another queue
         (True, None, 3, False),  # before RabbitMQ 4.3
@@ -155,11 +157,19 @@ def test_events_of_tasks_are_sent_together_a_moment_after_the_first() -> None:
     ],
 )
 def test_each_delivery_that_did_not_count_is_followed_by_one_that_does(
-    redelivered: bool, acquired: int | None, counted: int | None, goes_back: bool
+    redelivered: bool, acquired: int | None, counted: int | None, requeued: bool
 ) -> None:
     headers = {"x-acquired-count": acquired, "x-delivery-count": counted}
-    message = SimpleNamespace(headers=headers, delivery_info={"redelivered": redelivered})
-    assert _came_back_uncounted(message) is goes_back
+    app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
+
+    @app.task(name="unit.noop", shared=False)
+    def noop() -> None:
+        pass
+
+    node = Node(app, solo.TaskPool, Consumer)
+    with node.activated():
+        node.receive(Fuzzed({"task": "unit.noop", "id": "1", **headers}, b"[[], {}, {}]"), again=redelivered)
+        assert node.outcome(1) == ("requeue" if requeued else "ack")
 
 
 def test_of_a_stopped_consumers_tasks_those_end_whose_messages_came_first(
@@ -188,8 +198,8 @@ def test_of_a_stopped_consumers_tasks_those_end_whose_messages_came_first(
         request("waits", "1", 99.0, began=None),
         request("another's", "2", 95.0),
     ]
-    monkeypatch.setattr(consumer_module, "held", lambda _: requests)
+    monkeypatch.setattr(consumer_module, "snapshot", lambda _: requests)
     consumer: Any = looping()
     consumer.pool = consumer.batches = None
-    consumer._end_late("1")
+    consumer._cancel_timed_out("1")
     assert ended == ["late", "came with it and began later"]

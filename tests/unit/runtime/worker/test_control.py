@@ -63,11 +63,11 @@ class Stand:
 
 
 @pytest.fixture
-def pidbox(monkeypatch: pytest.MonkeyPatch) -> control.GreenPidbox:
-    monkeypatch.setattr(control, "_PAUSE", 0)
-    box = control.GreenPidbox.__new__(control.GreenPidbox)
+def pidbox(monkeypatch: pytest.MonkeyPatch) -> control.ReconnectingPidbox:
+    monkeypatch.setattr(control, "_RECONNECT_DELAY", 0)
+    box = control.ReconnectingPidbox.__new__(control.ReconnectingPidbox)
 
-    def loop(self: control.GreenPidbox, c: Stand) -> None:
+    def loop(self: control.ReconnectingPidbox, c: Stand) -> None:
         self._node_shutdown = threading.Event()
         c.loops += 1
         if c.loops <= c.failures:
@@ -77,14 +77,14 @@ def pidbox(monkeypatch: pytest.MonkeyPatch) -> control.GreenPidbox:
     return box
 
 
-def test_a_lost_connection_is_made_again(pidbox: control.GreenPidbox) -> None:
-    stand = Stand(failures=3)
+def test_a_lost_connection_is_made_again(pidbox: control.ReconnectingPidbox) -> None:
+    stand: Any = Stand(failures=3)
     pidbox.loop(stand)
     assert stand.loops == 4
 
 
-def test_it_ends_with_the_worker(pidbox: control.GreenPidbox) -> None:
-    stand = Stand(failures=1_000)
+def test_it_ends_with_the_worker(pidbox: control.ReconnectingPidbox) -> None:
+    stand: Any = Stand(failures=1_000)
     stand.connection = None
     pidbox.loop(stand)
     assert stand.loops == 1

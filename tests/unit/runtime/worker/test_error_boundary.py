@@ -19,10 +19,12 @@ from hypothesis import HealthCheck, given, settings
 from redis.exceptions import ConnectionError as StoreAwayError
 from workernode import Node
 
+from clusterkit.runtime._compat.green_pools import mark_terminated_greenlets
+from clusterkit.runtime._compat.prefork import _LoggedHandler, _lower_limit_first
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.error_boundary import Guard, Run, _Covered, _lower_limit_first, contained
-from clusterkit.runtime._worker.leaks import Finder
+from clusterkit.runtime._worker.error_boundary import Run, capture_errors
+from clusterkit.runtime._worker.leaks import LeakFinder
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -103,7 +105,7 @@ def test_an_error_of_the_main_process_settles_its_message_alone(
     def take(request: Any) -> None:
         monkeypatch.setattr(type(request), place, failing(error))
         received.append(request)
-        node.consumer.guard.process(request)
+        node.consumer.boundary.process(request)
 
     monkeypatch.setattr(node.consumer, "on_task_request", take)
     node.consumer.update_strategies()
@@ -119,33 +121,23 @@ def test_an_error_of_the_main_process_settles_its_message_alone(
 
 
 def test_what_a_thread_or_greenlet_raises_is_returned() -> None:
-    outcome = contained(failing(Reject("no")))
+    outcome = capture_errors(failing(Reject("no")))
     assert isinstance(outcome, ExceptionInfo)
-    assert contained(lambda value: value, 5) == 5
+    assert capture_errors(lambda value: value, 5) == 5
     with pytest.raises(GreenletExit):
-        contained(failing(GreenletExit()))
+        capture_errors(failing(GreenletExit()))
 
 
 def test_a_greenlet_that_is_revoked_before_it_begins_its_task_does_not_begin_it() -> None:
     """As it is accepted it ends itself, and whoever does that goes on to settle the message."""
     ended: list[int] = []
-    pool = SimpleNamespace(
-        is_green=True, apply_async=None, terminate_job=lambda pid, signal: ended.append(pid), _pool_map={}
-    )
-    consumer: Any = SimpleNamespace(
-        connection_errors=(),
-        channel_errors=(),
-        pool=pool,
-        controller=SimpleNamespace(_process_task=None),
-        on_task_request=int,
-    )
-    notes: Any = None
-    Guard(consumer, notes)
+    pool = SimpleNamespace(terminate_job=lambda pid, signal: ended.append(pid))
+    mark_terminated_greenlets(pool)
     begun: list[str] = []
 
     def run() -> None:
         pool.terminate_job(1)
-        contained(begun.append, "begun")
+        capture_errors(begun.append, "begun")
 
     pool._pool_map = {1: greenlet(run), 2: greenlet(run)}
     pool._pool_map[1].switch()
@@ -166,12 +158,12 @@ def test_a_soft_limit_that_the_hard_one_precedes_is_left_out(
 
 
 def test_a_report_of_a_pool_process_that_cannot_be_handled_ends_no_loop() -> None:
-    assert _Covered(lambda value: value, ())(5) == 5
-    assert _Covered(failing(TypeError("a limit")), ())(5) is None
+    assert _LoggedHandler(lambda value: value, ())(5) == 5
+    assert _LoggedHandler(failing(TypeError("a limit")), ())(5) is None
     with pytest.raises(KeyError):
-        _Covered(failing(KeyError()), ())(5)
+        _LoggedHandler(failing(KeyError()), ())(5)
     with pytest.raises(ConnectionError):
-        _Covered(failing(ConnectionResetError()), (ConnectionError,))(5)
+        _LoggedHandler(failing(ConnectionResetError()), (ConnectionError,))(5)
 
 
 class Held:
@@ -180,11 +172,11 @@ class Held:
     name, id, acknowledged = "shop.ping", "1", False
 
     def __init__(self) -> None:
-        self.given_back: list[bool] = []
+        self.requeued: list[bool] = []
 
     def reject(self, *, requeue: bool) -> None:
         self.acknowledged = True
-        self.given_back.append(requeue)
+        self.requeued.append(requeue)
 
 
 @pytest.fixture
@@ -195,47 +187,49 @@ def held() -> Iterator[Held]:
     state.task_ready(request)
 
 
-def finder(runs: set[int], slots: Any = None, jobs: int = 0) -> Finder:
-    return Finder(
+def finder(runs: set[int], slots: Any = None, jobs: int = 0) -> LeakFinder:
+    return LeakFinder(
         SimpleNamespace(
             blueprint=SimpleNamespace(state=bootsteps.RUN),
-            guard=SimpleNamespace(runs=lambda request: id(request) in runs),
+            boundary=SimpleNamespace(is_in_pool=lambda request: id(request) in runs),
             batches=None,
-            slots=None,
+            waiting=(),
             controller=SimpleNamespace(semaphore=slots),
-            pool=SimpleNamespace(uses_semaphore=slots is not None, _pool=SimpleNamespace(_cache=range(jobs))),
+            pool=SimpleNamespace(
+                uses_semaphore=slots is not None, _pool=SimpleNamespace(_cache=dict.fromkeys(range(jobs)))
+            ),
         )
     )
 
 
 def test_a_message_that_is_nowhere_in_two_looks_goes_back_and_is_told_of(held: Held) -> None:
-    looks = finder(set())
-    looks.look()
-    assert held.given_back == []
-    looks.look()
-    assert held.given_back == [True]
+    leaks = finder(set())
+    leaks.check()
+    assert held.requeued == []
+    leaks.check()
+    assert held.requeued == [True]
     assert held not in state.reserved_requests
-    told = looks.to_json()
+    told = leaks.to_json()
     assert (told["messages"], told["last"][0]["task"], told["last"][0]["id"]) == (1, "shop.ping", "1")
 
 
 def test_a_message_that_runs_or_waits_for_a_slot_stays(held: Held) -> None:
     waiting = SimpleNamespace(initial_value=2, value=0, _waiting=[(None, (held,), {})])
-    for looks in (finder({id(held)}), finder(set(), waiting, jobs=2)):
-        looks.look()
-        looks.look()
-        assert held.given_back == []
-        assert looks.to_json()["messages"] == 0
+    for leaks in (finder({id(held)}), finder(set(), waiting, jobs=2)):
+        leaks.check()
+        leaks.check()
+        assert held.requeued == []
+        assert leaks.to_json()["messages"] == 0
 
 
 def test_a_slot_that_nothing_has_in_two_looks_is_free_again() -> None:
     released: list[int] = []
     slots = SimpleNamespace(initial_value=4, value=1, _waiting=[], release=lambda: released.append(1))
-    looks = finder(set(), slots, jobs=2)
-    looks.look()
+    leaks = finder(set(), slots, jobs=2)
+    leaks.check()
     assert not released
-    looks.look()
-    assert len(released) == looks.to_json()["slots"] == 1
+    leaks.check()
+    assert len(released) == leaks.to_json()["slots"] == 1
 
 
 def test_a_run_is_over_when_its_greenlet_is_gone_or_has_ended() -> None:
@@ -246,12 +240,11 @@ def test_a_run_is_over_when_its_greenlet_is_gone_or_has_ended() -> None:
             return self.ended
 
     run, greenlet = Run(), Greenlet()
-    assert not run.over
+    assert not run.is_over
     run.follow(greenlet)
-    assert not run.over
+    assert not run.is_over
     greenlet.ended = True
-    assert run.over
+    assert run.is_over
     greenlet.ended = False
     del greenlet
-    assert run.over
-    assert Guard
+    assert run.is_over

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from clusterkit.runtime._worker import events
-from clusterkit.runtime._worker.events import Dispatcher, Together
+from clusterkit.runtime._compat import events
+from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatcher
 
 
 class Producer:
@@ -48,19 +48,19 @@ def producers(monkeypatch: pytest.MonkeyPatch) -> list[Producer]:
         return made[-1]
 
     monkeypatch.setattr("celery.events.dispatcher.Producer", make)
-    monkeypatch.setattr(events, "_PAUSE", 0.01)
+    monkeypatch.setattr(events, "_RECONNECT_DELAY", 0.01)
     return made
 
 
-def dispatcher(groups: tuple[str, ...] = ()) -> Dispatcher:
+def dispatcher(groups: tuple[str, ...] = ()) -> GreenDispatcher:
     app = Celery("unit", broker="memory://", set_as_current=False)
-    return Dispatcher(app.connection_for_write(), app=app, hostname="io@h1", groups=groups)
+    return GreenDispatcher(app.connection_for_write(), app=app, hostname="io@h1", groups=groups)
 
 
 def wait_for(condition: Callable[[], bool]) -> None:
-    give_up_at = time.monotonic() + 60
+    deadline = time.monotonic() + 60
     while not condition():
-        assert time.monotonic() < give_up_at
+        assert time.monotonic() < deadline
         time.sleep(0.01)
 
 
@@ -74,7 +74,7 @@ def test_events_leave_in_order(producers: list[Producer]) -> None:
 @pytest.fixture
 def busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Gather events for as long as a test may take to tell all of them."""
-    monkeypatch.setattr(events, "GATHER", 1.0)
+    monkeypatch.setattr(events, "FLUSH_DELAY", 1.0)
 
 
 @pytest.mark.usefixtures("busy_machine")
@@ -98,7 +98,7 @@ def test_no_message_has_too_many(producers: list[Producer]) -> None:
 
 def test_a_node_with_a_loop_sends_a_hundred_together(producers: list[Producer]) -> None:
     app = Celery("unit", broker="memory://", set_as_current=False)
-    told = Together(app.connection_for_write(), app=app, hostname="cpu@h1", buffer_group=["task"])
+    told = BufferedDispatcher(app.connection_for_write(), app=app, hostname="cpu@h1", buffer_group=["task"])
     for _ in range(250):
         told.send("task-received")
     assert (producers[0].messages, len(producers[0].sent)) == (2, 200)
@@ -116,16 +116,16 @@ def test_what_nobody_listens_to_is_not_sent(producers: list[Producer]) -> None:
 def test_nobody_waits_for_one_that_is_stuck_and_the_others_take_another_way(
     producers: list[Producer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "_STUCK", 0.05)
+    monkeypatch.setattr(events, "_STUCK_AFTER", 0.05)
     told = dispatcher()
     stuck = producers[0]
     stuck.go_on.clear()
     told.send("worker-heartbeat")
     told.send("task-started")
     assert not stuck.sent, "nobody has waited until it was sent"
-    wait_for(lambda: bool(told._since))
+    wait_for(lambda: bool(told._sending_since))
     time.sleep(0.1)
-    told.renew_if_stuck()
+    told.reconnect_if_stuck()
     wait_for(lambda: producers[-1].sent == ["task-started"])
     assert producers[-1] is not stuck
     stuck.go_on.set()
@@ -158,7 +158,7 @@ def test_the_next_dispatcher_sends_what_is_left(producers: list[Producer]) -> No
 def test_an_ending_worker_sends_its_last_events(
     producers: list[Producer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "_LAST", 60.0)
+    monkeypatch.setattr(events, "_SHUTDOWN_TIMEOUT", 60.0)
     told = dispatcher()
     told.send("worker-offline")
     told.disable()

@@ -202,7 +202,7 @@ def test_a_greenlet_that_the_node_ends_has_neither_failed_nor_succeeded(node: No
     node.consumer.update_strategies()
     running = greenlet(waits.__trace__)
     running.switch("ended", [], {}, {"id": "ended"})
-    running.ended_by_node = True
+    running.terminated_by_worker = True
     with pytest.raises(KeyboardInterrupt):  # GreenletExit would only be returned
         running.throw(KeyboardInterrupt())
     assert not node.app.AsyncResult("ended").ready()
@@ -233,3 +233,12 @@ def test_a_task_that_returns_a_body_that_never_ran_fails(
     assert result.state == "FAILURE"
     assert f"object {body.__name__}" in str(result.result)
     gc.collect()  # the coroutine warns when it is collected
+
+
+@pytest.mark.parametrize("base", [celery.Task, Plain], ids=["usual class", "own class"])
+def test_direct_and_eager_calls_do_not_see_the_wrappers(node: Node, base: Any) -> None:
+    task = node.app.task(generator, name="unit.direct", base=base, shared=False)
+    node.consumer.update_strategies()
+    assert task.run is generator
+    assert not vars(task).keys() & {"run", "before_start", "on_success", "after_return"}
+    assert list(task()) == list(task.apply().get()) == [None]

@@ -14,10 +14,10 @@ import os, subprocess, sys
 import gevent
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
-from clusterkit.runtime._worker import forks
+from clusterkit.runtime._compat import green_pools
 
 for _ in range(int(sys.argv[1])):
-    forks.isolate()
+    green_pools.patch_subprocess_fork()
 provider, worker = TracerProvider(), os.getpid()
 provider.add_span_processor(BatchSpanProcessor(ConsoleSpanExporter()))
 task = gevent.spawn(lambda: subprocess.run(["echo", "program"], check=True))

@@ -10,7 +10,7 @@ import gevent
 import pytest
 from celery.concurrency.gevent import TaskPool
 
-from clusterkit.runtime._worker.greenlets import Greenlets
+from clusterkit.runtime._compat.green_pools import Greenlets
 
 SEEN: contextvars.ContextVar[str] = contextvars.ContextVar("seen", default="nothing")
 
@@ -34,8 +34,8 @@ class Pool:
         )
 
     def end(self, number: int) -> None:
-        """End a job as `Guard` does."""
-        self.celerys._pool_map[number].ended_by_node = True
+        """Terminate a job as the worker does."""
+        self.celerys._pool_map[number].terminated_by_worker = True
         self.celerys.terminate_job(number)
 
 

@@ -26,7 +26,7 @@ def begins(
     heapq.heapify(arrivals)
     while arrivals:
         now, number, turn = heapq.heappop(arrivals)
-        runs, at = schedule.ask(now, per_second, turn=turn, hold=0, until=math.inf)
+        runs, at = schedule.reserve(now, per_second, turn=turn, hold=0, until=math.inf)
         if runs:
             found.append(at)
         else:
@@ -45,7 +45,7 @@ def test_a_backlog_begins_as_fast_as_the_rate_allows_and_never_faster(per_second
     assert found[-1] <= START + 1.02 * 200 / per_second + 3
 
 
-def test_a_backlog_that_comes_back_all_at_once_keeps_to_the_rate() -> None:
+def test_a_backlog_that_has_turn_all_at_once_keeps_to_the_rate() -> None:
     """After an outage: the turns have passed, and another node has given them."""
     found = begins(Schedule(), [START] * 100, 1, turn=START - 60)
     assert len(found) == 100
@@ -55,13 +55,13 @@ def test_a_backlog_that_comes_back_all_at_once_keeps_to_the_rate() -> None:
 def test_turns_that_nobody_takes_keep_no_other_task_waiting() -> None:
     schedule = Schedule()
     for _ in range(1_000):  # which are revoked then
-        schedule.ask(START, 1, turn=None, hold=0, until=math.inf)
-    assert schedule.ask(START + 10, 1, turn=None, hold=0, until=math.inf) == (True, START + 10)
+        schedule.reserve(START, 1, turn=None, hold=0, until=math.inf)
+    assert schedule.reserve(START + 10, 1, turn=None, hold=0, until=math.inf) == (True, START + 10)
 
 
 def test_a_task_that_expires_before_its_turn_takes_none() -> None:
     schedule = Schedule([START])
-    assert schedule.ask(START, 1 / 60, turn=None, hold=0, until=START + 5) == (False, START + 60)
+    assert schedule.reserve(START, 1 / 60, turn=None, hold=0, until=START + 5) == (False, START + 60)
     assert not schedule.end
 
 
@@ -71,7 +71,7 @@ def test_a_clock_that_was_put_back_stops_no_task() -> None:
 
 
 @pytest.mark.parametrize("per_second", [1, 10, 50])
-def test_a_backlog_that_comes_back_holds_up_no_other_task_of_a_small_node(per_second: int) -> None:
+def test_a_backlog_that_has_turn_holds_up_no_other_task_of_a_small_node(per_second: int) -> None:
     """It takes two messages at a time. One that goes back to the broker has a place for 5 ms."""
     publish, count = 0.005, 60 * per_second
     limiter = limiter_of(places=2)
@@ -89,8 +89,8 @@ def test_a_backlog_that_comes_back_holds_up_no_other_task_of_a_small_node(per_se
             waited.append(now - arrived)
             heapq.heappush(free, now)
             continue
-        hold = limiter._hold(rate, comes_back=turn is not None)
-        begins, at = rate.schedule.ask(now, per_second, turn=turn, hold=hold, until=math.inf)
+        hold = limiter._hold(rate, has_turn=turn is not None)
+        begins, at = rate.schedule.reserve(now, per_second, turn=turn, hold=hold, until=math.inf)
         heapq.heappush(free, at if begins else now + publish)
         if not begins:
             heapq.heappush(arrivals, (now + publish + math.ceil(at - now), number, at))
@@ -117,10 +117,10 @@ class Request:
 def test_a_task_that_was_delivered_too_often_waits_no_more() -> None:
     """Each message that it waits in has a count of its own at the broker."""
     settled: list[Any] = []
-    guard = SimpleNamespace(settle=lambda request, error: settled.append((request, str(error))))
-    limiter = limiter_of(places=2, guard=guard)
+    boundary = SimpleNamespace(abandon=lambda request, error: settled.append((request, str(error))))
+    limiter = limiter_of(places=2, boundary=boundary)
     rate = Rate(1 / 3_600, set())
-    rate.schedule.begun = [time.time()]
+    rate.schedule.starts = [time.time()]
     request = Request(**{rates.DELIVERIES: 20, "x-delivery-count": 1})
-    limiter.take(request, rate)
-    assert settled == [(request, "it was delivered again 21 times")]
+    limiter.submit(request, rate)
+    assert settled == [(request, "the task was redelivered 21 times")]

@@ -13,14 +13,14 @@ from celery import bootsteps
 from celery.worker.state import active_requests
 
 from clusterkit.runtime._worker import resize
-from clusterkit.runtime._worker.rebalance import LONG, Surplus
+from clusterkit.runtime._worker.rebalance import LONG_WAIT, Rebalancer
 
 
 class Request:
     """A task that came from ``queue`` so many seconds ago, after so many earlier deliveries."""
 
-    def __init__(self, queue: str, seconds: float = 2 * LONG, deliveries: int = 0) -> None:
-        self.id, self.given_back = "1", False
+    def __init__(self, queue: str, seconds: float = 2 * LONG_WAIT, deliveries: int = 0) -> None:
+        self.id, self.requeued = "1", False
         self.message = SimpleNamespace(
             arrived=time.monotonic() - seconds,
             delivery_info={"routing_key": queue},
@@ -28,42 +28,42 @@ class Request:
         )
 
     def reject(self, requeue: bool) -> None:
-        self.given_back = requeue
+        self.requeued = requeue
 
 
-class Node:
+class Node(SimpleNamespace):
     """The consumer of a node with one greenlet, which is at work."""
 
     def __init__(self, queues: tuple[str, ...] = ("io", "mail")) -> None:
         self.blueprint, self.connection, self.qos_global = SimpleNamespace(state=bootsteps.RUN), True, False
         self.controller = SimpleNamespace(semaphore=None)
         self.pool = SimpleNamespace(uses_semaphore=False, limit=1)
-        self.slots, self.batches = SimpleNamespace(waiting=deque()), None
-        self.guard = SimpleNamespace(waiting=list, withdraw=lambda _: [])
+        self.waiting: deque[Request] = deque()
+        self.boundary = SimpleNamespace(waiting=list, withdraw=lambda _: [])
         names = [SimpleNamespace(name=name) for name in queues]
         self.task_consumer = SimpleNamespace(queues=names, paused=set(), consumers_of=lambda *_: 1)
         self.later: list[Any] = []
         self.timer = SimpleNamespace(
             call_repeatedly=lambda *_: None, call_after=lambda _, *call: self.later.append(call)
         )
-        self.asked: list[str] = []
-        self.depths = SimpleNamespace(ask=self.asked.extend, listeners=[])
-        self.requeues = SimpleNamespace(record=lambda _: None)
+        self.queried: list[str] = []
+        self.depths = SimpleNamespace(query=self.queried.extend, listeners=[])
+        self.requeue_log = SimpleNamespace(record=lambda _: None)
         self.running = Request("io")
         active_requests.add(self.running)
-        self.surplus = Surplus(self)
+        self.rebalancer = Rebalancer(self)  # type: ignore[arg-type]
 
     def call_soon(self, call: Any, *args: Any) -> None:
         call(*args)
 
-    def look(self, *waiting: Request, ready: int = 0, consumers: int = 2) -> list[bool]:
+    def check(self, *waiting: Request, ready: int = 0, consumers: int = 2) -> list[bool]:
         """Have tasks wait, and the broker answer; return for each whether it went back."""
-        self.slots.waiting.extend(waiting)
-        self.surplus.look()
-        for queue in tuple(self.asked):
+        self.waiting.extend(waiting)
+        self.rebalancer.check()
+        for queue in tuple(self.queried):
             self.depths.listeners[0](queue, ready, consumers)
-        assert list(self.slots.waiting) == [each for each in waiting if not each.given_back]
-        return [each.given_back for each in waiting]
+        assert list(self.waiting) == [each for each in waiting if not each.requeued]
+        return [each.requeued for each in waiting]
 
     def paused_later(self) -> set[str]:
         call, args = self.later.pop()
@@ -73,33 +73,33 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def _no_broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(resize, "set_prefetch", lambda _: None)
+    monkeypatch.setattr(resize, "update_prefetch", lambda _: None)
     yield
     active_requests.clear()
 
 
 def test_all_of_a_queue_go_back_when_one_has_waited_long() -> None:
     waiting = Request("mail"), Request("mail", seconds=-60), Request("io", seconds=-60)
-    assert Node().look(*waiting) == [True, True, False]
+    assert Node().check(*waiting) == [True, True, False]
 
 
 @pytest.mark.parametrize(("ready", "consumers"), [(5, 2), (0, 1)], ids=["all are busy", "it is alone"])
 def test_nothing_goes_back_that_no_other_node_would_take(ready: int, consumers: int) -> None:
-    assert Node().look(Request("mail"), ready=ready, consumers=consumers) == [False]
+    assert Node().check(Request("mail"), ready=ready, consumers=consumers) == [False]
 
 
 def test_what_came_back_often_stays_so_that_it_never_dies_of_it() -> None:
-    assert Node().look(Request("mail", deliveries=3), Request("mail", deliveries=2)) == [False, True]
+    assert Node().check(Request("mail", deliveries=3), Request("mail", deliveries=2)) == [False, True]
 
 
 def test_a_node_with_one_queue_does_not_even_ask() -> None:
     node = Node(("io",))
-    assert (node.look(Request("io")), node.asked) == ([False], [])
+    assert (node.check(Request("io")), node.queried) == ([False], [])
 
 
 def test_the_queue_is_taken_from_again_when_a_task_has_ended_though_another_has_its_slot() -> None:
     node, another = Node(), Request("io")
-    node.look(Request("mail"))
+    node.check(Request("mail"))
     assert node.paused_later() == {"mail"}
     active_requests.remove(node.running)
     active_requests.add(another)
@@ -108,6 +108,6 @@ def test_the_queue_is_taken_from_again_when_a_task_has_ended_though_another_has_
 
 def test_and_when_the_pool_has_grown() -> None:
     node = Node()
-    node.look(Request("mail"))
+    node.check(Request("mail"))
     node.pool.limit = 2
     assert node.paused_later() == set()

@@ -13,10 +13,10 @@ import pytest
 from kombu.asynchronous import Hub
 from kombu.asynchronous.timer import Timer
 
+from clusterkit.runtime._compat.prefork import Pool
 from clusterkit.runtime._util.memory import resident
-from clusterkit.runtime._worker.recycling import Pool
 
-PATIENCE = 120
+TIMEOUT = 120
 KIB = 1024
 held: list[bytes] = []
 
@@ -34,14 +34,14 @@ class Looped:
 
     def __init__(self, **limits: Any) -> None:
         self.hub = Hub(timer=Timer())
-        self.pool = Pool(2, threads=False, proc_alive_timeout=PATIENCE, **limits)
+        self.pool = Pool(2, threads=False, proc_alive_timeout=TIMEOUT, **limits)
         self.pool.register_with_event_loop(self.hub)
         self.until(lambda: len(self.pool._all_inqueues) == 2)
 
     def until(self, condition: Callable[[], Any]) -> None:
-        give_up_at = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while not condition():
-            assert time.monotonic() < give_up_at
+            assert time.monotonic() < deadline
             self.hub.run_once()
 
     def run(self, task: Callable[..., int], *args: Any, **kwargs: Any) -> int:

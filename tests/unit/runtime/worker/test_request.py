@@ -20,7 +20,7 @@ from clusterkit.runtime._config.counters import SENT, counters
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.request import Request
+from clusterkit.runtime._worker.lifecycle import Request
 
 
 class OwnRequest(celery.worker.request.Request):
@@ -48,7 +48,7 @@ def test_why_a_task_became_a_dead_letter_is_noted(base: type | None, monkeypatch
     app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
     noted: list[Any] = []
     monkeypatch.setattr(
-        rejections.Notes, "write", lambda _, message, error, ran: noted.append((type(error), ran))
+        rejections.Recorder, "write", lambda _, message, error, ran: noted.append((type(error), ran))
     )
 
     @app.task(name="unit.fail", base=base, acks_on_failure=False, shared=False)

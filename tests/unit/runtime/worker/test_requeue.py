@@ -28,21 +28,21 @@ class Worker:
     def __init__(self, semaphore: Any) -> None:
         self.semaphore = semaphore
 
-    def _process_task(self, request: Request) -> None:
+    def process(self, request: Request) -> None:
         raise AssertionError("a message that goes back is not run")
 
 
 def state_of(worker: Worker) -> SimpleNamespace:
-    guard = SimpleNamespace(waiting=list, withdraw=lambda _: [])
-    consumer = SimpleNamespace(controller=worker, guard=guard, slots=None, batches=None)
-    consumer.requeues = SimpleNamespace(record=lambda _: None)
+    boundary = SimpleNamespace(waiting=list, withdraw=lambda _: [], process=worker.process)
+    consumer = SimpleNamespace(controller=worker, boundary=boundary, waiting=deque())
+    consumer.requeue_log = SimpleNamespace(record=lambda _: None)
     return SimpleNamespace(consumer=consumer)
 
 
 def test_each_waiting_message_is_requeued_once_and_counted() -> None:
     worker = Worker(SimpleNamespace(_waiting=deque()))
     requests = [Request("a"), Request("b")]
-    worker.semaphore._waiting.extend((worker._process_task, (request,), {}) for request in requests)
+    worker.semaphore._waiting.extend((worker.process, (request,), {}) for request in requests)
     assert give_back(state_of(worker)) == {"ok": 2}
     assert [request.rejected for request in requests] == [[True], [True]]
     assert give_back(state_of(worker)) == {"ok": 0}

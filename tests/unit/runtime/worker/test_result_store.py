@@ -221,7 +221,7 @@ def test_a_message_is_acknowledged_only_when_the_store_can_write_again(worker: W
 
 def test_a_permanent_error_in_the_revoke_lookup_requeues_the_message(worker: Worker, store: Store) -> None:
     admin, message = store.admin(ADDRESSES[0]), worker.publish("kept")
-    revokes.doubt()
+    revokes.invalidate()
     admin.set(revoked.KEY, "not a sorted set")
     try:
         assert worker.run(message) == "requeue"

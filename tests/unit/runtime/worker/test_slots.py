@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import importlib
+from collections import deque
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from celery.concurrency import get_implementation
 
-from clusterkit.runtime._worker.greenlets import Greenlets
+from clusterkit.runtime._compat.green_pools import Greenlets
 from clusterkit.runtime._worker.slots import Slots
 
 pytestmark = pytest.mark.filterwarnings(r"ignore:\s*Eventlet is deprecated", "ignore:Celery module with")
@@ -22,7 +24,9 @@ class Node:
         self.pool = get_implementation(name)(limit=2)
         if name == "gevent":
             Greenlets(self.pool)
-        self.slots = Slots(self.pool, self._give, ())
+        self.waiting: deque[int] = deque()
+        boundary = SimpleNamespace(process=self._give, connection_errors=())
+        self.slots = Slots(SimpleNamespace(pool=self.pool, boundary=boundary, waiting=self.waiting))
         self.pool.start()
         self.gate = False
         self.begun: list[int] = []
@@ -30,7 +34,7 @@ class Node:
 
     def take(self, tasks: int) -> None:
         for number in range(tasks):
-            self.slots.take(number)
+            self.slots.submit(number)
         self.until(lambda: len(self.begun) == 2)
 
     def until(self, so: Any) -> None:
@@ -57,7 +61,7 @@ def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Nod
 
 def test_tasks_beyond_the_slots_wait_and_begin_in_their_order(node: Node) -> None:
     node.take(6)
-    assert list(node.slots.waiting) == [2, 3, 4, 5]
+    assert list(node.waiting) == [2, 3, 4, 5]
     node.gate = True
     node.until(lambda: len(node.ended) == 6)
     assert node.begun == [0, 1, 2, 3, 4, 5]

@@ -16,8 +16,8 @@ from celery.utils.log import ColorFormatter
 from celery.worker import strategy
 from kombu import Message
 
+from clusterkit.runtime._compat import task_log
 from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._worker import task_log
 
 #: Celery's default format, and one that tells where a line comes from.
 FORMATS = (
@@ -32,6 +32,7 @@ def _loggers() -> Iterator[None]:
     yield
     for logger in (trace.logger, strategy.logger):
         logger.__dict__.pop("_log", None)
+    task_log.received.message = None
 
 
 @pytest.mark.parametrize(("letters", "logged"), [(5, "'xxxxx'"), (2_000, f"'{'x' * 199}...")])
@@ -46,7 +47,7 @@ def test_a_long_result_is_shortened_in_the_log(
         """Return so many letters."""
         return "x" * letters
 
-    task_log.Successes()
+    task_log.patch_task_log()
     assert many.apply().get() == "x" * letters
     assert caplog.messages[-1].endswith(f"s: {logged}")
 
@@ -58,8 +59,8 @@ def test_the_line_of_a_task_that_arrives_tells_who_sent_it(
     redelivered: bool, told: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "celery.worker.strategy")
-    arrivals = task_log.Arrivals()
-    arrivals.message = Message(
+    task_log.patch_task_log()
+    task_log.received.message = Message(
         headers={"origin": "gen812@100%", SENT: time.time() + 60},
         delivery_info={"routing_key": "cpu", "redelivered": redelivered},
     )
@@ -106,13 +107,13 @@ def test_each_line_is_the_one_that_logging_makes(form: str, monkeypatch: pytest.
     usual = without_time(log.lines(5))
     assert usual[4].endswith("Task 100%[4] succeeded in 0.5s: None")
     assert "now" in usual[4]
-    task_log.Successes()
+    task_log.patch_task_log()
     assert without_time(log.lines(5)) == usual
 
 
 def test_logging_makes_one_line_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log(monkeypatch, FORMATS[0])
-    task_log.Successes()
+    task_log.patch_task_log()
     monkeypatch.setattr(time, "time", lambda: 1_800_000_000.0625)
     first = log.lines(100)
     assert log.made == 1
@@ -127,7 +128,7 @@ def test_who_else_listens_gets_each_record(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     log = Log(monkeypatch, FORMATS[0])
-    task_log.Successes()
+    task_log.patch_task_log()
     trace.logger.addHandler(caplog.handler)
     assert len(log.lines(3)) == len(caplog.records) == 3
     assert {record.funcName for record in caplog.records} == {"info"}
@@ -136,7 +137,7 @@ def test_who_else_listens_gets_each_record(
 def test_who_has_put_itself_into_logging_sees_each_record(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log(monkeypatch, FORMATS[0])
     seen: list[logging.LogRecord] = []
-    task_log.Successes()
+    task_log.patch_task_log()
     usual = logging.Logger.callHandlers
 
     def watch(logger: logging.Logger, record: logging.LogRecord) -> None:

@@ -53,7 +53,7 @@ def node(spans: InMemorySpanExporter) -> Iterator[Node]:
         return 1 / by
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(failures, "around", tracing.traced)
+        patch.setattr(failures, "instrument", tracing.traced)
         made = Node(app, thread.TaskPool, Consumer)
         with made.activated():
             yield made

@@ -13,7 +13,7 @@ from celery import Celery
 from celery.concurrency import solo
 from workernode import Node
 
-from clusterkit.runtime._compat.properties import UNREADABLE
+from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._worker import validation
 from clusterkit.runtime._worker.validation import MalformedTaskError, check
 
@@ -158,7 +158,7 @@ def test_every_field_of_the_table_has_its_wrong_values_here() -> None:
 
 @pytest.mark.parametrize("name", sorted(validation.SET_BY_WORKER))
 def test_the_body_cannot_replace_what_the_worker_sets(name: str) -> None:
-    with pytest.raises(MalformedTaskError, match=f"{name} must not be there"):
+    with pytest.raises(MalformedTaskError, match=f"{name} must not be present"):
         check(message([[], {}, {**EMBED, name: "x"}], **HEADERS))
 
 
@@ -191,7 +191,7 @@ def test_a_body_that_is_none_is_refused_with_the_reason(bad: Any, reason: str) -
 
 def test_a_signature_that_never_ends_is_refused() -> None:
     nested: dict[str, Any] = SIGNATURE
-    for _ in range(2 * validation.DEEPEST):
+    for _ in range(2 * validation.MAX_DEPTH):
         nested = {**GROUP, "kwargs": {"tasks": [nested]}}
     with pytest.raises(MalformedTaskError, match="nested more than"):
         check(message([[], {}, {**EMBED, "callbacks": [nested]}], **HEADERS))

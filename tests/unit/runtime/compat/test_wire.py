@@ -13,7 +13,7 @@ import pytest
 from amqp import serialization
 from amqp.serialization import loads
 
-from clusterkit.runtime._compat import properties
+from clusterkit.runtime._compat import wire
 
 
 def read(frame: bytes) -> dict[str, object]:
@@ -65,13 +65,13 @@ def test_headers_decode_as_with_py_amqp(seed: int, monkeypatch: pytest.MonkeyPat
         sent += [bytes(broken), whole[: chance.randrange(len(whole))]]
     monkeypatch.setattr(serialization, "loads", loads)
     own = [outcome(serialization.decode_properties_basic, frame) for frame in sent]
-    properties.patch_property_decoding()
+    wire.patch_property_decoding()
     assert [outcome(serialization.decode_properties_basic, frame) for frame in sent] == own
 
 
 def test_invalid_utf8_is_escaped_and_other_properties_are_kept() -> None:
-    properties.patch_property_decoding()
-    properties.patch_property_decoding()
+    wire.patch_property_decoding()
+    wire.patch_property_decoding()
     kept = {"content_type": "text/plain", "application_headers": {"task": "shop.ping", "n": 1}}
     sent = amqp.Message(b"", correlation_id="IDID", **kept)._serialize_properties()
     assert read(sent) == {**kept, "correlation_id": "IDID"}

@@ -1,0 +1,135 @@
+"""Hooks into Celery's consumer, its broker connections, its timer and its semaphore of pool slots."""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import heapq
+import os
+from collections import deque
+from typing import TYPE_CHECKING, Any
+
+import celery.worker.consumer
+import celery.worker.pidbox
+from amqp import spec
+from celery.concurrency.prefork import _run_ready_callbacks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from celery import Celery
+    from celery.worker import WorkController
+    from kombu import Connection
+
+
+class BaseConsumer(celery.worker.consumer.Consumer):
+    """Celery's consumer, with public hooks in place of its private methods."""
+
+    flush_events = celery.worker.consumer.Consumer._flush_events
+
+    def __init__(self, *args: Any, app: Celery, **kwargs: Any) -> None:
+        timeout = app.conf.broker_connection_timeout
+        super().__init__(*args, app=app, **kwargs)
+        # Celery 5.7 clears it for a defect that gevent has since fixed. Connecting could then take minutes.
+        app.conf.broker_connection_timeout = timeout
+
+    def on_rate_limited(self, request: Any, bucket: Any) -> None:
+        """Handle a request whose task has a rate limit."""
+        raise NotImplementedError
+
+    def _limit_task(self, request: Any, bucket: Any, _tokens: int) -> None:
+        self.on_rate_limited(request, bucket)
+
+    def _limit_post_eta(self, request: Any, bucket: Any, _tokens: int) -> None:
+        self.qos.decrement_eventually()
+        self.on_rate_limited(request, bucket)
+
+
+class GreenPidbox(celery.worker.pidbox.gPidbox):
+    """Celery's control command listener for gevent and eventlet workers."""
+
+    @property
+    def stop_event(self) -> Any:
+        """The event that stops the current loop. Each call of ``loop`` creates a new one."""
+        return self._node_shutdown
+
+
+def intercept_jobs(worker: WorkController, pool: Any, process: Any, apply_async: Any) -> tuple[Any, Any]:
+    """Replace the two functions that pass a request to ``pool``, and return the originals."""
+    originals = worker._process_task, pool.apply_async
+    worker._process_task, pool.apply_async = process, apply_async
+    return originals
+
+
+def slot_waiters(semaphore: Any) -> deque[Any]:
+    """Return the live queue of ``(callback, args, kwargs)`` that wait for ``semaphore``, if any."""
+    return getattr(semaphore, "_waiting", deque())
+
+
+def run_timers(hub: Any) -> None:
+    """Fire the due timers and ready callbacks of an event loop that is no longer running."""
+    hub.fire_timers()
+    _run_ready_callbacks(hub)
+
+
+def drop_cancelled_timers(timer: Any) -> None:
+    """Remove the cancelled entries from kombu's ``timer``. Call it only from the timer's thread.
+
+    kombu 5.7 keeps them until they are due. At 1,000 tasks per second with a time limit of an hour, that is
+    3.6 million entries.
+    """
+    queue = timer._queue  # modified in place: the hub holds the same list
+    queue[:] = [scheduled for scheduled in queue if not scheduled.entry.canceled]
+    heapq.heapify(queue)
+
+
+def on_connection_retry(connection: Connection, notify: Callable[[], None]) -> None:
+    """Call ``notify`` whenever ``connection.ensure_connection`` is waiting to retry."""
+    ensure = connection.ensure_connection
+
+    def ensure_connection(*args: Any, callback: Callable[[], Any] | None = None, **options: Any) -> Any:
+        def both() -> None:
+            notify()
+            if callback:
+                callback()
+
+        return ensure(*args, callback=both, **options)
+
+    connection.ensure_connection = ensure_connection
+
+
+def on_queue_declared(channel: Any, callback: Callable[[str, int, int], None]) -> None:
+    """Pass each queue.declare-ok on ``channel`` to ``callback``: queue, ready messages, consumers."""
+    channel._callbacks[spec.Queue.DeclareOk] = callback
+
+
+def limit_reply_wait(connection: Connection, seconds: float, on_timeout: Callable[[], None]) -> None:
+    """Call ``on_timeout``, which must raise, when a broker reply on ``connection`` takes over ``seconds``.
+
+    py-amqp 5.4 waits forever, which blocks a prefork worker's main process. With TLS it uses the connect
+    timeout instead, which is too short for a busy broker.
+    """
+    amqp = connection.connection
+    read, default = amqp.drain_events, amqp.sock.gettimeout()
+
+    def drain_events(timeout: float | None = None) -> None:
+        if timeout is not None or amqp.sock.gettimeout() != default:  # Celery shortens it before closing
+            read(timeout)
+            return
+        try:
+            read(seconds)
+        except TimeoutError:
+            hang_up(amqp.sock)  # this may be a greenlet other than the one that reads the connection
+            on_timeout()
+
+    amqp.drain_events = drain_events
+
+
+def hang_up(sock: Any) -> None:
+    """Shut down ``sock``, so that any greenlet that is reading it fails at once."""
+    with contextlib.suppress(OSError):
+        raw = _socket.socket(fileno=os.dup(sock.fileno()))  # bypasses TLS, gevent and eventlet
+        try:
+            raw.shutdown(_socket.SHUT_RDWR)
+        finally:
+            raw.close()

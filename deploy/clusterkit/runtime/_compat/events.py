@@ -1,0 +1,150 @@
+"""Event dispatchers that send many events per message and never block a gevent or eventlet worker.
+
+In Celery 5.7 each greenlet sends its own events under a lock. If the holder is killed while reconnecting, or
+gets no reply, all others wait forever and the worker stops taking tasks. The worker's loop also reads that
+connection: it can steal the reply, and waits 0.1 s per message, which limits it to ten tasks per second.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Any
+
+import celery.events.dispatcher
+from celery.events import event as celery_event
+from celery.utils.log import get_logger
+
+if TYPE_CHECKING:
+    import kombu
+
+logger = get_logger(__name__)
+
+#: Maximum number of unsent events. The oldest are dropped.
+_MAX_WAITING = 10_000
+#: Seconds after which a send counts as stuck, and later events use a new connection.
+_STUCK_AFTER = 30.0
+_RECONNECT_DELAY = 1.0
+#: Seconds for which task events are collected into one message, and the maximum per message.
+FLUSH_DELAY, _MAX_PER_MESSAGE = 0.05, 100
+#: Seconds that a stopping worker waits for its last events to be sent.
+_SHUTDOWN_TIMEOUT = 1.0
+
+
+def without_confirms(connection: kombu.Connection) -> kombu.Connection:
+    """Turn off publisher confirms on ``connection``, and return it.
+
+    Events, heartbeats and control replies may be lost. With confirms, they would block the worker's main
+    process for as long as the broker has a memory or disk alarm.
+    """
+    connection.transport_options = {**connection.transport_options, "confirm_publish": False}
+    return connection
+
+
+class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
+    """Sends up to 100 task events per message, not Celery's 24. A message costs as much as 20 events."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, buffer_limit=_MAX_PER_MESSAGE, **kwargs)
+
+
+class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
+    """Sends events from a dedicated thread or greenlet, the only user of the connection."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self.waiting: deque[tuple[Any, str]] = deque(maxlen=_MAX_WAITING)
+        self._wake = threading.Event()
+        self._sending_since = 0.0
+        self._sender: threading.Thread | None = None
+        super().__init__(*args, **kwargs)
+        # The worker's loop reads `connection`, so hide it: only the sender may use it.
+        self.channel: kombu.Connection | None = self.connection
+        self.connection: kombu.Connection | None = None
+
+    def send(self, type: str, blind: bool = False, **fields: Any) -> None:  # noqa: A002, FBT001, FBT002
+        """Queue an event and return at once."""
+        for option in ("utcoffset", "retry", "retry_policy"):
+            fields.pop(option, None)
+        make = fields.pop("Event", celery_event.Event)
+        if not self.enabled or (self.groups and celery_event.group_from(type) not in self.groups):
+            return
+        event = self._prepare_event(type, fields, blind=blind, Event=make)
+        self.waiting.append((event, type.replace("-", ".")))
+        self._wake.set()
+        if self._sender is None:
+            self._start_sender()
+
+    def flush(self, errors: bool = True, groups: bool = True) -> None:  # noqa: FBT001, FBT002 - Celery's signature
+        """Do nothing: the sender thread flushes continuously."""
+
+    def extend_buffer(self, other: GreenDispatcher) -> None:
+        """Take over the unsent events of the previous connection's dispatcher."""
+        self.waiting.extend(other.waiting)
+        if self.waiting and self.enabled:
+            self._wake.set()
+            self._start_sender()
+
+    def reconnect_if_stuck(self) -> None:
+        """Switch to a new connection if a send has been blocked for 30 seconds."""
+        if self._sending_since and time.monotonic() - self._sending_since > _STUCK_AFTER:
+            logger.warning("sending an event has blocked for %d s; reconnecting", _STUCK_AFTER)
+            # Abandon the old connection: closing it could block just as long.
+            self.channel = without_confirms(self.app.connection_for_write())
+            self._sending_since = 0.0
+            self.enable()
+            self._start_sender()
+
+    def disable(self) -> None:
+        """Stop sending, after waiting up to a second for the queued events."""
+        deadline = time.monotonic() + _SHUTDOWN_TIMEOUT
+        while self.enabled and self.waiting and time.monotonic() < deadline:
+            time.sleep(0.05)
+        super().disable()
+        self._wake.set()
+
+    def _start_sender(self) -> None:
+        self._wake.set()
+        self._sender = threading.Thread(
+            target=self._run, args=(self.producer, self.channel), name="events", daemon=True
+        )
+        self._sender.start()
+
+    def _run(self, producer: Any, connection: kombu.Connection) -> None:
+        while self.producer is producer:
+            self._wake.wait()
+            time.sleep(FLUSH_DELAY)
+            self._wake.clear()
+            while self.waiting and self.producer is producer:
+                self._send_next(producer, connection)
+        with contextlib.suppress(Exception):
+            connection.collect()
+
+    def _next(self) -> tuple[Any, str]:
+        """Return the next message's body and routing key. Task events are grouped as on prefork."""
+        event, key = self.waiting.popleft()
+        if not _is_task_event(event, key):
+            return event, key
+        together = [event]
+        while self.waiting and len(together) < _MAX_PER_MESSAGE and _is_task_event(*self.waiting[0]):
+            together.append(self.waiting.popleft()[0])
+        return (together, "task.multi") if len(together) > 1 else (event, key)
+
+    def _send_next(self, producer: Any, connection: kombu.Connection) -> None:
+        event, key = self._next()
+        self._sending_since = time.monotonic()
+        self._publish(event, producer, key)
+        if self._outbound_buffer:  # the connection is down
+            self.waiting.extendleft(reversed(self._outbound_buffer))
+            self._outbound_buffer.clear()
+            with contextlib.suppress(Exception):
+                connection.collect()
+                producer.revive(connection)
+            time.sleep(_RECONNECT_DELAY)
+        if self.producer is producer:
+            self._sending_since = 0.0
+
+
+def _is_task_event(event: Any, key: str) -> bool:
+    return isinstance(event, dict) and key.startswith("task.")

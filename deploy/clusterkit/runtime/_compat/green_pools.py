@@ -1,0 +1,114 @@
+"""Fixes for Celery's gevent and eventlet pools, and access to their private state."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import sys
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.concurrency.base import BasePool, apply_target
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+#: Seconds between checks whether the tasks of a stopping pool have finished.
+_POLL_INTERVAL: Final = 0.05
+
+
+class Greenlets:
+    """Makes Celery's gevent ``pool`` use one greenlet per task instead of two. Create it before the start."""
+
+    def __init__(self, pool: BasePool) -> None:
+        import gevent  # noqa: PLC0415 - optional dependency
+
+        self._pool, self._spawn = pool, gevent.spawn
+        #: Job ids for ``terminate_job``. Celery uses the greenlet's ``id()``, which is soon reused.
+        self._ids = itertools.count(1)
+        pool.on_apply, pool.on_stop = self._apply, self._wait
+
+    @property
+    def _slots(self) -> Any:
+        return self._pool._pool._semaphore
+
+    def _apply(self, *job: Any, callback: Callable[..., Any], accept_callback: Any, **_: Any) -> None:
+        self._slots.acquire()
+        self._spawn(self._run, next(self._ids), *job, callback, accept_callback)
+
+    def _wait(self) -> None:
+        while self._slots.counter < self._pool.limit:
+            time.sleep(_POLL_INTERVAL)
+
+    def _run(self, job_id: int, *job: Any) -> None:
+        running = self._pool._pool_map
+        running[job_id] = self._pool.getcurrent()
+        try:
+            apply_target(*job, pid=job_id)
+        finally:
+            del running[job_id]
+            self._slots.release()
+
+
+def semaphore_of(pool: BasePool) -> Any:
+    """Return the semaphore that counts the free slots of a gevent or eventlet ``pool``."""
+    return pool._pool.sem if hasattr(pool._pool, "sem") else pool._pool._semaphore
+
+
+def wait_for_eventlet(sender: BasePool, **_: Any) -> None:
+    """Wait for the pool's tasks. eventlet's own wait hangs while a greenlet is waiting for a slot."""
+    while sender._pool.running():
+        time.sleep(_POLL_INTERVAL)
+
+
+def mark_terminated_greenlets(pool: BasePool) -> None:
+    """Make ``pool.terminate_job`` mark the greenlet, for `is_terminated`.
+
+    In Celery 5.7 a killed greenlet reports success. After a lost connection the worker would then acknowledge
+    the redelivered message without running its task.
+    """
+    terminate = pool.terminate_job
+
+    def terminate_job(pid: int, signal: int | None = None) -> None:
+        greenlet = pool._pool_map.get(pid)
+        if greenlet is not None:
+            greenlet.terminated_by_worker = True
+        if not is_terminated():  # a task that was revoked before it started terminates its own greenlet
+            terminate(pid, signal)
+
+    pool.terminate_job = terminate_job
+
+
+def is_terminated() -> bool:
+    """Return whether the worker is killing the current greenlet."""
+    greenlet = sys.modules.get("greenlet")
+    return greenlet is not None and getattr(greenlet.getcurrent(), "terminated_by_worker", False)
+
+
+def patch_subprocess_fork() -> None:
+    """Keep other greenlets from running in the child of a ``subprocess`` call, between fork and exec.
+
+    gevent 26.9 uses ``os.fork``, which runs the ``os.register_at_fork`` hooks. If a hook blocks, as that of
+    OpenTelemetry 1.46 does, all greenlets resume in the child: they run tasks and read the worker's messages.
+    """
+    from gevent import getcurrent, subprocess  # noqa: PLC0415 - optional dependency
+
+    fork: Callable[[], int] = getattr(subprocess.fork, "__wrapped__", subprocess.fork)
+
+    @functools.wraps(fork)
+    def fork_without_switching() -> int:
+        # gevent calls `switch_out` before a greenlet yields.
+        getcurrent().switch_out = functools.partial(_raise_in_child, os.getpid())
+        try:
+            return fork()
+        finally:
+            del getcurrent().switch_out
+
+    subprocess.fork = fork_without_switching
+
+
+def _raise_in_child(parent: int) -> None:
+    if os.getpid() != parent:
+        sys.unraisablehook = lambda _: None  # Python would print the error, which is expected
+        raise RuntimeError("cannot switch greenlets between fork and exec")

@@ -1,0 +1,233 @@
+"""Fixes for Celery's prefork pool, and access to the private state of billiard's pool beneath it.
+
+billiard 4 processes exit by themselves at ``max_tasks_per_child`` or ``max_memory_per_child``. They log no
+reason, compare peak memory rather than current memory, and may be sent another task first, which then waits
+for the replacement (celery #9588). Here the main process recycles them instead.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import weakref
+from collections import Counter
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from billiard.pool import RUN
+from celery.concurrency.asynpool import AsynPool
+from celery.utils.log import get_logger
+
+from clusterkit.runtime._util.memory import resident
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from celery.concurrency.base import BasePool
+
+logger = get_logger(__name__)
+
+_KIB: Final = 1024
+#: Seconds between checks whether an exiting process has exited.
+_POLL_INTERVAL: Final = 0.1
+
+
+@dataclass
+class Limits:
+    """The tasks that a pool process may still start, and its ``max_memory_per_child`` in KiB."""
+
+    tasks: float = math.inf
+    memory: int | None = None
+
+    def reached(self) -> bool:
+        """Return whether this process must not start another task."""
+        return self.tasks <= 0 or bool(self.memory and resident(os.getpid()) > self.memory)
+
+
+#: Set before the pool forks, so each process counts down its own copy.
+limits: Final = Limits()
+
+
+def _counted(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    limits.tasks -= 1
+    return function(*args, **kwargs)
+
+
+class Pool(AsynPool):
+    """Celery's process pool, which recycles its processes from the main process and counts them by reason."""
+
+    def __init__(
+        self,
+        *args: Any,
+        maxtasksperchild: int | None = None,
+        max_memory_per_child: int | None = None,
+        **options: Any,
+    ) -> None:
+        self.max_tasks, self._max_kib = maxtasksperchild, max_memory_per_child
+        self.replaced: Counter[str] = Counter(tasks=0, memory=0, died=0)
+        self._done: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        limits.tasks, limits.memory = maxtasksperchild or math.inf, max_memory_per_child
+        super().__init__(*args, **options)
+
+    def apply_async(self, func: Callable[..., Any], args: Any = (), *more: Any, **options: Any) -> Any:
+        """Submit a job, which counts as one task of the process that runs it."""
+        if self.max_tasks:
+            func, args = _counted, (func, *args)
+        return super().apply_async(func, args, *more, **options)
+
+    def on_job_ready(self, job: Any, i: Any, obj: Any, inqW_fd: int) -> None:  # noqa: N803 - billiard's names
+        """Replace a process that has reached a limit, before it can be given another task."""
+        super().on_job_ready(job, i, obj, inqW_fd)
+        conclude = getattr(self._cache.get(job), "conclude", None)
+        tasks = conclude() if conclude else 1
+        process = self._fileno_to_inq.get(inqW_fd)
+        if process is None or inqW_fd not in self._all_inqueues or self._state != RUN:
+            return
+        done = self._done[process] = self._done.get(process, 0) + tasks
+        memory = resident(process.pid) if self._max_kib else 0
+        if self._max_kib and memory > self._max_kib:
+            logger.warning(
+                "pool process %d is replaced after %d tasks: it has %d MiB of memory, more than the %d MiB of"
+                " max_memory_per_child",
+                process.pid,
+                done,
+                memory // _KIB,
+                self._max_kib // _KIB,
+            )
+            self.replaced["memory"] += 1
+            _retire(self, process)
+        elif self.max_tasks and done >= self.max_tasks:
+            logger.info("pool process %d is replaced after %d tasks: max_tasks_per_child", process.pid, done)
+            self.replaced["tasks"] += 1
+            _retire(self, process)
+
+    def _event_process_exit(self, hub: Any, proc: Any) -> None:
+        # A process closes its pipes just before it exits. If it is still alive, Celery 5.7 waits another 5 s.
+        super()._event_process_exit(hub, proc)
+        if self._state == RUN and proc in self._pool:
+            hub.call_later(_POLL_INTERVAL, self._event_process_exit, hub, proc)
+
+    def _join_exited_workers(self, shutdown: bool = False) -> Any:  # noqa: FBT001, FBT002 - billiard's signature
+        before = tuple(self._pool)
+        try:
+            return super()._join_exited_workers(shutdown)
+        finally:
+            if self._state == RUN:
+                exited = set(before) - set(self._pool)
+                self.replaced["died"] += sum(not process._controlled_termination for process in exited)
+
+
+def use_recycling(pool: BasePool) -> None:
+    """Make Celery's prefork ``pool`` create a `Pool` when it starts."""
+    pool.Pool = Pool
+
+
+def inner(pool: BasePool) -> Any:
+    """Return the library's pool beneath Celery's ``pool``, or None."""
+    return getattr(pool, "_pool", None)
+
+
+def jobs(pool: BasePool) -> dict[int, Any]:
+    """Return the unfinished jobs of a prefork ``pool`` by id."""
+    return dict(pool._pool._cache)
+
+
+def track_job(job: Any, conclude: Callable[[], int]) -> int:
+    """Return the id of ``job``, and call ``conclude`` when it finishes, before its slot is freed.
+
+    ``conclude`` returns the number of tasks that the job ran. The job's own callback runs too late to put
+    unstarted tasks back in order: billiard frees the slot first.
+    """
+    job.conclude = conclude
+    return int(job._job)
+
+
+def discard_unsent_jobs(pool: BasePool) -> dict[int, Any]:
+    """Discard the jobs that have not been written to a process, and return the others by id."""
+    pool._pool.outbound_buffer.clear()
+    for job in jobs(pool).values():
+        if not job._write_to:
+            job.discard()
+    return jobs(pool)
+
+
+def harden(pool: BasePool, propagated: tuple[type[BaseException], ...]) -> None:
+    """Fix two defects of a prefork ``pool`` that has just registered with the event loop.
+
+    An error while handling a process's result no longer stops the loop, unless it is one of ``propagated``.
+    A hard time limit below the soft limit takes effect; Celery 5.7 starts its timer after the soft limit.
+    """
+    processes = inner(pool)
+    if hasattr(processes, "on_timeout_set"):
+        processes.on_timeout_set = _lower_limit_first(processes.on_timeout_set)
+    handlers = getattr(getattr(processes, "_result_handler", None), "state_handlers", {})
+    for state, handle in handlers.items():
+        if not isinstance(handle, _LoggedHandler):
+            handlers[state] = _LoggedHandler(handle, propagated)
+
+
+class _LoggedHandler:
+    def __init__(self, handle: Callable[..., Any], propagated: tuple[type[BaseException], ...]) -> None:
+        self._handle = handle
+        # Celery treats a KeyError as a message of an unknown type.
+        self._propagated: tuple[type[BaseException], ...] = (KeyError, *propagated)
+
+    def __call__(self, *args: Any) -> Any:
+        try:
+            return self._handle(*args)
+        except self._propagated:
+            raise
+        except Exception:
+            logger.exception("cannot handle a message from a pool process: %r", args[:2])
+
+
+def _lower_limit_first(set_limits: Callable[..., None]) -> Callable[..., None]:
+    def set_lower(job: Any, soft: float | None, hard: float | None) -> None:
+        set_limits(job, None if soft and hard and hard <= soft else soft, hard)
+
+    return set_lower
+
+
+def process_ids(pool: BasePool) -> list[int]:
+    """Return the process ids of a prefork ``pool``."""
+    return [process.pid for process in pool._pool._pool]
+
+
+def resize(pool: BasePool, wanted: int, max_starts: int) -> None:
+    """Move towards ``wanted`` processes: start at most ``max_starts``, or retire idle ones."""
+    processes = pool._pool
+    change = wanted - processes._processes
+    if change > 0:
+        count = min(change, max_starts)
+        processes._processes += count  # `grow` would also admit more tasks than there are slots
+        processes.on_grow(count)
+        processes.maintain_pool()
+        logger.info("pool: %d processes", processes._processes)
+    elif change < 0:
+        for process in _idle(processes)[:-change]:
+            processes._processes -= 1  # so that it is not replaced
+            _retire(processes, process)
+        if processes._processes == wanted:
+            logger.info("pool: %d of its processes left", wanted)
+
+
+def _idle(pool: AsynPool) -> list[Any]:
+    unfinished = list(pool._cache.values())
+    assigned = {id(each) for job in unfinished for each in (job._write_to, job._scheduled_for) if each}
+    working = {pid for job in unfinished for pid in job.worker_pids()}
+    return [
+        process
+        for process in pool._pool
+        if process.inqW_fd in pool._all_inqueues  # started, and not retired yet
+        and process.inqW_fd not in pool._busy_workers
+        and process.inqW_fd not in pool._active_writes
+        and id(process) not in assigned
+        and process.pid not in working
+    ]
+
+
+def _retire(pool: AsynPool, process: Any) -> None:
+    """Stop sending tasks to an idle process, and make it exit as it would at shutdown."""
+    pool._all_inqueues.discard(process.inqW_fd)
+    process._controlled_termination = True  # suppresses the error in the log
+    process.inq.put(None)

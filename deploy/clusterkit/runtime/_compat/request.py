@@ -1,0 +1,84 @@
+"""Fixes for Celery's task request, and access to its private state."""
+
+from __future__ import annotations
+
+import time
+from operator import attrgetter
+from typing import Any, Final
+
+import celery.worker.request
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from billiard.exceptions import Terminated
+
+from clusterkit.runtime._config import publish_ids
+
+#: Return a request's ``(args, kwargs, embed)``, which the main process has already decoded.
+decoded_body: Final = attrgetter("_payload")
+#: Return a true value if a request was terminated before it started. Celery then kills it when it starts.
+terminates_on_start: Final = attrgetter("_terminate_on_ack")
+was_cancelled: Final = attrgetter("_already_cancelled")
+was_revoked: Final = attrgetter("_already_revoked")
+
+
+class BaseRequest(celery.worker.request.Request):
+    """Celery's request, with the fixes for lost processes and reused task ids."""
+
+    #: The exception that `on_failure` is handling.
+    current_failure: BaseException | None = None
+
+    def on_failure(
+        self,
+        exc_info: ExceptionInfo,
+        send_failed_event: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
+        return_ok: bool = False,  # noqa: FBT001, FBT002
+    ) -> Any:
+        """Handle a failed task.
+
+        Celery 5.7 acknowledges a task as revoked if its process dies and was ever signalled by the worker,
+        even if the signal was meant for an earlier task. Such a task is treated as lost, so it runs again.
+        """
+        intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
+        if isinstance(exception_of(exc_info), Terminated) and not intended:
+            exc_info = self._worker_lost_info(exception_of(exc_info))
+        self.current_failure = exception_of(exc_info)
+        try:
+            return super().on_failure(exc_info, send_failed_event, return_ok)
+        finally:
+            self.current_failure = None
+
+    def _success_was_stored(self) -> Any:
+        """Return the stored success of a task whose process died. Celery then does not rerun the task.
+
+        A success from another publish of the same id does not count. Nor does that of a chord's header task:
+        the chord may not have counted it yet, so the message must be redelivered (see `_worker.duplicates`).
+        """
+        stored = not self._context.chord and super()._success_was_stored()
+        return stored and publish_ids.succeeded(self.request_dict, stored) and stored
+
+    def maybe_expire(self) -> bool:
+        """Return whether the message has expired. Celery would also revoke every later use of its id."""
+        return bool(self.expires and self.expires.timestamp() < time.time())
+
+    def announce_revoked(self) -> None:
+        """Store the REVOKED state, send the event and the signal, and acknowledge the message."""
+        self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
+
+
+def replace_execution(request: BaseRequest, execute: Any) -> None:
+    """Make the worker call ``execute(pool)`` instead of running the task of ``request``."""
+    request.execute_using_pool = execute
+
+
+def snapshot(requests: Any) -> set[Any]:
+    """Return a copy of one of the sets in ``celery.worker.state``, which pool threads modify concurrently."""
+    while True:
+        try:
+            return set(requests)
+        except RuntimeError:  # changed size during iteration
+            continue
+
+
+def exception_of(exc_info: ExceptionInfo) -> BaseException:
+    """Return the exception in ``exc_info``, without billiard's wrapper."""
+    exception: BaseException = exc_info.exception
+    return exception.exc if isinstance(exception, ExceptionWithTraceback) else exception

@@ -1,0 +1,140 @@
+"""Changes Celery's "received" and "succeeded" log lines: adds the sender, shortens the result, saves time.
+
+``logging`` takes 25 microseconds per line and each task logs two, a third of the cost of a short task. With a
+plain log format, ``logging`` formats one line per second here, which serves as the template for the others.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import re
+import time
+from types import FunctionType
+from typing import Any, Final
+
+from celery.app import trace
+from celery.utils.log import ColorFormatter
+from celery.worker import strategy
+
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config.queues import named
+
+#: Characters of a result in the log. Celery's own limit of 1,024 still applies to Flower.
+MAX_RESULT_LENGTH: Final = 200
+_FIELD: Final = re.compile(r"%\((\w+)\)")
+#: Format fields that a template can fill: all but the message are constant per logger, process and second.
+_TEMPLATE_FIELDS: Final = frozenset({"asctime", "levelname", "message", "name", "process", "processName"})
+#: Placeholder for the milliseconds in a template.
+_MILLISECONDS: Final = 987
+
+#: The handler, and the text before and after the milliseconds.
+_Template = tuple["logging.StreamHandler[Any]", str, str]
+
+
+class _LineWriter:
+    """Replaces ``logger._log``, and intercepts the records whose format string is ``line``."""
+
+    def __init__(self, logger: logging.Logger, line: str) -> None:
+        self.logger, self._line = logger, line
+        self._second_and_pid = (0, 0)
+        self._template: _Template | None = None
+
+    def _rewrite(self, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        raise NotImplementedError
+
+    def __call__(self, level: int, line: object, args: Any, **options: Any) -> None:
+        if line == self._line:
+            line, fields = self._rewrite(*args)
+            if self._write(line % fields):
+                return
+            args = (fields,)
+        options["stacklevel"] = options.get("stacklevel", 1) + 1  # skip this frame
+        type(self.logger)._log(self.logger, level, line, args, **options)
+
+    def _write(self, text: str) -> bool:
+        """Write the line from the template; return False if ``logging`` must handle it."""
+        now = time.time()
+        key = int(now), os.getpid()
+        if key != self._second_and_pid:
+            self._second_and_pid, self._template = key, _template(self.logger, key[0])
+        if not self._template:
+            return False
+        handler, before, after = self._template
+        try:
+            with handler.lock:  # type: ignore[union-attr]  # a StreamHandler has one
+                handler.stream.write(f"{before}{int(now % 1 * 1_000):03d}{after}{text}\n")
+                handler.stream.flush()
+        except Exception:  # noqa: BLE001 - logging hits the same error and reports it
+            return False
+        return True
+
+
+class _Received(_LineWriter):
+    #: The message that the consumer is handling.
+    message: Any = None
+
+    def _rewrite(self, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        if self.message is None or self.message.headers.get(SENT) is None:
+            return self._line, fields
+        headers, delivery = self.message.headers, self.message.delivery_info
+        again = " again" if delivery.get("redelivered") else ""
+        waited = max(time.time() - headers[SENT], 0.0)  # clocks differ
+        queue = _queue_name(delivery.get("routing_key"), delivery.get("exchange"))
+        arrival = f"{again}, {waited:.3f} s after {headers.get('origin')} sent it to {queue}"
+        return f"{self._line}%(arrival)s", {**fields, "arrival": arrival}
+
+
+class _Succeeded(_LineWriter):
+    def _rewrite(self, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        result = fields["return_value"]
+        if isinstance(result, str) and len(result) > MAX_RESULT_LENGTH:
+            fields = {**fields, "return_value": f"{result[:MAX_RESULT_LENGTH]}..."}
+        return self._line, fields
+
+
+received: Final = _Received(strategy.logger, trace.LOG_RECEIVED)
+
+
+def patch_task_log() -> None:
+    """Install the line writers in Celery's two task loggers."""
+    for writer in (received, _Succeeded(trace.logger, trace.LOG_SUCCESS)):
+        writer.logger._log = writer  # type: ignore[method-assign,assignment]
+
+
+@functools.lru_cache
+def _queue_name(routing_key: str | None, exchange: str | None) -> str | None:
+    return named({"routing_key": routing_key, "exchange": exchange})
+
+
+def _template(logger: logging.Logger, second: int) -> _Template | None:
+    """Return the template for ``second``, or None if the log has custom handlers, filters or formatting."""
+    handlers: list[logging.Handler] = []
+    current: logging.Logger | None = logger
+    while current:
+        handlers += [each for each in current.handlers if not isinstance(each, logging.NullHandler)]
+        current = current.parent if current.propagate else None
+    handler = handlers[0] if len(handlers) == 1 else None
+    if type(handler) is not logging.StreamHandler or handler.level > logging.INFO:
+        return None
+    formatter: Any = handler.formatter
+    is_plain = (
+        type(formatter) is ColorFormatter
+        and not formatter.use_color
+        and formatter._fmt.endswith("%(message)s")
+        and _TEMPLATE_FIELDS.issuperset(_FIELD.findall(formatter._fmt))
+    )
+    if not is_plain or logger.filters or handler.filters or _is_instrumented(type(logger)):
+        return None
+    record = logger.makeRecord(logger.name, logging.INFO, "", 0, "", (), None)
+    record.created, record.msecs = second, _MILLISECONDS
+    before, milliseconds, after = handler.format(record).partition(f",{_MILLISECONDS}")
+    return (handler, f"{before},", after) if milliseconds else None
+
+
+def _is_instrumented(logger_class: type[logging.Logger]) -> bool:
+    """Return whether a library such as Sentry has patched ``logging``."""
+    methods = [getattr(logger_class, name) for name in ("makeRecord", "handle", "callHandlers")]
+    original = all(type(each) is FunctionType and each.__globals__ is vars(logging) for each in methods)
+    return not original or logging.getLogRecordFactory() is not logging.LogRecord

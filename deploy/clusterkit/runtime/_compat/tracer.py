@@ -1,0 +1,78 @@
+"""Builds Celery tracers that call a task's body and handlers through wrappers.
+
+``build_tracer`` looks up ``run`` and the handlers once. The wrappers are set on the task only during that
+call, so task code, direct calls and eager calls never see them.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, Final
+
+from celery.app import trace
+from celery.worker.consumer import consumer
+
+from clusterkit.runtime.errors import BadInputError
+
+Wrapper = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+_task_has_custom: Final = trace.task_has_custom
+#: The task whose tracer is being built.
+_building: Final[set[Any]] = set()
+#: Task -> its tracer in the main process.
+_built: Final[dict[Any, Callable[..., Any]]] = {}
+
+
+def patch_tracer_builder() -> None:
+    """Make ``build_tracer`` use ``task.run`` during `replace`, even if the task defines ``__call__``."""
+
+    def task_has_custom(task: Any, attr: str) -> Any:
+        return not (attr == "__call__" and task in _building) and _task_has_custom(task, attr)
+
+    trace.task_has_custom = task_has_custom
+
+
+def replace(  # noqa: PLR0913
+    task: Any, hostname: str, *, body: Wrapper, handlers: Wrapper, whole: Wrapper, in_pool_process: bool
+) -> None:
+    """Replace the tracer that Celery has just built for ``task``.
+
+    ``body`` wraps the task's function and ``before_start``, ``handlers`` its other handlers, and ``whole``
+    the tracer itself.
+
+    Raises:
+        BadInputError: something has replaced Celery's tracer, so the wrappers might not be called.
+    """
+    original = inspect.unwrap(task.__trace__)  # Sentry wraps it
+    if original.__module__ != trace.__name__:
+        raise BadInputError(
+            f"task {task.name} is not run by Celery but by {original.__module__}:{original.__qualname__},"
+            " so its exceptions could crash the worker",
+            next_step="remove the code that replaces celery.app.trace.build_tracer",
+        )
+    # Celery rebuilds tracers after a reconnect, when a running thread could see the wrappers. So build once.
+    if in_pool_process or task not in _built:
+        build = (trace if in_pool_process else consumer).build_tracer  # instrumentation may patch only one
+        wrappers = {
+            "run": body(task if _task_has_custom(task, "__call__") else task.run),
+            "before_start": body(task.before_start),
+            "on_success": handlers(task.on_success),
+            "after_return": handlers(task.after_return),
+        }
+        attributes = vars(task)
+        saved = {name: attributes[name] for name in wrappers.keys() & attributes.keys()}
+        attributes.update(wrappers)
+        _building.add(task)
+        try:
+            _built[task] = build(task.name, task, task.app.loader, hostname, app=task.app)
+        finally:
+            _building.clear()
+            for name in wrappers:
+                del attributes[name]
+            attributes.update(saved)
+    for name in ("on_failure", "on_retry"):  # Celery looks these up on each call
+        if not hasattr(handler := getattr(task, name), "is_wrapped"):
+            setattr(task, name, handlers(handler))
+            getattr(task, name).is_wrapped = True
+    task.__trace__ = whole(_built[task])

@@ -1,0 +1,351 @@
+"""The life of a task message, from top to bottom: receive, validate, admit, execute, settle.
+
+Every message ends in one of three ways: it is acknowledged, requeued or dead-lettered. None may crash the
+worker or stay unacknowledged. Celery 5.7 acknowledges a message that it cannot decode, and crashes on some
+malformed ones. Here both are dead-lettered, with the reason in the log and in the result store.
+
+This code runs for every message, so it tests for rare cases itself before it calls the modules for them.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from celery import bootsteps, current_app, signals
+from celery.app.task import Context
+from celery.app.trace import trace_ok_t
+from celery.concurrency import solo
+from celery.exceptions import NotRegistered, Reject, SoftTimeLimitExceeded
+from celery.utils.log import get_logger
+from celery.worker import state
+from kombu.utils.encoding import safe_repr
+from redis.exceptions import RedisError
+
+from clusterkit.runtime._compat import apps, task_log, tracer
+from clusterkit.runtime._compat.consumer import BaseConsumer
+from clusterkit.runtime._compat.events import FLUSH_DELAY
+from clusterkit.runtime._compat.request import BaseRequest, was_revoked
+from clusterkit.runtime._config import size_limits
+from clusterkit.runtime._config.counters import SENT, counters
+from clusterkit.runtime._store import rejections
+from clusterkit.runtime._worker import duplicates, failures, redelivery, requeue, revokes, validation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from celery import Celery
+    from kombu import Message
+
+    from clusterkit.runtime._compat.wire import Acks
+    from clusterkit.runtime._worker.drain import Drain
+    from clusterkit.runtime._worker.error_boundary import ErrorBoundary
+    from clusterkit.runtime._worker.rates import Rate
+
+logger = get_logger(__name__)
+
+#: The types returned by a call that has not run the function's body.
+_LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
+
+
+class Lifecycle(BaseConsumer):
+    """The part of the consumer that handles messages. Its subclass in `consumer` sets these attributes."""
+
+    boundary: ErrorBoundary
+    #: None on the solo pool and with brokers other than RabbitMQ.
+    acks: Acks | None
+    #: Passes a request to the pool, or queues it until a slot is free.
+    _dispatch: Callable[[Request], None]
+    _rejections: rejections.Recorder
+    #: Set once the worker is shutting down.
+    _drain: Drain | None
+    #: Requests that arrived after the signal to stop.
+    _too_late: list[Request]
+    _flush_scheduled: bool
+
+    # 1. Receive. `_compat.wire` has read the frames and decoded the headers.
+
+    def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Message], Any]:
+        """Return the callback for each delivered message."""
+        build_request_and_admit = super().create_task_handler(*args, **kwargs)
+
+        def on_task_received(message: Message) -> Any:
+            message.arrived = time.monotonic()
+            if self.acks:
+                self.acks.track(message)
+            if self.blueprint.state != bootsteps.RUN:  # it was in flight when the consumer was cancelled
+                return self._requeue(message)
+            try:
+                validation.check(message)
+            except Exception as error:  # noqa: BLE001 - a decoder may raise anything
+                return self._dead_letter(message, error)
+            if message.delivery_info.get("redelivered") and redelivery.has_uncounted_delivery(message):
+                return self._requeue(message)
+            task_log.received.message = message
+            try:
+                return build_request_and_admit(message)
+            except self.boundary.connection_errors:
+                raise
+            except Exception as error:  # noqa: BLE001 - must affect only this message
+                return self._abandon(message, error)
+
+        return on_task_received
+
+    # 2. Validate. Besides `validation.check`, kombu and Celery report invalid messages through these hooks.
+
+    def on_decode_error(self, message: Message, exc: Exception) -> None:
+        """Dead-letter a message that cannot be decoded. Celery would acknowledge it."""
+        if self.acks:
+            self.acks.track(message)
+        self._dead_letter(message, validation.explain(message, exc))
+
+    def on_unknown_message(self, body: Any, message: Message) -> None:
+        """Record that the message names no task, then let Celery reject it."""
+        self._rejections.write(message, validation.MalformedTaskError("the message names no task"))
+        super().on_unknown_message(body, message)
+
+    def on_unknown_task(self, _body: Any, message: Message, exc: Exception) -> None:
+        """Dead-letter a message whose task is not registered.
+
+        The dead-letter notifier stores the failure. Celery would do so here, but skip chords and errbacks.
+        """
+        self._dead_letter(message, NotRegistered(*exc.args))
+        task = message.headers if "task" in message.headers else message.payload
+        signals.task_unknown.send(sender=self, message=message, exc=exc, name=task["task"], id=task["id"])
+
+    def on_invalid_task(self, body: Any, message: Message, exc: Exception) -> None:
+        """Record why the message is invalid, then let Celery reject it."""
+        self._rejections.write(message, exc)
+        super().on_invalid_task(body, message, exc)
+
+    # 3. Admit. Celery has built a `Request`, and dropped it if it had expired.
+
+    def on_rate_limited(self, request: Request, bucket: Rate) -> None:
+        """Admit ``request`` when its rate limit allows, or republish it with a delay."""
+        self._limiter.submit(request, bucket)
+
+    def admit(self, request: Request) -> None:
+        """Pass ``request`` on to the pool, or hold it for `Drain` to requeue if the worker got SIGTERM.
+
+        The signal handler only sets a flag, so Celery 5.7 would start the next tasks to arrive. A task that
+        was requeued repeatedly does start: each requeue counts towards its delivery limit.
+        """
+        if is_stopping() and requeue.may_requeue(request):
+            self._too_late.append(request)
+            return
+        if self.acks:
+            request.defer_ack = self._defer_ack
+        self._dispatch(request)
+
+    # 4. Execute. `batches`, `slots` or `error_boundary` runs the task's tracer in a slot of the pool.
+
+    def update_strategies(self) -> None:
+        """Build each task's message handler and tracer. Celery calls this after every connect."""
+        for task in self.app.tasks.values():
+            task.Request = apps.with_own(task.Request, Request)
+            if isinstance(self.pool, solo.TaskPool):
+                task.track_started = True  # a busy solo worker cannot tell a revoker that the task is running
+        super().update_strategies()
+        self.wrap_tracers(self.app, self.hostname, in_pool_process=False)
+
+    @classmethod
+    def wrap_tracers(cls, app: Celery, hostname: str, *, in_pool_process: bool) -> None:
+        """Replace the tracers that Celery has just built for the tasks of ``app``."""
+        for task in app.tasks.values():
+            if task.__trace__ is not None:
+                tracer.replace(
+                    task,
+                    hostname,
+                    whole=functools.partial(cls._wrap_tracer, task),
+                    body=cls._wrap_body,
+                    handlers=failures.log_errors,
+                    in_pool_process=in_pool_process,
+                )
+
+    @staticmethod
+    def _wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap Celery's tracer to skip revoked tasks and duplicates, and to survive any exception."""
+        if failures.instrument:
+            run = failures.instrument(task, run)
+        marks = revokes.marks
+
+        def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+            fields = request or {}
+            try:
+                marked = marks[crc32(uuid.encode()) % revokes.MARKS] or not marks[revokes.COMPLETE]
+                suspect = marked or fields.get("eta") or fields.get("stamps")
+                if suspect and revokes.is_revoked(task.app, uuid, fields):
+                    return revokes.outcome()
+                if (fields.get("delivery_info") or {}).get("redelivered"):
+                    redelivery.clear_flag_if_unstarted(task.app, fields)
+                    if duplicates.skip(task, uuid, fields):
+                        return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
+                outcome = run(uuid, args, kwargs, request)
+            except (RedisError, SoftTimeLimitExceeded) as error:
+                # Not the task's own error, which the tracer stores. Celery would acknowledge the message.
+                logger.exception("Task %s[%s] is requeued: the result store failed", task.name, uuid)
+                raise Reject(repr(error), requeue=True) from error
+            except BaseException as error:
+                is_ordinary = isinstance(error, Exception) and not isinstance(error, MemoryError)
+                if is_ordinary or failures.is_termination(error):
+                    raise
+                return failures.outcome_after(error, task, Context(fields, id=uuid, args=args, kwargs=kwargs))
+            if outcome.info:
+                return failures.without_memory_error(outcome)
+            duplicates.recent_successes.append((uuid, fields.get(SENT)))
+            return outcome
+
+        return trace
+
+    @staticmethod
+    def _wrap_body(body: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a task's function so that ``SystemExit`` and the like become ordinary task failures."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            try:
+                result = body(*args, **kwargs)
+            except BaseException as error:
+                if isinstance(error, Exception) or failures.is_termination(error):
+                    raise
+                raise failures.TaskExitedError(f"the task raised {safe_repr(error)}") from error
+            if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
+                raise TypeError(
+                    f"the task returned {result!r}, which Celery does not run;"
+                    " call asyncio.run(...) in the task, or return a list"
+                )
+            return result
+
+        return call
+
+    # 5. Settle. Back in the main process, the outcome decides what happens to the message.
+
+    def settle(self, request: Request, callback: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Call a pool ``callback`` of ``request``, such as ``on_success``. On error, reject the message."""
+        try:
+            if args and isinstance(outcome := args[0], tuple):  # (failed, result, seconds)
+                if outcome[0] and revokes.is_outcome(outcome):
+                    request.is_revoked = True
+                    return request.revoked()
+                if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
+                    counters.succeeded(request.type, outcome[2])
+            return callback(*args, **options)
+        except self.boundary.connection_errors:
+            raise
+        except BaseException as error:  # a signal receiver may raise anything
+            if not isinstance(error, Exception) and failures.is_termination(error):
+                raise
+            return self.boundary.abandon(request, error)
+
+    def _defer_ack(self, message: Message) -> bool:
+        return bool(self.acks and not self._drain and self.acks.add(message))
+
+    def on_send_event_buffered(self) -> None:
+        """Flush task events after a short delay. One message per event cost 0.5 ms per task."""
+        if self._drain:
+            super().on_send_event_buffered()
+        elif not self._flush_scheduled:
+            self._flush_scheduled = True
+            self.call_soon(self.timer.call_after, FLUSH_DELAY, self._flush_scheduled_events)
+
+    def _flush_scheduled_events(self) -> None:
+        self._flush_scheduled = False
+        self.flush_events()
+
+    def _abandon(self, message: Message, error: Exception) -> None:
+        """Reject a ``message`` that raised ``error`` before it reached the pool."""
+        if message.acknowledged:
+            logger.critical("error after the message was acknowledged or rejected", exc_info=error)
+        elif self.boundary.should_requeue(error):
+            logger.critical("message requeued after an error", exc_info=error)
+            self._requeue(message)
+        else:
+            self._dead_letter(message, error)
+        self.boundary.forget(message)
+
+    def _requeue(self, message: Message) -> None:
+        message.reject_log_error(logger, self.connection_errors, requeue=True)
+
+    def _dead_letter(self, message: Message, error: Exception) -> None:
+        self._rejections.write(message, error)
+        logger.critical(
+            "message dead-lettered: %s: %s (task %r, id %r, content type %r, routing key %r)",
+            type(error).__name__,
+            error,
+            (message.headers or {}).get("task"),
+            (message.headers or {}).get("id"),
+            message.content_type,
+            (message.delivery_info or {}).get("routing_key"),
+        )
+        message.reject_log_error(logger, self.connection_errors)
+
+
+class Request(BaseRequest):
+    """The request class of every task: Celery settles a message through these methods.
+
+    A task's custom ``Request`` class becomes a subclass of this one.
+    """
+
+    acknowledged: bool
+    #: Revokes this message only. Celery's list of revoked ids would also discard later uses of the id.
+    is_revoked: bool = False
+    #: Adds the message to the next group of acknowledgements, or returns False.
+    defer_ack: Callable[[Message], bool] = staticmethod(lambda _: False)
+    _counted: bool = False
+
+    def acknowledge(self) -> None:
+        """Acknowledge the message, in one write with others if possible."""
+        if not self.acknowledged and self.defer_ack(self.message):
+            self.acknowledged = True
+        else:
+            super().acknowledge()
+
+    def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 - Celery's signature
+        """Requeue or dead-letter the message. If a task failure dead-letters it, record the exception."""
+        if not requeue and not self.acknowledged and self.current_failure:
+            rejections.recorder(self.app, self.hostname).write(self.message, self.current_failure, ran=True)
+        super().reject(requeue)
+
+    def revoked(self) -> bool:
+        """Discard the task and return True if it is revoked or has expired."""
+        if self.is_revoked and not was_revoked(self):
+            logger.info("Discarding revoked task: %s[%s]", self.name, self.id)
+            self.announce_revoked()
+        return bool(super().revoked())
+
+    def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
+        """Count a task event for the metrics, then send it.
+
+        Celery calls this even if events are off, except for a success, which `Lifecycle.settle` counts.
+        """
+        if type == "task-started":
+            self._count_start()
+        elif type == "task-failed":
+            counters.failed(self.type)
+        elif type == "task-retried":
+            counters.retried(self.type)
+        if "traceback" in fields:  # Flower keeps these in memory
+            fields |= {name: size_limits.shortened(str(fields[name])) for name in ("exception", "traceback")}
+        super().send_event(type, **fields)
+
+    def _count_start(self) -> None:
+        if self._counted:  # its batch was cut short, and it is starting again
+            return
+        self._counted = True
+        waited, sent = None, self.request_dict.get(SENT)
+        if sent is not None:
+            due = max(sent, self.eta.timestamp()) if self.eta else sent
+            waited = max(self.time_start - due, 0.0)  # clocks differ
+        counters.started(self.type, waited, redelivered=bool(self.delivery_info["redelivered"]))
+
+
+def is_stopping() -> bool:
+    """Return whether the worker has received the signal for a warm shutdown."""
+    return state.should_stop is not None and state.should_stop is not False  # 0 is an exit code
+
+
+@signals.worker_process_init.connect  # type: ignore[untyped-decorator]
+def _wrap_tracers_in_pool_process(sender: str, **_: Any) -> None:
+    Lifecycle.wrap_tracers(current_app, sender, in_pool_process=True)

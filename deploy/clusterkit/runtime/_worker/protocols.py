@@ -1,0 +1,66 @@
+"""The views of Celery's consumer that the worker's components depend on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from celery import Celery
+    from celery.bootsteps import Blueprint
+    from celery.concurrency.base import BasePool
+    from celery.worker import WorkController
+    from kombu import Connection
+    from kombu.asynchronous import Hub
+    from kombu.asynchronous.timer import Timer
+    from kombu.common import QoS
+
+    from clusterkit.runtime._compat.prefetch import TaskConsumer
+
+_View = TypeVar("_View")
+
+
+class Connected(Protocol):
+    """A consumer's broker connection and event loop. ``hub`` is None on gevent and eventlet."""
+
+    blueprint: Blueprint
+    connection: Connection
+    task_consumer: TaskConsumer
+    connection_errors: tuple[type[Exception], ...]
+    channel_errors: tuple[type[Exception], ...]
+    hub: Hub
+    timer: Timer
+    call_soon: Callable[..., Any]
+
+
+class PoolOwner(Protocol):
+    """A consumer's app and pool. ``controller.semaphore`` counts the free slots of a prefork pool."""
+
+    app: Celery
+    hostname: str
+    pool: BasePool
+    controller: WorkController
+
+
+class Prefetching(Connected, Protocol):
+    """A consumer's prefetch settings."""
+
+    qos: QoS
+    qos_global: bool
+    prefetch_multiplier: int
+    initial_prefetch_count: int
+
+
+class Settling(Protocol):
+    """The last step of a message's `lifecycle`."""
+
+    def settle(self, request: Any, callback: Callable[..., Any], /, *args: Any) -> Any:
+        """Call a pool ``callback`` of ``request``, and reject the message if it raises."""
+
+
+class ControlState(Protocol[_View]):
+    """The first argument of a control command."""
+
+    app: Celery
+    consumer: _View
