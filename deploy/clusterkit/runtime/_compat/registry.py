@@ -145,7 +145,7 @@ PATCHES: Final = (
             "celery.app.trace:build_tracer(name, task, loader, hostname)",
             "celery.worker.consumer.consumer:build_tracer",
         ),
-        test="test_whatever_a_task_raises_is_its_failure",
+        test="test_a_base_exception_becomes_a_task_failure",
     ),
     Patch(
         "task_log:patch_task_log",
@@ -159,7 +159,7 @@ PATCHES: Final = (
             "celery.app.trace:LOG_SUCCESS",
             "celery.worker.strategy:logger",
         ),
-        test="test_each_line_is_the_one_that_logging_makes",
+        test="test_fast_log_lines_equal_those_of_the_logging_module",
     ),
     Patch(
         "green_pools:patch_subprocess_fork",
@@ -168,7 +168,7 @@ PATCHES: Final = (
         versions="gevent 26.9, OpenTelemetry 1.46",
         roles=Role.GEVENT_WORKER,
         requires=("gevent.subprocess:fork",),
-        test="test_no_greenlet_runs_in_the_child_that_becomes_a_program",
+        test="test_no_greenlet_runs_between_fork_and_exec",
     ),
 )
 _applied: Final[set[Patch]] = set()

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 #: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
-#: idles for about a millisecond between batches, which was too much at 90 % load with 0.02 (decision 66).
+#: idles for about a millisecond between batches, which was too much at 90 % load with 0.02 (decision 15).
 SPAN: Final = 0.05
 #: Weight of the newest measurement in a task's expected duration.
 _WEIGHT: Final = 0.3

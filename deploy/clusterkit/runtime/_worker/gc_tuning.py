@@ -2,7 +2,7 @@
 
 Python checks for cycles after every 700 new objects (2,000 from Python 3.13), which is a few tasks. A full
 collection scans all imported modules and blocks the worker for 90 ms, and Celery runs one for each new pool
-process (decision 65).
+process (decision 15).
 
 The collector counts objects, not bytes. With the threads, gevent, eventlet and solo pools, tasks run in the
 main process, and a few large objects in reference cycles would pile up; `Growth` bounds that by memory.

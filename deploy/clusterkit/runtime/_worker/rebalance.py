@@ -2,7 +2,7 @@
 
 On quorum queues the prefetch count applies to each queue. A worker whose slots all run long tasks from one
 queue still prefetches from the others, and those tasks would wait while another worker is idle. The worker
-requeues them, and pauses their queue until one of its tasks finishes (docs/decisions/0071).
+requeues them, and pauses their queue until one of its tasks finishes (docs/decisions/0014).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Exports a span for each task to an OpenTelemetry collector (`traces` in the inventory).
 
-It does not use OpenTelemetry's Celery instrumentation (docs/decisions/0062). Its dependencies are installed
+It does not use OpenTelemetry's Celery instrumentation (docs/decisions/0020). Its dependencies are installed
 only on clusters with `traces`.
 """
 

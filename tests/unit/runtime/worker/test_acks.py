@@ -1,4 +1,4 @@
-"""Acknowledgements together: one frame speaks for several messages only where it may."""
+"""Grouped acknowledgements: one frame covers several messages only if all earlier ones are settled."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FRAME = struct.Struct(">BHIHHQBB")
 
 
 class Loop:
-    """A loop that does what it was asked to in its next turn, and a channel that keeps what is written."""
+    """A fake event loop, and a channel that records its writes."""
 
     def __init__(self) -> None:
         self.soon: list[Callable[[], None]] = []
@@ -46,10 +46,10 @@ class Loop:
     def done(self, *messages: Any) -> None:
         for message in messages:
             assert self.acks.add(message)
-            message.acknowledged = True  # a property of kombu's
+            message.acknowledged = True  # a property in kombu
 
-    def turn(self) -> list[list[tuple[int, bool]]]:
-        """Return, for each write of the turn, its frames: (tag, whether for all before it)."""
+    def run_once(self) -> list[list[tuple[int, bool]]]:
+        """Run one iteration; return the ``(tag, multiple)`` of the frames in each write."""
         due, self.soon[:] = list(self.soon), []
         for callback in due:
             callback()
@@ -67,42 +67,42 @@ def loop() -> Loop:
     return Loop()
 
 
-def test_what_ended_in_one_turn_is_one_frame_when_nothing_before_it_is_open(loop: Loop) -> None:
+def test_acknowledges_consecutive_messages_with_one_frame(loop: Loop) -> None:
     loop.done(*reversed(loop.deliver(1, 2, 3)))
-    assert loop.turn() == [[(3, True)]]
-    assert loop.turn() == []
+    assert loop.run_once() == [[(3, True)]]
+    assert loop.run_once() == []
 
 
-def test_nothing_is_sent_before_the_loop_turns(loop: Loop) -> None:
+def test_sends_nothing_before_the_next_loop_iteration(loop: Loop) -> None:
     loop.done(*loop.deliver(1))
     assert loop.writes == []
 
 
-def test_no_frame_speaks_for_a_message_that_is_not_done(loop: Loop) -> None:
+def test_a_multiple_ack_never_covers_an_unfinished_message(loop: Loop) -> None:
     one, two, three, four = loop.deliver(1, 2, 3, 4)
     loop.done(one, three, four)
-    assert loop.turn() == [[(1, True), (3, False), (4, False)]]
+    assert loop.run_once() == [[(1, True), (3, False), (4, False)]]
     loop.done(two)
-    assert loop.turn() == [[(2, True)]]
+    assert loop.run_once() == [[(2, True)]]
 
 
-def test_what_is_acknowledged_behind_a_long_task_is_kept_no_longer(loop: Loop) -> None:
+def test_frees_acknowledged_messages_while_an_earlier_task_still_runs(loop: Loop) -> None:
     _, *others = loop.deliver(*range(1, 100))
     loop.done(*others)
-    loop.turn()
+    loop.run_once()
     assert len(loop.acks._open) == 1
 
 
-def test_a_message_that_was_given_back_holds_up_nobody(loop: Loop) -> None:
+def test_a_rejected_message_does_not_prevent_a_multiple_ack(loop: Loop) -> None:
     one, two, three = loop.deliver(1, 2, 3)
     one.acknowledged = True  # rejected
     loop.done(two, three)
-    assert loop.turn() == [[(3, True)]]
+    assert loop.run_once() == [[(3, True)]]
 
 
-def test_after_a_message_that_was_not_seen_each_is_acknowledged_alone(loop: Loop) -> None:
+def test_acknowledges_one_by_one_after_a_gap_in_delivery_tags(loop: Loop) -> None:
     loop.done(*loop.deliver(1, 3, 4))
-    assert loop.turn() == [[(1, False), (3, False), (4, False)]]
+    assert loop.run_once() == [[(1, False), (3, False), (4, False)]]
 
 
 def test_a_message_of_a_lost_connection_is_not_acknowledged_on_the_new_one(loop: Loop) -> None:
@@ -111,20 +111,20 @@ def test_a_message_of_a_lost_connection_is_not_acknowledged_on_the_new_one(loop:
     new = loop.deliver(1, 2)
     assert not loop.acks.add(old)
     loop.done(*new)
-    assert loop.turn() == [[(2, True)]]
+    assert loop.run_once() == [[(2, True)]]
 
 
-def test_on_a_closed_connection_nothing_is_sent(loop: Loop) -> None:
+def test_sends_no_acks_on_a_closed_connection(loop: Loop) -> None:
     loop.done(*loop.deliver(1))
     loop.channel.connection.connected = False
-    assert loop.turn() == []
+    assert loop.run_once() == []
     loop.done(*loop.deliver(2))
     loop.channel.connection = None
-    assert loop.turn() == []
+    assert loop.run_once() == []
 
 
-def test_a_task_that_ends_while_others_are_acknowledged_has_its_turn_after_them(loop: Loop) -> None:
-    """In a thread, or while a greenlet waits until the connection takes more."""
+def test_an_ack_added_during_a_write_is_sent_in_the_next_iteration(loop: Loop) -> None:
+    """This happens in a thread, or while a greenlet waits for the socket to become writable."""
     one, two, three = loop.deliver(1, 2, 3)
     write = loop.channel.connection.transport.write
 
@@ -135,13 +135,13 @@ def test_a_task_that_ends_while_others_are_acknowledged_has_its_turn_after_them(
 
     loop.channel.connection.transport.write = write_slowly
     loop.done(one)
-    assert loop.turn() == [[(1, True)]]
-    assert loop.turn() == [[(3, True)]]
+    assert loop.run_once() == [[(1, True)]]
+    assert loop.run_once() == [[(3, True)]]
 
 
-def test_while_py_amqp_writes_nothing_is_written_in_between(loop: Loop) -> None:
+def test_acks_wait_while_py_amqp_is_writing(loop: Loop) -> None:
     loop.done(*loop.deliver(1))
-    sent = Thread(target=loop.turn)
+    sent = Thread(target=loop.run_once)
     with loop.channel.connection.frame_writer.lock:
         sent.start()
         sent.join(0.05)
@@ -150,7 +150,7 @@ def test_while_py_amqp_writes_nothing_is_written_in_between(loop: Loop) -> None:
     assert not sent.is_alive()
 
 
-def test_py_amqp_writes_under_the_same_lock(loop: Loop) -> None:
+def test_py_amqp_waits_while_acks_are_being_written(loop: Loop) -> None:
     loop.deliver(1)
     heartbeat = Thread(target=loop.channel.connection.frame_writer, args=(8, 0, None, None, None))
     with loop.acks._lock:

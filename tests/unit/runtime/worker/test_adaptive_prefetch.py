@@ -1,4 +1,4 @@
-"""How much a worker node takes in advance follows from how long its tasks take."""
+"""A worker's prefetch count follows the duration of its tasks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Node(SimpleNamespace):
         self.boundary = SimpleNamespace(withdraw=lambda _: [])
 
     def stall(self, *waiting: Request, consumers: int = 2) -> list[Request]:
-        """Have so many tasks wait behind long ones; return those that stay."""
+        """Queue requests behind long tasks; return those that are not requeued."""
         self.waiting.extend(waiting)
         self.prefetch.requeue_excess()
         while self.queried:
@@ -47,7 +47,7 @@ class Node(SimpleNamespace):
         return list(self.waiting)
 
     def second(self, tasks: int, each: float, consumers: int = 2) -> int:
-        """Have so many ``tasks`` end in a second; return what the node takes for each process then."""
+        """Finish ``tasks`` within one second; return the resulting prefetch multiplier."""
         self.prefetch.sample.add(tasks, tasks * each)
         self.prefetch.review()
         while self.queried:
@@ -57,7 +57,7 @@ class Node(SimpleNamespace):
 
 
 class Request:
-    """A task that waits at the node, and was delivered before so often."""
+    """A waiting task with ``deliveries`` earlier deliveries."""
 
     def __init__(self, deliveries: int | None, waited: float = 0.0) -> None:
         headers = {} if deliveries is None else {"x-delivery-count": deliveries}
@@ -70,25 +70,25 @@ class Request:
         self.requeued = requeue
 
 
-@pytest.mark.parametrize(("milliseconds", "taken"), [(0.05, 60), (3, 16), (10, 8), (20, 4), (40, 1)])
-def test_the_shorter_tasks_are_the_more_are_taken(milliseconds: float, taken: int) -> None:
-    assert Node().second(50, milliseconds / 1_000) == taken
+@pytest.mark.parametrize(("milliseconds", "multiplier"), [(0.05, 60), (3, 16), (10, 8), (20, 4), (40, 1)])
+def test_shorter_tasks_raise_the_prefetch(milliseconds: float, multiplier: int) -> None:
+    assert Node().second(50, milliseconds / 1_000) == multiplier
 
 
-@pytest.mark.parametrize(("max_wait", "taken"), [("0.02", 1), ("0.2", 16), ("1", 60)])
-def test_the_longer_tasks_may_wait_the_more_are_taken(
-    max_wait: str, taken: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("max_wait", "multiplier"), [("0.02", 1), ("0.2", 16), ("1", 60)])
+def test_a_higher_max_wait_raises_the_prefetch(
+    max_wait: str, multiplier: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(profiles.WAIT_VARIABLE, max_wait)
-    assert Node().second(50, 0.01) == taken
+    assert Node().second(50, 0.01) == multiplier
 
 
-def test_a_few_tasks_change_nothing() -> None:
+def test_too_small_a_sample_leaves_the_prefetch_unchanged() -> None:
     assert Node().second(5, 0.0001) == 1
     assert Node(60).second(2, 0.5) == 60
 
 
-def test_after_a_pause_no_second_is_waited_for() -> None:
+def test_an_idle_worker_adapts_without_waiting_for_the_periodic_review() -> None:
     node = Node()
     node.prefetch.sample.add(19, 0.002)
     assert node.prefetch_multiplier == 1
@@ -96,15 +96,15 @@ def test_after_a_pause_no_second_is_waited_for() -> None:
     assert node.prefetch_multiplier == 60
 
 
-def test_short_tasks_between_long_ones_are_no_reason_to_take_more_at_once() -> None:
+def test_a_burst_of_short_tasks_does_not_raise_the_prefetch_of_a_busy_worker() -> None:
     node = Node()
-    node.controller.semaphore.acquire(lambda: None)  # a long one runs
+    node.controller.semaphore.acquire(lambda: None)  # a long task is running
     node.second(5, 0.05)
     node.prefetch.sample.add(100, 0.01)
     assert node.prefetch_multiplier == 1
 
 
-def test_tasks_that_get_longer_are_taken_one_by_one_again() -> None:
+def test_lowers_the_prefetch_when_tasks_get_longer() -> None:
     node = Node(60)
     assert node.second(20, 0.002) == 60  # a little longer
     assert node.second(20, 0.05) == 1
@@ -116,7 +116,7 @@ def test_the_prefetch_shrinks_only_when_the_queue_has_another_consumer() -> None
     assert node.second(20, 0.05, consumers=2) == 1
 
 
-def test_what_waits_behind_long_tasks_goes_back_once() -> None:
+def test_requeues_tasks_behind_long_ones_and_lowers_the_prefetch() -> None:
     node, waiting = Node(16), [Request(None), Request(1)]
     assert node.stall(*waiting) == []
     assert [request.requeued for request in waiting] == [True, True]
@@ -135,22 +135,22 @@ def test_the_only_consumer_requeues_before_the_consumer_timeout() -> None:
     assert Node(16).stall(Request(None, waited=MAX_HOLD + 1), Request(None), consumers=1) == []
 
 
-def test_what_was_taken_before_the_tasks_got_longer_goes_back_too() -> None:
+def test_requeues_the_excess_after_the_prefetch_was_lowered() -> None:
     node = Node(60)
     assert node.second(20, 0.05) == 1
     assert node.stall(*(Request(None) for _ in range(100))) == []
 
 
-def test_what_waits_for_seconds_goes_back_though_now_and_then_a_task_ends() -> None:
+def test_requeues_a_slow_backlog_although_some_tasks_finish() -> None:
     node = Node(60)
     node.waiting.extend(Request(None) for _ in range(100))
     assert node.second(5, 0.05) == 60
-    assert not node.soon  # they may have come a moment ago
+    assert not node.soon  # they may have just arrived
     node.second(5, 0.05)
     assert node.soon == [node.prefetch.requeue_excess]
 
 
-def test_short_tasks_before_long_ones_do_not_have_more_taken_again() -> None:
+def test_earlier_short_tasks_do_not_raise_the_prefetch_after_a_requeue() -> None:
     node = Node(16)
     node.prefetch.sample.add(500, 0.5)
     node.stall(Request(None))
@@ -158,14 +158,14 @@ def test_short_tasks_before_long_ones_do_not_have_more_taken_again() -> None:
     assert node.prefetch_multiplier == 1
 
 
-def test_what_arrives_while_the_broker_is_told_goes_back_as_well(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requeues_messages_that_arrive_during_the_prefetch_update(monkeypatch: pytest.MonkeyPatch) -> None:
     node, late = Node(16), Request(None)
     monkeypatch.setattr(resize, "update_prefetch", lambda *_, **__: node.waiting.append(late))
     assert node.stall(Request(None)) == []
     assert late.requeued
 
 
-def test_a_node_whose_messages_may_not_come_back_takes_what_the_inventory_says(
+def test_a_fixed_prefetch_turns_adaptation_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert profiles.current().adapts_prefetch("prefork", 1)
@@ -173,7 +173,7 @@ def test_a_node_whose_messages_may_not_come_back_takes_what_the_inventory_says(
     assert not profiles.current().adapts_prefetch("prefork", 1)
 
 
-def test_what_came_back_often_stays_so_that_it_never_dies_of_it() -> None:
+def test_does_not_requeue_a_message_that_was_redelivered_three_times() -> None:
     often = Request(3)
     assert Node(16).stall(Request(0), often) == [often]
     assert not often.requeued

@@ -1,4 +1,4 @@
-"""A worker node that sizes itself, in a simulation beside Celery's autoscaler, KEDA and fixed sizes."""
+"""Autosizing, simulated against Celery's autoscaler, KEDA and fixed sizes."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 class Rule(Protocol):
-    """Says each second what size a node should have."""
+    """Chooses a worker's size once per second."""
 
     def size(self, size: int, load: Load) -> int:
-        """Return it."""
+        """Return the next size."""
 
 
 class Fixed:
@@ -38,15 +38,15 @@ class Fixed:
 class Autoscaler:
     """The rule of `celery worker --autoscale=20,1` (celery.worker.autoscale, 5.7).
 
-    A process for each message that it holds, of which it takes as many as its largest size; fewer 30 s after
-    it last got more.
+    It runs one process per prefetched message, and prefetches up to its maximum size. It shrinks 30 s after
+    it last grew.
     """
 
     def __init__(self, smallest: int, largest: int) -> None:
         self.smallest, self.largest, self.grown = smallest, largest, 0.0
 
     def size(self, size: int, load: Load) -> int:
-        """Return the size for the messages that it holds."""
+        """Return the size for the prefetched messages."""
         held = min(load.busy + load.waiting, self.largest)
         if held > size:
             self.grown = load.at
@@ -57,11 +57,10 @@ class Autoscaler:
 
 
 class Keda:
-    """KEDA's `QueueLength` with a pod of one process for ``length`` messages, those that run included.
+    """KEDA's `QueueLength`: one single-process pod per ``length`` messages, including running ones.
 
-    With the defaults of Kubernetes' Horizontal Pod Autoscaler: it looks every 15 s, lets a tenth too many or
-    too few pass, goes up by 4 or to twice as many, and down to the most that it wanted in 300 s. Here a pod
-    takes no time to start.
+    Uses the defaults of Kubernetes' Horizontal Pod Autoscaler: it polls every 15 s with a 10 % tolerance,
+    grows by 4 pods or doubles, and shrinks to the highest need of the last 300 s. Pods start instantly here.
     """
 
     def __init__(self, largest: int, length: int) -> None:
@@ -81,24 +80,24 @@ class Keda:
 
 @dataclass
 class Run:
-    """What became of a load: seconds that each task waited, and the node's sizes, one a second."""
+    """A simulation's result: each task's wait in seconds, and the worker's size in each second."""
 
     waits: list[float]
     sizes: list[int]
 
     @property
     def p95(self) -> float:
-        """Seconds within which 95 of 100 tasks began."""
+        """The 95th percentile of the waits, in seconds."""
         return sorted(self.waits)[int(len(self.waits) * 0.95)]
 
     @property
     def processes(self) -> float:
-        """Processes that the node had, on average."""
+        """The mean number of processes."""
         return sum(self.sizes) / len(self.sizes)
 
 
 def load(rates: list[tuple[int, float]], run_time: float) -> Iterator[tuple[float, float]]:
-    """Yield when each task arrives and how long it runs: so many a second for so many seconds, at random."""
+    """Yield random (arrival, duration) pairs for phases of ``(seconds, tasks per second)``."""
     chance, now, end = random.Random(1), 0.0, 0.0  # noqa: S311 - the same load each time
     for seconds, rate in rates:
         end += seconds
@@ -108,18 +107,18 @@ def load(rates: list[tuple[int, float]], run_time: float) -> Iterator[tuple[floa
 
 
 def simulate(rule: Rule, tasks: list[tuple[float, float]], size: int, seconds: int) -> Run:
-    """Run ``tasks`` at a node that begins with ``size`` and goes by ``rule``; a busy process stays."""
+    """Run ``tasks`` on a worker that starts at ``size`` and follows ``rule``. Busy processes stay."""
     coming, queue = deque(tasks), deque[tuple[float, float]]()
-    running: list[tuple[float, float]] = []  # a heap: when each ends, how long it takes
-    ended, ran, run = 0, 0.0, Run([], [])
+    running: list[tuple[float, float]] = []  # a heap: (finish time, duration)
+    finished, ran, run = 0, 0.0, Run([], [])
     for second in range(seconds):
         age = median_low([second - end + took for end, took in running] or [0.0])
-        size = rule.size(size, Load(second, len(running), len(queue), ended, ran, age))
+        size = rule.size(size, Load(second, len(running), len(queue), finished, ran, age))
         run.sizes.append(max(size, len(running)))
         now = float(second)
         while now < second + 1:
             while running and running[0][0] <= now:
-                ended, ran = ended + 1, ran + heappop(running)[1]
+                finished, ran = finished + 1, ran + heappop(running)[1]
             while coming and coming[0][0] <= now:
                 queue.append(coming.popleft())
             while queue and len(running) < size:
@@ -133,12 +132,12 @@ def simulate(rule: Rule, tasks: list[tuple[float, float]], size: int, seconds: i
 
 
 BOUNDS = Bounds(1, 20, 5.0)
-#: Once, twenty times, once: seconds, and tasks a second.
+#: A twentyfold peak, as (seconds, tasks per second).
 PEAK = [(60, 0.8), (120, 16.0), (180, 0.8)]
 
 
 def compare(rates: list[tuple[int, float]], run_time: float) -> tuple[Run, Run, Run]:
-    """Return what becomes of a load with a node that sizes itself, Celery's autoscaler and a fixed size."""
+    """Simulate a load with autosizing, with Celery's autoscaler and with a fixed size."""
     tasks, seconds = list(load(rates, run_time)), int(sum(one[0] for one in rates) + 10 * run_time)
     return (
         simulate(Sizer(BOUNDS, 1), tasks, 1, seconds),
@@ -147,7 +146,7 @@ def compare(rates: list[tuple[int, float]], run_time: float) -> tuple[Run, Run, 
     )
 
 
-def test_a_peak_is_served_in_time_and_its_processes_go_again() -> None:
+def test_grows_for_a_peak_within_the_target_wait_and_shrinks_afterwards() -> None:
     own, _, fixed = compare(PEAK, run_time=1.0)
     assert own.p95 < BOUNDS.target_wait
     assert own.processes < fixed.processes * 0.6
@@ -155,7 +154,7 @@ def test_a_peak_is_served_in_time_and_its_processes_go_again() -> None:
     assert own.sizes[-1] < 4
 
 
-def test_many_short_tasks_need_no_more_processes_where_celerys_autoscaler_takes_all() -> None:
+def test_stays_small_for_short_tasks_unlike_celerys_autoscaler() -> None:
     own, celerys, _ = compare([(60, 1.0), (60, 200.0), (60, 1.0)], run_time=0.01)
     assert own.p95 < BOUNDS.target_wait
     assert max(own.sizes) < 5
@@ -163,7 +162,7 @@ def test_many_short_tasks_need_no_more_processes_where_celerys_autoscaler_takes_
 
 
 @pytest.mark.parametrize("length", [1, 5])
-def test_with_kedas_defaults_a_peak_is_late_and_takes_more_processes(length: int) -> None:
+def test_serves_a_peak_sooner_and_with_fewer_processes_than_keda(length: int) -> None:
     own, _, _ = compare(PEAK, run_time=1.0)
     kedas = simulate(Keda(20, length), list(load(PEAK, 1.0)), 1, len(own.sizes))
     assert own.p95 < BOUNDS.target_wait < kedas.p95
@@ -176,7 +175,7 @@ def test_long_tasks_get_a_process_each() -> None:
     assert own.processes < fixed.processes
 
 
-def test_one_long_task_among_many_short_ones_takes_one_slot_more() -> None:
+def test_one_long_task_among_short_ones_adds_only_one_slot() -> None:
     short = list(load([(900, 20.0)], run_time=0.1))
     alone = simulate(Sizer(BOUNDS, 1), short, 1, 900)
     mixed = simulate(Sizer(BOUNDS, 1), sorted([*short, (100.0, 600.0)]), 1, 900)
@@ -191,7 +190,7 @@ def test_a_steady_load_changes_the_size_less_often_than_celerys_autoscaler() -> 
     assert changes[0] < changes[1] / 2
 
 
-def test_a_node_grows_at_once_in_steps_and_no_further_than_its_host_has_room() -> None:
+def test_grows_in_steps_up_to_the_hosts_capacity() -> None:
     sizer, sizes = Sizer(BOUNDS, 1), [1]
     for second in range(4):
         sizes.append(sizer.size(sizes[-1], Load(second, sizes[-1], 100, 10, 10.0), capacity=12))
@@ -199,14 +198,14 @@ def test_a_node_grows_at_once_in_steps_and_no_further_than_its_host_has_room() -
     assert sizer.need > 12
 
 
-def test_a_node_that_had_a_size_keeps_it_until_it_has_needed_less_for_a_while() -> None:
+def test_shrinks_only_after_the_stabilization_window() -> None:
     sizer = Sizer(BOUNDS, 8)
     idle = [sizer.size(8, Load(second, 0, 0, 0, 0.0)) for second in range(int(BOUNDS.hold))]
     assert idle == [8] * (len(idle) - 1) + [1]
 
 
 @pytest.mark.parametrize(("waiting", "nodes"), [(0, 3), (1, 3), (7, 3), (5, 1)])
-def test_several_nodes_share_what_waits(waiting: int, nodes: int) -> None:
+def test_divides_the_backlog_evenly_among_nodes(waiting: int, nodes: int) -> None:
     parts = [share(waiting, nodes, turn) for turn in range(nodes)]
     assert sum(parts) == waiting
     assert max(parts) - min(parts) <= 1

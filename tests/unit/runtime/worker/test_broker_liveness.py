@@ -1,4 +1,4 @@
-"""A broker that says nothing is asked, and left when it does not answer."""
+"""The worker pings the broker, and disconnects if it gets no reply."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from clusterkit.runtime._worker.broker_liveness import Pinger
 
 
 @pytest.fixture
-def asked() -> list[Any]:
-    """What the broker was asked."""
+def sent() -> list[Any]:
+    """The AMQP methods that were sent to the broker."""
     return []
 
 
 @pytest.fixture
-def ends() -> Any:
-    """Both ends of a connection."""
+def sockets() -> Any:
+    """The two sockets of a connection."""
     ours, theirs = socket.socketpair()
     ours.settimeout(60)
     with ours, theirs:
@@ -33,49 +33,49 @@ def ends() -> Any:
 
 
 @pytest.fixture
-def consumer(asked: list[Any], ends: tuple[socket.socket, socket.socket]) -> Any:
+def consumer(sent: list[Any], sockets: tuple[socket.socket, socket.socket]) -> Any:
     return SimpleNamespace(
         blueprint=SimpleNamespace(state=bootsteps.RUN),
-        connection=SimpleNamespace(connected=True, connection=SimpleNamespace(bytes_recv=1, sock=ends[0])),
+        connection=SimpleNamespace(connected=True, connection=SimpleNamespace(bytes_recv=1, sock=sockets[0])),
         connection_errors=(OSError,),
         event_dispatcher=None,
         task_consumer=SimpleNamespace(
-            channel=SimpleNamespace(send_method=lambda method, *_: asked.append(method))
+            channel=SimpleNamespace(send_method=lambda method, *_: sent.append(method))
         ),
     )
 
 
-def test_one_that_answers_is_asked_now_and_then_and_kept(
-    consumer: Any, asked: list[Any], ends: Any, monkeypatch: pytest.MonkeyPatch
+def test_keeps_the_connection_while_the_broker_answers_pings(
+    consumer: Any, sent: list[Any], sockets: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(broker_liveness, "_REPLY_TIMEOUT", 0)
     pinger = Pinger(consumer)
     for _ in range(3):
         pinger.check()
         consumer.connection.connection.bytes_recv += 1
-    assert asked == [spec.Channel.Flow] * 3
-    ends[1].sendall(b"a task")
-    assert ends[0].recv(10) == b"a task"
+    assert sent == [spec.Channel.Flow] * 3
+    sockets[1].sendall(b"a task")
+    assert sockets[0].recv(10) == b"a task"
 
 
-def test_who_reads_a_connection_that_nobody_answers_on_is_told_that_it_ended(
-    consumer: Any, asked: list[Any], ends: Any, monkeypatch: pytest.MonkeyPatch
+def test_closes_the_connection_when_a_ping_times_out(
+    consumer: Any, sent: list[Any], sockets: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pinger = Pinger(consumer)
     pinger.check()
     pinger.check()
-    assert asked == [spec.Channel.Flow], "it has its time for an answer"
+    assert sent == [spec.Channel.Flow], "no second ping before the timeout"
     monkeypatch.setattr(broker_liveness, "_REPLY_TIMEOUT", 0)
     pinger.check()
-    assert ends[0].recv(10) == b""
+    assert sockets[0].recv(10) == b""
 
 
 @pytest.fixture
-def connection(consumer: Any, ends: Any, monkeypatch: pytest.MonkeyPatch) -> amqp.Connection:
-    """A connection of py-amqp to a broker that says nothing, on which the consumer waits for answers."""
+def connection(consumer: Any, sockets: Any, monkeypatch: pytest.MonkeyPatch) -> amqp.Connection:
+    """A py-amqp connection to an unresponsive broker, with a reply timeout of 10 ms."""
     monkeypatch.setattr(broker_liveness, "_REPLY_TIMEOUT", 0.01)
     transport = TCPTransport("localhost")
-    transport.sock = ends[0]
+    transport.sock = sockets[0]
     transport._setup_transport()
     connection = amqp.Connection()
     connection.transport = transport
@@ -83,13 +83,17 @@ def connection(consumer: Any, ends: Any, monkeypatch: pytest.MonkeyPatch) -> amq
     return connection
 
 
-def test_who_needs_an_answer_does_not_wait_for_it_for_ever(connection: amqp.Connection, ends: Any) -> None:
+def test_a_synchronous_call_times_out_if_the_broker_does_not_reply(
+    connection: amqp.Connection, sockets: Any
+) -> None:
     with pytest.raises(RecoverableConnectionError, match=r"has not answered for 0\.01 s"):
         connection.wait(spec.Connection.CloseOk)
-    assert ends[1].recv(10) == b"", "the connection is given up"
+    assert sockets[1].recv(10) == b"", "the connection is closed"
 
 
-def test_a_time_out_that_the_socket_gets_later_counts(connection: amqp.Connection, ends: Any) -> None:
-    ends[0].settimeout(0.01)
+def test_a_socket_timeout_that_is_set_later_takes_precedence(
+    connection: amqp.Connection, sockets: Any
+) -> None:
+    sockets[0].settimeout(0.01)
     with pytest.raises(TimeoutError):
         connection.wait(spec.Connection.CloseOk)

@@ -1,4 +1,4 @@
-"""A turn of a loop of greenlets takes what came together, and waits for nothing but the first."""
+"""A gevent or eventlet loop waits for one frame, then dispatches those that are already buffered."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FRAME = b"\x01\x00\x01\x00\x00\x00\x02ab\xce"
 
 
 class Connection:
-    """One that has read ahead, and of whose frames each is an event."""
+    """A connection with buffered data, in which each frame is one event."""
 
     connected = True
 
@@ -33,26 +33,26 @@ class Connection:
         self.drain_events(None)
 
 
-def turn(read: bytes, **state: Any) -> Connection:
+def drain(read: bytes, **state: Any) -> Connection:
     connection = Connection(read)
     vars(connection).update(state)
     wire._drain_events(connection, timeout=2)
     return connection
 
 
-def test_a_turn_takes_all_whole_frames_that_were_read() -> None:
-    connection = turn(FRAME * 3 + FRAME[:-1])
+def test_dispatches_all_complete_buffered_frames() -> None:
+    connection = drain(FRAME * 3 + FRAME[:-1])
     assert connection.waits == [2, None, None]
     assert connection.transport._read_buffer == FRAME[:-1]
 
 
-def test_a_turn_ends_with_its_connection() -> None:
-    assert turn(FRAME * 3, connected=False).waits == [2]
+def test_stops_dispatching_when_the_connection_closes() -> None:
+    assert drain(FRAME * 3, connected=False).waits == [2]
 
 
-def test_a_turn_ends_when_its_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stops_dispatching_at_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "_MAX_DRAIN_TIME", 0.0)
-    assert turn(FRAME * 3).waits == [2]
+    assert drain(FRAME * 3).waits == [2]
 
 
 @pytest.mark.parametrize(

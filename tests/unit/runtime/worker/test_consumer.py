@@ -1,4 +1,4 @@
-"""What the consumer refuses before Celery sees it."""
+"""The consumer's handling of connections, heartbeats, event flushes and consumer timeouts."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from clusterkit.runtime._worker.consumer import Consumer
 
 
 @pytest.mark.parametrize(("pool", "expected"), [(solo.TaskPool, 0), (thread.TaskPool, 30)])
-def test_only_a_pool_that_keeps_the_loop_from_its_heartbeats_has_none(
+def test_disables_heartbeats_only_for_the_solo_pool(
     pool: Any, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = protect(Celery("unit", broker="memory://", set_as_current=False))
     hub, controller = Hub(timer=Timer()), SimpleNamespace(use_eventloop=True, _process_task=None)
     consumer = Consumer(None, app=app, pool=pool(app=app), hub=hub, timer=hub.timer, controller=controller)
-    asked: list[Any] = []
+    heartbeats: list[Any] = []
 
     def connection_for_read(heartbeat: float) -> Any:
-        asked.append(heartbeat)
+        heartbeats.append(heartbeat)
         return app.connection()
 
     monkeypatch.setattr(app, "connection_for_read", connection_for_read)
     consumer.connect()
-    assert asked == [expected]
+    assert heartbeats == [expected]
     hub.close()
 
 
-def test_a_gevent_worker_does_not_wait_for_ever_for_a_broker_that_says_nothing(
+def test_a_gevent_worker_keeps_its_broker_connection_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(celery.worker.consumer.consumer, "_detect_environment", lambda: "gevent")
@@ -53,8 +53,8 @@ def test_a_gevent_worker_does_not_wait_for_ever_for_a_broker_that_says_nothing(
     hub.close()
 
 
-def looping(**connection: Any) -> Consumer:
-    """A gevent worker's consumer in its loop, which began on the connection `first`."""
+def green_consumer(**connection: Any) -> Consumer:
+    """Return a gevent worker's consumer whose loop started on the connection `first`."""
     consumer: Consumer = Consumer.__new__(Consumer)
     consumer.hub = None
     consumer._drain = None
@@ -66,30 +66,30 @@ def looping(**connection: Any) -> Consumer:
     return consumer
 
 
-def test_a_green_worker_goes_on_while_its_connection_is_the_one_it_began_on() -> None:
-    looping().perform_pending_operations()
+def test_a_gevent_loop_continues_on_its_original_connection() -> None:
+    green_consumer().perform_pending_operations()
 
 
-def test_a_green_worker_whose_greenlets_do_not_run_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its loop turns without end, as on a connection that fails at once each time it is read."""
-    signs: list[int] = []
-    monkeypatch.setattr(watchdog, "beat", lambda: signs.append(1))
-    consumer: Any = looping()
+def test_stops_notifying_the_watchdog_when_no_greenlet_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop spins, as it does on a connection where every read fails at once."""
+    beats: list[int] = []
+    monkeypatch.setattr(watchdog, "beat", lambda: beats.append(1))
+    consumer: Any = green_consumer()
     consumer.perform_pending_operations()
-    assert signs == [1]
+    assert beats == [1]
     consumer._last_timer_tick -= 60
     consumer.perform_pending_operations()
-    assert signs == [1]
+    assert beats == [1]
 
 
-@pytest.mark.parametrize("lost", [{"connected": False}, {"connection": "made anew, without consumers"}])
-def test_a_green_worker_whose_connection_was_replaced_begins_again(lost: dict[str, Any]) -> None:
+@pytest.mark.parametrize("lost", [{"connected": False}, {"connection": "reconnected, without consumers"}])
+def test_a_gevent_loop_restarts_when_its_connection_is_lost_or_replaced(lost: dict[str, Any]) -> None:
     with pytest.raises(RecoverableConnectionError):
-        looping(**lost).perform_pending_operations()
+        green_consumer(**lost).perform_pending_operations()
 
 
-def gathering(hub: Hub, flushed: list[str]) -> Consumer:
-    """A prefork worker's consumer in the loop of ``hub``, whose events leave into ``flushed``."""
+def prefork_consumer(hub: Hub, flushed: list[str]) -> Consumer:
+    """Return a prefork worker's consumer on ``hub`` that records its event flushes in ``flushed``."""
     consumer: Consumer = Consumer.__new__(Consumer)
     consumer._drain, consumer._flush_scheduled = None, False
     consumer.hub, consumer.timer, consumer.batches, consumer.slots = hub, hub.timer, None, None
@@ -100,15 +100,15 @@ def gathering(hub: Hub, flushed: list[str]) -> Consumer:
     return consumer
 
 
-def turn(hub: Hub) -> None:
-    """Have ``hub`` do what one turn of its loop does: what was to be called soon, then the timers due."""
+def run_once(hub: Hub) -> None:
+    """Run one iteration of ``hub``: the ready callbacks, then the due timers."""
     next(hub.create_loop())
 
 
-def test_events_leave_again_after_a_connection_was_lost_at_the_worst_moment() -> None:
-    """An acknowledgement finds the broker dead, just before the flush of events would have been planned."""
+def test_events_resume_after_a_connection_error_dropped_the_scheduled_flush() -> None:
+    """An acknowledgement hits a dead connection just before the flush would have been scheduled."""
     hub, flushed = Hub(timer=Timer()), list[str]()
-    consumer = gathering(hub, flushed)
+    consumer = prefork_consumer(hub, flushed)
 
     def acknowledge(number: int) -> None:
         raise ConnectionResetError(number)
@@ -117,17 +117,17 @@ def test_events_leave_again_after_a_connection_was_lost_at_the_worst_moment() ->
         hub.call_soon(acknowledge, number)
     consumer.on_send_event_buffered()
     with pytest.raises(ConnectionResetError):
-        turn(hub)
+        run_once(hub)
     consumer.on_close()
     consumer.on_send_event_buffered()
-    turn(hub)
+    run_once(hub)
     time.sleep(FLUSH_DELAY * 2)
-    turn(hub)
+    run_once(hub)
     assert flushed == ["all"]
     hub.close()
 
 
-def test_events_of_tasks_are_sent_together_a_moment_after_the_first() -> None:
+def test_flushes_task_events_together_after_a_short_delay() -> None:
     consumer: Consumer = Consumer.__new__(Consumer)
     soon: list[Any] = []
     flushed: list[str] = []
@@ -148,15 +148,15 @@ def test_events_of_tasks_are_sent_together_a_moment_after_the_first() -> None:
 @pytest.mark.parametrize(
     ("redelivered", "acquired", "counted", "requeued"),
     [
-        (False, 7, None, False),  # written in another queue
+        (False, 7, None, False),  # headers from another queue
         (True, None, 3, False),  # before RabbitMQ 4.3
         (True, 2, 2, False),
         (True, 1, None, True),
-        (True, 2, 1, False),  # it went back, and now runs
+        (True, 2, 1, False),  # requeued once, so it runs now
         (True, 3, 1, True),
     ],
 )
-def test_each_delivery_that_did_not_count_is_followed_by_one_that_does(
+def test_requeues_once_for_each_delivery_that_the_broker_did_not_count(
     redelivered: bool, acquired: int | None, counted: int | None, requeued: bool
 ) -> None:
     headers = {"x-acquired-count": acquired, "x-delivery-count": counted}
@@ -172,34 +172,34 @@ def test_each_delivery_that_did_not_count_is_followed_by_one_that_does(
         assert node.outcome(1) == ("requeue" if requeued else "ack")
 
 
-def test_of_a_stopped_consumers_tasks_those_end_whose_messages_came_first(
+def test_a_consumer_timeout_cancels_the_tasks_that_were_delivered_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    ended: list[str] = []
+    cancelled: list[str] = []
 
     def request(
-        name: str, tag: str, arrived: float, *, began: float | None = 2_000.0, acknowledged: bool = False
+        name: str, tag: str, arrived: float, *, started: float | None = 2_000.0, acknowledged: bool = False
     ) -> Any:
         message = SimpleNamespace(delivery_info={"consumer_tag": tag}, arrived=arrived)
         return SimpleNamespace(
             id=name,
             name="unit.late",
             message=message,
-            time_start=began,
+            time_start=started,
             acknowledged=acknowledged,
-            cancel=lambda _: ended.append(name),
+            cancel=lambda _: cancelled.append(name),
         )
 
     requests = [
         request("done", "1", 90.0, acknowledged=True),
         request("late", "1", 100.0),
-        request("came with it and began later", "1", 100.5, began=2_900.0),
-        request("came later and began first", "1", 110.0, began=1_000.0),
-        request("waits", "1", 99.0, began=None),
-        request("another's", "2", 95.0),
+        request("arrived with it, started later", "1", 100.5, started=2_900.0),
+        request("arrived later, started first", "1", 110.0, started=1_000.0),
+        request("waits", "1", 99.0, started=None),
+        request("other consumer", "2", 95.0),
     ]
     monkeypatch.setattr(consumer_module, "snapshot", lambda _: requests)
-    consumer: Any = looping()
+    consumer: Any = green_consumer()
     consumer.pool = consumer.batches = None
     consumer._cancel_timed_out("1")
-    assert ended == ["late", "came with it and began later"]
+    assert cancelled == ["late", "arrived with it, started later"]

@@ -1,4 +1,4 @@
-"""Control commands: replicated queues, and a connection that gevent and eventlet workers keep up."""
+"""Control commands: replicated queues, and reconnecting on gevent and eventlet."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:
     assert (queue.name, queue.durable, queue.exclusive) == ("cpu@h1.celery.pidbox", True, False)
 
 
-def test_the_queue_of_answers_is_declared_before_each_command() -> None:
+def test_the_reply_queue_is_declared_before_each_command() -> None:
     queue = protect(Celery("test")).control.mailbox.get_reply_queue()
     assert (queue.can_cache_declaration, queue.queue_arguments) == (False, {"x-expires": 10_000})
 
 
-def test_who_may_only_revoke_gives_no_other_command_and_gets_no_answer() -> None:
+def test_the_task_exchange_accepts_only_revokes_and_sends_no_reply() -> None:
     done: list[str] = []
     handlers = {name: lambda _, name=name: done.append(name) for name in ("revoke", "cancel_consumer")}
     state = SimpleNamespace(consumer=SimpleNamespace(synchronize=lambda: None))
@@ -39,18 +39,18 @@ def test_who_may_only_revoke_gives_no_other_command_and_gets_no_answer() -> None
         return done
 
     assert arrives("celery", "cancel_consumer") == []
-    # An answer would need a connection, which this node has not.
+    # A reply would fail, because this node has no connection.
     assert arrives("celery", "revoke", reply_to={"exchange": "", "routing_key": "cpu"}) == ["revoke"]
     assert arrives("celery.pidbox", "cancel_consumer") == ["revoke", "cancel_consumer"]
 
 
-def test_the_consumer_starts_with_the_kits_step_for_control_commands() -> None:
+def test_replaces_celerys_control_bootstep() -> None:
     steps = Consumer.Blueprint.default_steps
     assert "clusterkit.runtime._worker.control:ControlStep" in steps
     assert "celery.worker.consumer.control:Control" not in steps
 
 
-class Stand:
+class FakeConsumer:
     """A consumer whose connection for control commands fails ``failures`` times."""
 
     connection_errors = (ConnectionError,)
@@ -67,7 +67,7 @@ def pidbox(monkeypatch: pytest.MonkeyPatch) -> control.ReconnectingPidbox:
     monkeypatch.setattr(control, "_RECONNECT_DELAY", 0)
     box = control.ReconnectingPidbox.__new__(control.ReconnectingPidbox)
 
-    def loop(self: control.ReconnectingPidbox, c: Stand) -> None:
+    def loop(self: control.ReconnectingPidbox, c: FakeConsumer) -> None:
         self._node_shutdown = threading.Event()
         c.loops += 1
         if c.loops <= c.failures:
@@ -77,14 +77,16 @@ def pidbox(monkeypatch: pytest.MonkeyPatch) -> control.ReconnectingPidbox:
     return box
 
 
-def test_a_lost_connection_is_made_again(pidbox: control.ReconnectingPidbox) -> None:
-    stand: Any = Stand(failures=3)
-    pidbox.loop(stand)
-    assert stand.loops == 4
+def test_the_control_listener_reconnects_after_a_lost_connection(pidbox: control.ReconnectingPidbox) -> None:
+    consumer: Any = FakeConsumer(failures=3)
+    pidbox.loop(consumer)
+    assert consumer.loops == 4
 
 
-def test_it_ends_with_the_worker(pidbox: control.ReconnectingPidbox) -> None:
-    stand: Any = Stand(failures=1_000)
-    stand.connection = None
-    pidbox.loop(stand)
-    assert stand.loops == 1
+def test_the_control_listener_exits_when_the_worker_has_disconnected(
+    pidbox: control.ReconnectingPidbox,
+) -> None:
+    consumer: Any = FakeConsumer(failures=1_000)
+    consumer.connection = None
+    pidbox.loop(consumer)
+    assert consumer.loops == 1

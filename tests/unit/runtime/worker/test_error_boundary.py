@@ -1,4 +1,4 @@
-"""Whatever a message is and whatever goes wrong with it: it is settled, and the worker goes on."""
+"""Every message is settled and the worker keeps running, whatever goes wrong."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def node(request: pytest.FixtureRequest) -> Iterator[Node]:
         yield made
 
 
-#: What became of fuzzed messages, by outcome.
+#: The number of fuzzed messages with each outcome.
 OUTCOMES: Counter[str] = Counter()
 
 
@@ -53,7 +53,7 @@ OUTCOMES: Counter[str] = Counter()
     max_examples=400, deadline=None, database=None, suppress_health_check=[*HealthCheck], derandomize=False
 )
 @given(fuzzed=messages(NAME))
-def test_any_message_is_settled_and_none_ends_the_loop(node: Node, fuzzed: Fuzzed) -> None:
+def test_every_fuzzed_message_is_settled_without_crashing_the_worker(node: Node, fuzzed: Fuzzed) -> None:
     message = node.receive(fuzzed)
     if not node.is_scheduled(message):
         outcome = node.outcome(node.number)
@@ -63,22 +63,22 @@ def test_any_message_is_settled_and_none_ends_the_loop(node: Node, fuzzed: Fuzze
     assert not held or state.active_requests, "no request is left behind"
 
 
-def test_of_the_fuzzed_messages_some_ran_and_some_did_not(node: Node) -> None:
+def test_fuzzing_covers_both_acknowledged_and_dead_lettered_messages(node: Node) -> None:
     assert node
     if not OUTCOMES:
         pytest.skip("the test before this one did not run")
-    assert OUTCOMES["ack"], OUTCOMES  # how many, is chance
+    assert OUTCOMES["ack"], OUTCOMES  # the counts are random
     assert OUTCOMES["dead"], OUTCOMES
 
 
-def right(**headers: Any) -> Fuzzed:
+def valid(**headers: Any) -> Fuzzed:
     return Fuzzed({"task": NAME, "id": str(time.monotonic_ns()), **headers}, b"[[1], {}, {}]")
 
 
-def test_a_right_message_runs_and_is_acknowledged(node: Node) -> None:
+def test_a_valid_message_runs_and_is_acknowledged(node: Node) -> None:
     before = time.monotonic()
-    message = node.receive(right())
-    assert message.arrived >= before, "from then on the broker counts how long it is held"
+    message = node.receive(valid())
+    assert message.arrived >= before, "the consumer timeout counts from arrival"
     assert node.outcome(node.number) == "ack"
     assert node.app.AsyncResult(message.headers["id"]).get() == [[1], {}]
 
@@ -95,10 +95,10 @@ def failing(error: BaseException) -> Any:
     [(ZeroDivisionError("a defect"), "dead"), (MemoryError(), "dead"), (StoreAwayError("away"), "requeue")],
 )
 @pytest.mark.parametrize("place", ["on_success", "execute_using_pool", "revoked"])
-def test_an_error_of_the_main_process_settles_its_message_alone(
+def test_an_error_in_the_main_process_rejects_only_its_own_message(
     node: Node, monkeypatch: pytest.MonkeyPatch, place: str, error: Exception, outcome: str
 ) -> None:
-    """Errors that no message causes today: what comes after the check is Celery's."""
+    """No known message causes these errors, so they are injected into Celery's code after validation."""
     create = node.consumer.create_task_handler
     received: list[Any] = []
 
@@ -109,18 +109,18 @@ def test_an_error_of_the_main_process_settles_its_message_alone(
 
     monkeypatch.setattr(node.consumer, "on_task_request", take)
     node.consumer.update_strategies()
-    node.receive(right())
+    node.receive(valid())
     assert node.outcome(node.number) == outcome
     assert received[0] not in state.reserved_requests
     assert received[0] not in state.active_requests
     monkeypatch.undo()
     node.consumer.update_strategies()
     assert create
-    node.receive(right())
+    node.receive(valid())
     assert node.outcome(node.number) == "ack"
 
 
-def test_what_a_thread_or_greenlet_raises_is_returned() -> None:
+def test_returns_the_exception_of_a_thread_or_greenlet() -> None:
     outcome = capture_errors(failing(Reject("no")))
     assert isinstance(outcome, ExceptionInfo)
     assert capture_errors(lambda value: value, 5) == 5
@@ -128,28 +128,28 @@ def test_what_a_thread_or_greenlet_raises_is_returned() -> None:
         capture_errors(failing(GreenletExit()))
 
 
-def test_a_greenlet_that_is_revoked_before_it_begins_its_task_does_not_begin_it() -> None:
-    """As it is accepted it ends itself, and whoever does that goes on to settle the message."""
-    ended: list[int] = []
-    pool = SimpleNamespace(terminate_job=lambda pid, signal: ended.append(pid))
+def test_a_greenlet_that_is_terminated_early_does_not_start_its_task() -> None:
+    """The greenlet terminates itself in the accept callback, which must continue and settle the message."""
+    terminated: list[int] = []
+    pool = SimpleNamespace(terminate_job=lambda pid, signal: terminated.append(pid))
     mark_terminated_greenlets(pool)
-    begun: list[str] = []
+    started: list[str] = []
 
     def run() -> None:
         pool.terminate_job(1)
-        capture_errors(begun.append, "begun")
+        capture_errors(started.append, "started")
 
     pool._pool_map = {1: greenlet(run), 2: greenlet(run)}
     pool._pool_map[1].switch()
-    assert (ended, begun) == ([], [])
+    assert (terminated, started) == ([], [])
     pool.terminate_job(2)
-    assert ended == [2]
+    assert terminated == [2]
 
 
 @pytest.mark.parametrize(
     ("soft", "hard", "set_soft"), [(300, 3, None), (3, 3, None), (3, 300, 3), (3, None, 3), (None, 3, None)]
 )
-def test_a_soft_limit_that_the_hard_one_precedes_is_left_out(
+def test_ignores_a_soft_limit_that_is_not_below_the_hard_limit(
     soft: int | None, hard: int | None, set_soft: int | None
 ) -> None:
     limits: list[Any] = []
@@ -157,7 +157,7 @@ def test_a_soft_limit_that_the_hard_one_precedes_is_left_out(
     assert limits == [("job", set_soft, hard)]
 
 
-def test_a_report_of_a_pool_process_that_cannot_be_handled_ends_no_loop() -> None:
+def test_an_error_in_a_pool_result_handler_does_not_stop_the_event_loop() -> None:
     assert _LoggedHandler(lambda value: value, ())(5) == 5
     assert _LoggedHandler(failing(TypeError("a limit")), ())(5) is None
     with pytest.raises(KeyError):
@@ -167,7 +167,7 @@ def test_a_report_of_a_pool_process_that_cannot_be_handled_ends_no_loop() -> Non
 
 
 class Held:
-    """A request, as a node holds it."""
+    """A reserved request."""
 
     name, id, acknowledged = "shop.ping", "1", False
 
@@ -202,18 +202,18 @@ def finder(runs: set[int], slots: Any = None, jobs: int = 0) -> LeakFinder:
     )
 
 
-def test_a_message_that_is_nowhere_in_two_looks_goes_back_and_is_told_of(held: Held) -> None:
+def test_requeues_and_reports_a_leaked_message_after_two_checks(held: Held) -> None:
     leaks = finder(set())
     leaks.check()
     assert held.requeued == []
     leaks.check()
     assert held.requeued == [True]
     assert held not in state.reserved_requests
-    told = leaks.to_json()
-    assert (told["messages"], told["last"][0]["task"], told["last"][0]["id"]) == (1, "shop.ping", "1")
+    stats = leaks.to_json()
+    assert (stats["messages"], stats["last"][0]["task"], stats["last"][0]["id"]) == (1, "shop.ping", "1")
 
 
-def test_a_message_that_runs_or_waits_for_a_slot_stays(held: Held) -> None:
+def test_a_running_or_waiting_message_is_not_a_leak(held: Held) -> None:
     waiting = SimpleNamespace(initial_value=2, value=0, _waiting=[(None, (held,), {})])
     for leaks in (finder({id(held)}), finder(set(), waiting, jobs=2)):
         leaks.check()
@@ -222,7 +222,7 @@ def test_a_message_that_runs_or_waits_for_a_slot_stays(held: Held) -> None:
         assert leaks.to_json()["messages"] == 0
 
 
-def test_a_slot_that_nothing_has_in_two_looks_is_free_again() -> None:
+def test_releases_a_leaked_slot_after_two_checks() -> None:
     released: list[int] = []
     slots = SimpleNamespace(initial_value=4, value=1, _waiting=[], release=lambda: released.append(1))
     leaks = finder(set(), slots, jobs=2)
@@ -232,19 +232,19 @@ def test_a_slot_that_nothing_has_in_two_looks_is_free_again() -> None:
     assert len(released) == leaks.to_json()["slots"] == 1
 
 
-def test_a_run_is_over_when_its_greenlet_is_gone_or_has_ended() -> None:
+def test_a_run_is_over_when_its_greenlet_finishes_or_is_collected() -> None:
     class Greenlet:
-        ended = False
+        done = False
 
         def ready(self) -> bool:
-            return self.ended
+            return self.done
 
     run, greenlet = Run(), Greenlet()
     assert not run.is_over
     run.follow(greenlet)
     assert not run.is_over
-    greenlet.ended = True
+    greenlet.done = True
     assert run.is_over
-    greenlet.ended = False
+    greenlet.done = False
     del greenlet
     assert run.is_over

@@ -1,4 +1,4 @@
-"""Events leave many in a message; those of greenlets one after the other, and nobody waits for them."""
+"""Events are grouped into messages. On gevent and eventlet they are sent in order, in the background."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatche
 
 
 class Producer:
-    """Takes events, or is stuck, or fails."""
+    """A fake producer that can block or fail."""
 
     def __init__(self) -> None:
         self.sent: list[str] = []
         self.messages = 0
-        self.go_on = threading.Event()
-        self.go_on.set()
+        self.unblocked = threading.Event()
+        self.unblocked.set()
         self.failures = 0
         self.revived = 0
 
     def publish(self, event: Any, routing_key: str, **_: Any) -> None:
-        self.go_on.wait(60)
+        self.unblocked.wait(60)
         if self.failures:
             self.failures -= 1
             raise ConnectionError("gone")
@@ -64,109 +64,109 @@ def wait_for(condition: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-def test_events_leave_in_order(producers: list[Producer]) -> None:
-    told = dispatcher()
+def test_sends_events_in_order(producers: list[Producer]) -> None:
+    sender = dispatcher()
     for number in range(100):
-        told.send(f"task-{number}", uuid="1")
+        sender.send(f"task-{number}", uuid="1")
     wait_for(lambda: producers[0].sent == [f"task-{number}" for number in range(100)])
 
 
 @pytest.fixture
 def busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Gather events for as long as a test may take to tell all of them."""
+    """Delay the flush long enough for a test to send all its events."""
     monkeypatch.setattr(events, "FLUSH_DELAY", 1.0)
 
 
 @pytest.mark.usefixtures("busy_machine")
-def test_events_of_tasks_leave_together_and_those_of_workers_alone(producers: list[Producer]) -> None:
-    told = dispatcher()
+def test_groups_task_events_but_sends_worker_events_separately(producers: list[Producer]) -> None:
+    sender = dispatcher()
     names = ["task-received", "task-started", "worker-heartbeat", "task-succeeded", "task-received"]
     for name in names:
-        told.send(name)
+        sender.send(name)
     wait_for(lambda: producers[0].sent == names)
     assert producers[0].messages == 3
 
 
 @pytest.mark.usefixtures("busy_machine")
-def test_no_message_has_too_many(producers: list[Producer]) -> None:
-    told = dispatcher()
+def test_limits_the_number_of_events_per_message(producers: list[Producer]) -> None:
+    sender = dispatcher()
     for _ in range(250):
-        told.send("task-received")
+        sender.send("task-received")
     wait_for(lambda: len(producers[0].sent) == 250)
     assert producers[0].messages == 3
 
 
-def test_a_node_with_a_loop_sends_a_hundred_together(producers: list[Producer]) -> None:
+def test_the_buffered_dispatcher_sends_a_hundred_events_per_message(producers: list[Producer]) -> None:
     app = Celery("unit", broker="memory://", set_as_current=False)
-    told = BufferedDispatcher(app.connection_for_write(), app=app, hostname="cpu@h1", buffer_group=["task"])
+    sender = BufferedDispatcher(app.connection_for_write(), app=app, hostname="cpu@h1", buffer_group=["task"])
     for _ in range(250):
-        told.send("task-received")
+        sender.send("task-received")
     assert (producers[0].messages, len(producers[0].sent)) == (2, 200)
-    told.flush()
+    sender.flush()
     assert len(producers[0].sent) == 250
 
 
-def test_what_nobody_listens_to_is_not_sent(producers: list[Producer]) -> None:
-    told = dispatcher(("worker",))
-    told.send("task-started")
-    told.send("worker-heartbeat")
+def test_does_not_send_events_of_disabled_groups(producers: list[Producer]) -> None:
+    sender = dispatcher(("worker",))
+    sender.send("task-started")
+    sender.send("worker-heartbeat")
     wait_for(lambda: producers[0].sent == ["worker-heartbeat"])
 
 
-def test_nobody_waits_for_one_that_is_stuck_and_the_others_take_another_way(
+def test_a_stuck_event_blocks_neither_the_caller_nor_later_events(
     producers: list[Producer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "_STUCK_AFTER", 0.05)
-    told = dispatcher()
+    sender = dispatcher()
     stuck = producers[0]
-    stuck.go_on.clear()
-    told.send("worker-heartbeat")
-    told.send("task-started")
-    assert not stuck.sent, "nobody has waited until it was sent"
-    wait_for(lambda: bool(told._sending_since))
+    stuck.unblocked.clear()
+    sender.send("worker-heartbeat")
+    sender.send("task-started")
+    assert not stuck.sent, "send() did not block"
+    wait_for(lambda: bool(sender._sending_since))
     time.sleep(0.1)
-    told.reconnect_if_stuck()
+    sender.reconnect_if_stuck()
     wait_for(lambda: producers[-1].sent == ["task-started"])
     assert producers[-1] is not stuck
-    stuck.go_on.set()
+    stuck.unblocked.set()
 
 
-def test_what_could_not_be_sent_is_sent_over_the_connection_that_is_made_anew(
+def test_resends_failed_events_after_reconnecting(
     producers: list[Producer],
 ) -> None:
-    told = dispatcher()
+    sender = dispatcher()
     producers[0].failures = 2
-    told.send("task-started")
-    told.send("task-succeeded")
+    sender.send("task-started")
+    sender.send("task-succeeded")
     wait_for(lambda: producers[0].sent == ["task-started", "task-succeeded"])
     assert producers[0].revived == 2
 
 
-def test_the_next_dispatcher_sends_what_is_left(producers: list[Producer]) -> None:
+def test_the_next_dispatcher_sends_the_remaining_events(producers: list[Producer]) -> None:
     before = dispatcher()
-    producers[0].go_on.clear()
-    before.send("worker-heartbeat")  # on its way
+    producers[0].unblocked.clear()
+    before.send("worker-heartbeat")  # blocks in the sender
     wait_for(lambda: not before.waiting)
     before.send("task-started")
     before.disable()
     after = dispatcher()
     after.extend_buffer(before)
-    producers[0].go_on.set()
+    producers[0].unblocked.set()
     wait_for(lambda: producers[1].sent == ["task-started"])
 
 
-def test_an_ending_worker_sends_its_last_events(
+def test_a_stopping_worker_sends_its_last_events(
     producers: list[Producer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "_SHUTDOWN_TIMEOUT", 60.0)
-    told = dispatcher()
-    told.send("worker-offline")
-    told.disable()
+    sender = dispatcher()
+    sender.send("worker-offline")
+    sender.disable()
     wait_for(lambda: producers[0].sent == ["worker-offline"])
-    told.send("worker-heartbeat")
-    assert not told.waiting
+    sender.send("worker-heartbeat")
+    assert not sender.waiting
 
 
-def test_the_loop_has_no_connection_of_events_to_read(producers: list[Producer]) -> None:
-    """It would take the sender's answers, and wait 0.1 s after each message."""
+def test_hides_the_event_connection_from_the_event_loop(producers: list[Producer]) -> None:
+    """The loop would consume the sender's replies, and wait 0.1 s after each message."""
     assert dispatcher().connection is None

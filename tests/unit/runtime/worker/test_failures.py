@@ -1,4 +1,4 @@
-"""Whatever a task raises, or what the app has around it: the task has one end, and its message too."""
+"""Whatever a task, handler or signal receiver raises, the task has one outcome and is settled once."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 
 class OwnError(BaseException):
-    """What an app may have."""
+    """An app's custom BaseException."""
 
 
 class UnprintableError(BaseException):
-    """Says nothing of itself."""
+    """Raises from repr() and str()."""
 
     def __repr__(self) -> str:
         raise ValueError("no")
@@ -40,7 +40,7 @@ class UnprintableError(BaseException):
 
 
 class OddError(Exception):
-    """Has no text, and cannot be sent to another process."""
+    """Cannot be printed or pickled."""
 
     def __init__(self) -> None:
         super().__init__(lambda: None)
@@ -52,12 +52,12 @@ class OddError(Exception):
 
 
 class Plain(celery.Task):
-    """An app's own class, that has nothing of the kit."""
+    """A custom task class that defines ``__call__``."""
 
     abstract = True
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call as usual, with something around it."""
+        """Call the task through the base class."""
         return super().__call__(*args, **kwargs)
 
 
@@ -70,7 +70,7 @@ def node(request: pytest.FixtureRequest) -> Iterator[Node]:
 
 
 def run(node: Node, function: Callable[..., Any], **options: Any) -> tuple[str, Any]:
-    """Return what became of the message of a task, and its result."""
+    """Run ``function`` as a task; return how its message was settled, and its result."""
     node.app.task(function, name="unit.own", shared=False, **options)
     node.consumer.update_strategies()
     id_ = str(uuid.uuid4())
@@ -105,17 +105,19 @@ def failing(error: BaseException) -> Callable[..., Any]:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_whatever_a_task_raises_is_its_failure(node: Node, error: BaseException, base: Any) -> None:
-    told: list[Any] = []
+def test_a_base_exception_becomes_a_task_failure(node: Node, error: BaseException, base: Any) -> None:
+    calls: list[Any] = []
     options = {"base": base} if base else {}
-    outcome, result = run(node, failing(error), on_failure=lambda *given: told.append(given), **options)
+    outcome, result = run(node, failing(error), on_failure=lambda *given: calls.append(given), **options)
     assert (outcome, result.state, type(result.result).__name__) == ("ack", "FAILURE", "TaskExitedError")
     assert "the task raised" in str(result.result)
     assert type(error).__name__ in result.traceback
-    assert len(told) == 1
+    assert len(calls) == 1
 
 
-def test_so_it_is_with_something_around_celerys_tracer(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_base_exception_becomes_a_failure_with_an_instrumented_tracer(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     build = celery.worker.consumer.consumer.build_tracer
 
     def traced(*args: Any, **options: Any) -> Callable[..., Any]:  # as Sentry does it
@@ -127,17 +129,15 @@ def test_so_it_is_with_something_around_celerys_tracer(node: Node, monkeypatch: 
     assert (outcome, result.state) == ("ack", "FAILURE")
 
 
-def test_a_task_that_something_else_runs_is_refused_by_its_name(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_refuses_a_replaced_tracer_and_names_the_task(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(celery.worker.consumer.consumer, "build_tracer", lambda *_, **__: lambda: None)
     with pytest.raises(BadInputError, match=r"task \S+ is not run by Celery but by \S*test_failures:"):
         node.consumer.update_strategies()
 
 
-def test_running_out_of_memory_is_a_failure_that_callers_see_as_it_is(node: Node) -> None:
-    outcome, result = run(node, failing(MemoryError("no room")), base=Plain)
-    assert (outcome, result.state, repr(result.result)) == ("ack", "FAILURE", "MemoryError('no room')")
+def test_a_memory_error_is_stored_as_the_tasks_failure(node: Node) -> None:
+    outcome, result = run(node, failing(MemoryError("no memory")), base=Plain)
+    assert (outcome, result.state, repr(result.result)) == ("ack", "FAILURE", "MemoryError('no memory')")
 
 
 def generates() -> Iterator[int]:
@@ -145,7 +145,7 @@ def generates() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("work", [generates, failing(OddError())], ids=["generator", "odd error"])
-def test_what_cannot_be_stored_or_sent_is_a_failure_too(node: Node, work: Callable[..., Any]) -> None:
+def test_an_unserializable_result_or_exception_fails_the_task(node: Node, work: Callable[..., Any]) -> None:
     outcome, result = run(node, work)
     assert (outcome, result.state) == ("ack", "FAILURE")
 
@@ -160,15 +160,15 @@ def test_what_cannot_be_stored_or_sent_is_a_failure_too(node: Node, work: Callab
     ],
     ids=["Ignore", "Reject, requeue", "Reject", "Retry"],
 )
-def test_what_celery_has_a_meaning_for_keeps_it(node: Node, error: Exception, expected: Any) -> None:
+def test_ignore_reject_and_retry_keep_their_meaning(node: Node, error: Exception, expected: Any) -> None:
     outcome, result = run(node, failing(error))
-    state = result.state.replace("STARTED", "PENDING")  # with the pool `solo` a task says that it has begun
+    state = result.state.replace("STARTED", "PENDING")  # the solo pool tracks the STARTED state
     assert (outcome, state) == expected
 
 
 @pytest.mark.parametrize("error", [ValueError("handler"), SystemExit(3), MemoryError()], ids=repr)
 @pytest.mark.parametrize("handler", ["on_failure", "on_success", "after_return"])
-def test_what_a_handler_raises_changes_nothing_about_the_task(
+def test_an_error_in_a_task_handler_does_not_change_the_outcome(
     node: Node, handler: str, error: BaseException
 ) -> None:
     work = failing(KeyError("task")) if handler == "on_failure" else done
@@ -182,7 +182,7 @@ def test_what_a_handler_raises_changes_nothing_about_the_task(
     [(signals.task_prerun, "FAILURE"), (signals.task_success, "SUCCESS"), (signals.task_postrun, "SUCCESS")],
     ids=["before", "success", "after"],
 )
-def test_a_signals_receiver_that_exits_ends_one_task_and_no_more(node: Node, signal: Any, state: str) -> None:
+def test_system_exit_in_a_signal_receiver_affects_only_one_task(node: Node, signal: Any, state: str) -> None:
     receiver = failing(SystemExit(3))
     signal.connect(receiver)
     try:
@@ -192,8 +192,8 @@ def test_a_signals_receiver_that_exits_ends_one_task_and_no_more(node: Node, sig
     assert (outcome, result.state) == ("ack", state)
 
 
-def test_a_greenlet_that_the_node_ends_has_neither_failed_nor_succeeded(node: Node) -> None:
-    """Whoever ends it sees to the message: it comes again, or was revoked."""
+def test_a_terminated_greenlet_stores_no_result(node: Node) -> None:
+    """The code that terminates the task settles its message: it is redelivered, or was revoked."""
 
     @node.app.task(name="unit.waits", shared=False)
     def waits() -> None:
@@ -201,11 +201,11 @@ def test_a_greenlet_that_the_node_ends_has_neither_failed_nor_succeeded(node: No
 
     node.consumer.update_strategies()
     running = greenlet(waits.__trace__)
-    running.switch("ended", [], {}, {"id": "ended"})
+    running.switch("terminated", [], {}, {"id": "terminated"})
     running.terminated_by_worker = True
     with pytest.raises(KeyboardInterrupt):  # GreenletExit would only be returned
         running.throw(KeyboardInterrupt())
-    assert not node.app.AsyncResult("ended").ready()
+    assert not node.app.AsyncResult("terminated").ready()
 
 
 async def coroutine() -> None:
@@ -223,7 +223,7 @@ async def async_generator() -> AsyncIterator[None]:
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("base", [celery.Task, Plain], ids=["usual class", "own class"])
 @pytest.mark.parametrize("body", [coroutine, generator, async_generator])
-def test_a_task_that_returns_a_body_that_never_ran_fails(
+def test_a_task_that_returns_a_coroutine_or_generator_fails(
     node: Node, body: Callable[[], Any], base: Any
 ) -> None:
     def wrapper() -> Any:

@@ -1,4 +1,4 @@
-"""Greenlets of a gevent worker run in the worker alone, whatever libraries do after a fork."""
+"""A gevent worker's greenlets never run in a forked child, whatever the at-fork hooks do."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def ran(isolated: int) -> tuple[list[str], str]:
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_no_greenlet_runs_in_the_child_that_becomes_a_program(times: int) -> None:
+def test_no_greenlet_runs_between_fork_and_exec(times: int) -> None:
     assert ran(times) == (["program", "worker"], "")
 
 
-def test_with_gevent_and_opentelemetry_alone_one_does() -> None:
+def test_without_the_patch_a_greenlet_runs_in_the_child() -> None:
     assert "child" in ran(0)[0]

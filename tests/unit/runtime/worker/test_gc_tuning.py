@@ -1,4 +1,4 @@
-"""What a worker's main process asks of the garbage collector; each in a Python of its own."""
+"""Garbage collector settings of a worker's main process. Each test runs its own interpreter."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 
 from clusterkit.runtime._worker.gc_tuning import THRESHOLD
 
-BEGIN = """
+PRELUDE = """
 import gc, os, weakref
 import clusterkit.runtime._worker.consumer
 from celery import signals
@@ -16,10 +16,10 @@ def start_worker(): signals.celeryd_after_setup.send("node")
 
 
 def printed(code: str) -> list[str]:
-    return subprocess.check_output([sys.executable, "-c", BEGIN + code], text=True).split()
+    return subprocess.check_output([sys.executable, "-c", PRELUDE + code], text=True).split()
 
 
-def test_what_was_imported_is_not_looked_at_again_and_later_cycles_are_collected() -> None:
+def test_freezes_imported_objects_and_collects_later_cycles() -> None:
     code = """
 class Cycle: pass
 start_worker()
@@ -31,7 +31,7 @@ print(left())
     assert printed(code) == ["False", "None"]
 
 
-def test_a_process_of_the_pool_has_the_threshold_of_python() -> None:
+def test_pool_processes_keep_pythons_default_gc_threshold() -> None:
     code = """
 print(gc.get_threshold()[0], flush=True)
 start_worker()
@@ -42,5 +42,5 @@ print(gc.get_threshold()[0])
     assert (in_the_pool, in_the_main_process) == (usual, str(THRESHOLD))
 
 
-def test_a_threshold_of_the_app_stays() -> None:
+def test_keeps_a_gc_threshold_that_the_app_has_set() -> None:
     assert printed("gc.set_threshold(100); start_worker(); print(gc.get_threshold()[0])") == ["100"]

@@ -1,4 +1,4 @@
-"""A greenlet for each task, which ends with it."""
+"""The gevent pool runs each task in a greenlet of its own."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ SEEN: contextvars.ContextVar[str] = contextvars.ContextVar("seen", default="noth
 
 
 class Pool:
-    """Celery's pool of two greenlets, and what became of its jobs."""
+    """Celery's gevent pool with two slots, and a record of its started and finished jobs."""
 
     def __init__(self) -> None:
         self.celerys = TaskPool(limit=2)
         Greenlets(self.celerys)
         self.celerys.start()
-        self.begun: list[int] = []
-        self.ended: list[Any] = []
+        self.started: list[int] = []
+        self.finished: list[Any] = []
 
     def run(self, job: Any, *args: Any) -> None:
         self.celerys.apply_async(
             job,
             args,
-            callback=self.ended.append,
-            accept_callback=lambda number, _: self.begun.append(number),
+            callback=self.finished.append,
+            accept_callback=lambda number, _: self.started.append(number),
         )
 
-    def end(self, number: int) -> None:
+    def terminate(self, number: int) -> None:
         """Terminate a job as the worker does."""
         self.celerys._pool_map[number].terminated_by_worker = True
         self.celerys.terminate_job(number)
@@ -41,54 +41,54 @@ class Pool:
 
 @pytest.fixture
 def pool(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pool]:
-    monkeypatch.setattr("time.sleep", gevent.sleep)  # a gevent worker has it so
+    monkeypatch.setattr("time.sleep", gevent.sleep)  # as in a gevent worker
     made = Pool()
     yield made
     made.celerys.on_stop()
 
 
-def test_what_a_task_leaves_behind_meets_no_other(pool: Pool) -> None:
+def test_a_leftover_gevent_timeout_does_not_affect_later_tasks(pool: Pool) -> None:
     pool.run(lambda: gevent.Timeout(0.01).start())
     pool.celerys.on_stop()
     for _ in range(2):
         pool.run(gevent.sleep, 0.05)
     pool.celerys.on_stop()
-    assert pool.ended == [None] * 3
-    assert len(set(pool.begun)) == 3, "each can be ended by a number of its own"
+    assert pool.finished == [None] * 3
+    assert len(set(pool.started)) == 3, "each job has its own id"
 
 
-def test_no_more_run_at_once_than_there_are_slots(pool: Pool) -> None:
+def test_runs_no_more_greenlets_than_slots(pool: Pool) -> None:
     running: set[int] = set()
-    most: list[int] = []
+    concurrent: list[int] = []
 
     def job(number: int) -> None:
         running.add(number)
         gevent.sleep(0.001)
-        most.append(len(running))
+        concurrent.append(len(running))
         running.discard(number)
 
     for number in range(10):
         pool.run(job, number)
     pool.celerys.on_stop()
-    assert (len(pool.ended), max(most)) == (10, 2)
+    assert (len(pool.finished), max(concurrent)) == (10, 2)
 
 
-def test_a_job_that_is_ended_takes_no_other_along(pool: Pool) -> None:
+def test_terminating_a_job_affects_no_other_job(pool: Pool) -> None:
     for _ in range(2):
         pool.run(gevent.sleep, 60)
     gevent.sleep(0)
-    ended = tuple(pool.begun)
-    for number in ended:
-        pool.end(number)
+    finished = tuple(pool.started)
+    for number in finished:
+        pool.terminate(number)
     for number in range(4):
         pool.run(int, number)
-    pool.celerys.terminate_job(ended[0])
+    pool.celerys.terminate_job(finished[0])
     pool.celerys.on_stop()
-    assert pool.ended[2:] == [0, 1, 2, 3]
+    assert pool.finished[2:] == [0, 1, 2, 3]
 
 
-def test_what_a_task_sets_in_its_context_the_next_one_does_not_see(pool: Pool) -> None:
+def test_context_variables_do_not_leak_between_tasks(pool: Pool) -> None:
     for job in ((SEEN.set, "something"), (SEEN.get,)):
         pool.run(*job)
         pool.celerys.on_stop()
-    assert pool.ended[1] == "nothing"
+    assert pool.finished[1] == "nothing"

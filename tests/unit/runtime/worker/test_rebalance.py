@@ -1,4 +1,4 @@
-"""What waits at a full node goes back when another node could run it, and only then."""
+"""A busy worker requeues its waiting tasks only if another worker could run them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from clusterkit.runtime._worker.rebalance import LONG_WAIT, Rebalancer
 
 
 class Request:
-    """A task that came from ``queue`` so many seconds ago, after so many earlier deliveries."""
+    """A task that arrived from ``queue`` ``seconds`` ago, after ``deliveries`` earlier deliveries."""
 
     def __init__(self, queue: str, seconds: float = 2 * LONG_WAIT, deliveries: int = 0) -> None:
         self.id, self.requeued = "1", False
@@ -32,7 +32,7 @@ class Request:
 
 
 class Node(SimpleNamespace):
-    """The consumer of a node with one greenlet, which is at work."""
+    """The consumer of a worker whose only greenlet is busy."""
 
     def __init__(self, queues: tuple[str, ...] = ("io", "mail")) -> None:
         self.blueprint, self.connection, self.qos_global = SimpleNamespace(state=bootsteps.RUN), True, False
@@ -57,7 +57,7 @@ class Node(SimpleNamespace):
         call(*args)
 
     def check(self, *waiting: Request, ready: int = 0, consumers: int = 2) -> list[bool]:
-        """Have tasks wait, and the broker answer; return for each whether it went back."""
+        """Queue requests and simulate the broker's reply; return whether each was requeued."""
         self.waiting.extend(waiting)
         self.rebalancer.check()
         for queue in tuple(self.queried):
@@ -78,26 +78,26 @@ def _no_broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     active_requests.clear()
 
 
-def test_all_of_a_queue_go_back_when_one_has_waited_long() -> None:
+def test_requeues_all_waiting_tasks_of_a_queue_when_one_has_waited_too_long() -> None:
     waiting = Request("mail"), Request("mail", seconds=-60), Request("io", seconds=-60)
     assert Node().check(*waiting) == [True, True, False]
 
 
-@pytest.mark.parametrize(("ready", "consumers"), [(5, 2), (0, 1)], ids=["all are busy", "it is alone"])
-def test_nothing_goes_back_that_no_other_node_would_take(ready: int, consumers: int) -> None:
+@pytest.mark.parametrize(("ready", "consumers"), [(5, 2), (0, 1)], ids=["all are busy", "only consumer"])
+def test_requeues_nothing_unless_another_worker_is_idle(ready: int, consumers: int) -> None:
     assert Node().check(Request("mail"), ready=ready, consumers=consumers) == [False]
 
 
-def test_what_came_back_often_stays_so_that_it_never_dies_of_it() -> None:
+def test_does_not_requeue_a_message_that_was_redelivered_three_times() -> None:
     assert Node().check(Request("mail", deliveries=3), Request("mail", deliveries=2)) == [False, True]
 
 
-def test_a_node_with_one_queue_does_not_even_ask() -> None:
+def test_a_worker_with_one_queue_does_not_query_the_broker() -> None:
     node = Node(("io",))
     assert (node.check(Request("io")), node.queried) == ([False], [])
 
 
-def test_the_queue_is_taken_from_again_when_a_task_has_ended_though_another_has_its_slot() -> None:
+def test_resumes_the_queue_when_a_task_finishes_even_if_its_slot_is_reused() -> None:
     node, another = Node(), Request("io")
     node.check(Request("mail"))
     assert node.paused_later() == {"mail"}
@@ -106,7 +106,7 @@ def test_the_queue_is_taken_from_again_when_a_task_has_ended_though_another_has_
     assert (node.paused_later(), node.later) == (set(), [])
 
 
-def test_and_when_the_pool_has_grown() -> None:
+def test_resumes_the_queue_when_the_pool_grows() -> None:
     node = Node()
     node.check(Request("mail"))
     node.pool.limit = 2

@@ -1,4 +1,4 @@
-"""Pool processes that had their share leave, and no task waits for them."""
+"""Pool processes are replaced at their task or memory limit, and no task waits for that."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ held: list[bytes] = []
 
 
 def use(mebibytes: int, *, keep: bool) -> int:
-    """Use memory in a pool's process, and return its number."""
+    """Allocate memory in a pool process, and return its pid."""
     memory = b"x" * (mebibytes * KIB * KIB)
     if keep:
         held.append(memory)
@@ -30,7 +30,7 @@ def use(mebibytes: int, *, keep: bool) -> int:
 
 
 class Looped:
-    """A pool with two processes, in a loop that turns only while somebody waits."""
+    """A pool with two processes, whose event loop runs only inside `until`."""
 
     def __init__(self, **limits: Any) -> None:
         self.hub = Hub(timer=Timer())
@@ -50,7 +50,7 @@ class Looped:
         return int(job.get())
 
     def lose(self) -> None:
-        """Have a process end itself, and wait until the pool has noticed."""
+        """Make a process exit, and wait until the pool has noticed."""
         before = self.pool.replaced["died"]
         self.pool.apply_async(os._exit, (1,))
         self.until(lambda: self.pool.replaced["died"] > before)
@@ -70,7 +70,7 @@ def looped() -> Iterator[Callable[..., Looped]]:
         one.hub.close()
 
 
-def test_a_process_that_had_its_tasks_gets_no_other(
+def test_a_process_at_max_tasks_per_child_gets_no_further_task(
     looped: Callable[..., Looped], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -81,11 +81,11 @@ def test_a_process_that_had_its_tasks_gets_no_other(
     assert f"pool process {ran_in[0]} is replaced after 1 tasks: max_tasks_per_child" in caplog.messages
 
 
-def test_memory_counts_that_a_process_has_now_not_what_it_had_once(
+def test_the_memory_limit_applies_to_current_memory_not_the_peak(
     looped: Callable[..., Looped], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    # A forked process has less than this one: what is mapped from files counts when it is used.
+    # A forked process uses less memory than this one: mapped files count only once they are touched.
     limit = resident(looped().run(os.getpid)) + 50 * KIB
     node = looped(max_memory_per_child=limit)
     for _ in range(4):
@@ -106,10 +106,10 @@ def test_a_process_that_was_killed_is_counted(looped: Callable[..., Looped]) -> 
     assert node.pool.replaced == {"tasks": 0, "memory": 0, "died": 1}
 
 
-def test_a_process_that_ends_itself_is_replaced_at_once(
+def test_a_process_that_exits_is_replaced_at_once(
     looped: Callable[..., Looped], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Pool, "timers", {})  # Celery looks after all processes every 5 s
+    monkeypatch.setattr(Pool, "timers", {})  # Celery checks all processes every 5 s
     node = looped()
     for _ in range(10):
         node.lose()

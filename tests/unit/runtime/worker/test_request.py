@@ -1,4 +1,4 @@
-"""What the kit's request does for a task, it does for every task: also for one with a request of its own."""
+"""clusterkit's request class applies to every task, including one with a custom request class."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from clusterkit.runtime._worker.lifecycle import Request
 
 
 class OwnRequest(celery.worker.request.Request):
-    """As Celery's documentation has it."""
+    """A custom request class, as in Celery's documentation."""
 
-    failed: list[str] = []  # noqa: RUF012 - of all requests
+    failed: list[str] = []  # noqa: RUF012 - shared by all requests
 
     def on_failure(self, *args: Any, **options: Any) -> None:
         super().on_failure(*args, **options)
@@ -34,7 +34,7 @@ class OwnRequest(celery.worker.request.Request):
 
 
 class WithBase(celery.Task):
-    """Knows nothing of the kit."""
+    """A custom task class that is unrelated to clusterkit."""
 
 
 class WithRequest(celery.Task):
@@ -44,11 +44,11 @@ class WithRequest(celery.Task):
 
 
 @pytest.mark.parametrize("base", [None, WithBase, WithRequest])
-def test_why_a_task_became_a_dead_letter_is_noted(base: type | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_why_a_task_was_dead_lettered(base: type | None, monkeypatch: pytest.MonkeyPatch) -> None:
     app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
-    noted: list[Any] = []
+    recorded: list[Any] = []
     monkeypatch.setattr(
-        rejections.Recorder, "write", lambda _, message, error, ran: noted.append((type(error), ran))
+        rejections.Recorder, "write", lambda _, message, error, ran: recorded.append((type(error), ran))
     )
 
     @app.task(name="unit.fail", base=base, acks_on_failure=False, shared=False)
@@ -59,11 +59,11 @@ def test_why_a_task_became_a_dead_letter_is_noted(base: type | None, monkeypatch
     with node.activated():
         node.receive(Fuzzed({"task": "unit.fail", "id": "1"}, b"[[], {}, {}]"))
         assert node.outcome(1) == "dead"
-    assert noted == [(LookupError, True)]
+    assert recorded == [(LookupError, True)]
     assert OwnRequest.failed == (["unit.fail"] if base is WithRequest else [])
 
 
-def test_a_task_is_counted_while_nobody_wants_its_events() -> None:
+def test_counts_tasks_while_events_are_off() -> None:
     app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
 
     @app.task(name="unit.counted", shared=False)
@@ -82,7 +82,7 @@ def test_a_task_is_counted_while_nobody_wants_its_events() -> None:
     assert 60 <= found.waited.sum < 60 + WAIT_TIMEOUT
 
 
-def test_a_task_that_comes_again_after_it_succeeded_is_acknowledged_and_counted_once() -> None:
+def test_a_redelivered_success_is_acknowledged_and_counted_once() -> None:
     app = protect(Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False))
 
     @app.task(name="unit.once", shared=False, ignore_result=True)
@@ -99,7 +99,7 @@ def test_a_task_that_comes_again_after_it_succeeded_is_acknowledged_and_counted_
     assert counters.tasks()["unit.once"].succeeded == 1
 
 
-def test_a_delayed_task_waits_from_when_it_is_due_and_one_that_goes_back_in_its_batch_began_once() -> None:
+def test_counts_a_start_once_and_measures_the_wait_from_the_eta() -> None:
     due = datetime(2026, 1, 1, tzinfo=UTC)
     request: Any = SimpleNamespace(
         _counted=False,

@@ -1,4 +1,4 @@
-"""What waits for a slot goes back to its queue; what runs, and what is no task, stays where it is."""
+"""The ``give_back`` command requeues the messages that wait for a slot, and nothing else."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterkit.runtime._worker.requeue import give_back
 
 
 class Request:
-    """Stands in for a message that was received and has not begun."""
+    """A received task that has not started."""
 
     def __init__(self, task_id: str) -> None:
         self.id = task_id
@@ -23,13 +23,13 @@ class Request:
 
 
 class Worker:
-    """A worker whose pool is full; ``waiting`` is what the semaphore in front of it holds."""
+    """A worker with a full pool, whose requests wait at ``semaphore``."""
 
     def __init__(self, semaphore: Any) -> None:
         self.semaphore = semaphore
 
     def process(self, request: Request) -> None:
-        raise AssertionError("a message that goes back is not run")
+        raise AssertionError("a requeued message must not run")
 
 
 def state_of(worker: Worker) -> SimpleNamespace:
@@ -48,18 +48,18 @@ def test_each_waiting_message_is_requeued_once_and_counted() -> None:
     assert give_back(state_of(worker)) == {"ok": 0}
 
 
-def test_what_else_waits_there_is_left_alone() -> None:
+def test_leaves_other_semaphore_waiters_alone() -> None:
     other: tuple[Any, ...] = (print, (), {})
     worker = Worker(SimpleNamespace(_waiting=deque([other])))
     assert give_back(state_of(worker)) == {"ok": 0}
     assert list(worker.semaphore._waiting) == [other]
 
 
-def test_a_pool_without_slots_to_wait_for_gives_nothing_back() -> None:
+def test_requeues_nothing_on_a_pool_without_a_semaphore() -> None:
     assert give_back(state_of(Worker(None))) == {"ok": 0}
 
 
-def test_every_worker_knows_the_command() -> None:
-    import clusterkit.runtime._worker.consumer  # noqa: F401, PLC0415 - what every worker is started with
+def test_importing_the_consumer_registers_the_requeue_command() -> None:
+    import clusterkit.runtime._worker.consumer  # noqa: F401, PLC0415 - every worker imports it
 
     assert "give_back" in Panel.data

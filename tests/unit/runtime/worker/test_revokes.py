@@ -1,4 +1,4 @@
-"""What a revoked task is known by, and how a pool's process says that it has not run one."""
+"""The names by which a task is revoked, and how a pool process reports a skipped task."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_a_task_can_be_revoked_by_its_id_and_by_each_of_its_stamps() -> None:
     assert stamps({"order": "17"}) == stamps(["order=17"]) == ["order=17"]
 
 
-def test_the_main_process_can_tell_a_task_that_was_not_run_from_one_that_failed() -> None:
+def test_distinguishes_a_skipped_revoked_task_from_a_failed_one() -> None:
     def reported(outcome: trace_ok_t) -> object:
         return pickle.loads(pickle.dumps((1, outcome.retval, outcome.runtime)))  # noqa: S301 - our own
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.filterwarnings(r"ignore:\s*Eventlet is deprecated", "ig
 
 
 class Node:
-    """A pool of two greenlets, whose tasks all end at the moment when `gate` is set."""
+    """A pool of two greenlets, whose tasks all finish when `gate` is set."""
 
     def __init__(self, name: str) -> None:
         self.library: Any = importlib.import_module(name)
@@ -25,28 +25,28 @@ class Node:
         if name == "gevent":
             Greenlets(self.pool)
         self.waiting: deque[int] = deque()
-        boundary = SimpleNamespace(process=self._give, connection_errors=())
+        boundary = SimpleNamespace(process=self._process, connection_errors=())
         self.slots = Slots(SimpleNamespace(pool=self.pool, boundary=boundary, waiting=self.waiting))
         self.pool.start()
         self.gate = False
-        self.begun: list[int] = []
-        self.ended: list[int] = []
+        self.started: list[int] = []
+        self.finished: list[int] = []
 
-    def take(self, tasks: int) -> None:
+    def submit(self, tasks: int) -> None:
         for number in range(tasks):
             self.slots.submit(number)
-        self.until(lambda: len(self.begun) == 2)
+        self.until(lambda: len(self.started) == 2)
 
-    def until(self, so: Any) -> None:
+    def until(self, condition: Any) -> None:
         with self.library.Timeout(60):
-            while not so():
+            while not condition():
                 self.library.sleep(0.001)
 
-    def _give(self, number: int) -> None:
-        self.pool.apply_async(self._task, (number,), {}, callback=self.ended.append, accept_callback=None)
+    def _process(self, number: int) -> None:
+        self.pool.apply_async(self._task, (number,), {}, callback=self.finished.append, accept_callback=None)
 
     def _task(self, number: int) -> int:
-        self.begun.append(number)
+        self.started.append(number)
         while not self.gate:
             self.library.sleep(0)
         return number
@@ -55,31 +55,31 @@ class Node:
 @pytest.fixture(params=["gevent", "eventlet"])
 def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Node:
     made = Node(request.param)
-    monkeypatch.setattr("time.sleep", made.library.sleep)  # such a worker has it so
+    monkeypatch.setattr("time.sleep", made.library.sleep)  # as in a real worker
     return made
 
 
-def test_tasks_beyond_the_slots_wait_and_begin_in_their_order(node: Node) -> None:
-    node.take(6)
+def test_excess_tasks_wait_and_start_in_order(node: Node) -> None:
+    node.submit(6)
     assert list(node.waiting) == [2, 3, 4, 5]
     node.gate = True
-    node.until(lambda: len(node.ended) == 6)
-    assert node.begun == [0, 1, 2, 3, 4, 5]
+    node.until(lambda: len(node.finished) == 6)
+    assert node.started == [0, 1, 2, 3, 4, 5]
 
 
-def test_a_pool_that_grows_begins_what_waits(node: Node) -> None:
-    node.take(4)
+def test_growing_the_pool_starts_waiting_tasks(node: Node) -> None:
+    node.submit(4)
     node.pool.grow(1)
-    node.until(lambda: len(node.begun) == 3)
+    node.until(lambda: len(node.started) == 3)
     assert node.slots.withdraw() == [3]
     node.gate = True
-    node.until(lambda: len(node.ended) == 3)
+    node.until(lambda: len(node.finished) == 3)
 
 
-def test_a_full_pool_stops_when_its_last_tasks_end_at_the_same_moment(node: Node) -> None:
-    node.take(4)
+def test_a_full_pool_stops_when_its_last_tasks_finish_simultaneously(node: Node) -> None:
+    node.submit(4)
     assert node.slots.withdraw() == [2, 3]
     node.gate = True
     with node.library.Timeout(60):
         node.pool.stop()
-    assert (node.begun, sorted(node.ended)) == ([0, 1], [0, 1])
+    assert (node.started, sorted(node.finished)) == ([0, 1], [0, 1])

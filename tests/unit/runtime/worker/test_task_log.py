@@ -1,4 +1,4 @@
-"""What the log says of each task, and that a cheap line is the one that logging would have written."""
+"""The per-task log lines, and that their fast path matches the logging module's output."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kombu import Message
 from clusterkit.runtime._compat import task_log
 from clusterkit.runtime._config.counters import SENT
 
-#: Celery's default format, and one that tells where a line comes from.
+#: Celery's default format, and one with the source location.
 FORMATS = (
     "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s",
     "%(asctime)s %(name)s %(funcName)s %(message)s",
@@ -28,7 +28,7 @@ FORMATS = (
 
 @pytest.fixture(autouse=True)
 def _loggers() -> Iterator[None]:
-    """Give Celery's loggers back as they were."""
+    """Restore Celery's loggers."""
     yield
     for logger in (trace.logger, strategy.logger):
         logger.__dict__.pop("_log", None)
@@ -44,7 +44,7 @@ def test_a_long_result_is_shortened_in_the_log(
 
     @app.task(shared=False)
     def many() -> str:
-        """Return so many letters."""
+        """Return a string of ``letters`` characters."""
         return "x" * letters
 
     task_log.patch_task_log()
@@ -53,10 +53,10 @@ def test_a_long_result_is_shortened_in_the_log(
 
 
 @pytest.mark.parametrize(
-    ("redelivered", "told"), [(False, "received, 0.000 s"), (True, "received again, 0.000 s")]
+    ("redelivered", "expected"), [(False, "received, 0.000 s"), (True, "received again, 0.000 s")]
 )
-def test_the_line_of_a_task_that_arrives_tells_who_sent_it(
-    redelivered: bool, told: str, caplog: pytest.LogCaptureFixture
+def test_the_received_line_names_the_sender_and_queue(
+    redelivered: bool, expected: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "celery.worker.strategy")
     task_log.patch_task_log()
@@ -65,11 +65,11 @@ def test_the_line_of_a_task_that_arrives_tells_who_sent_it(
         delivery_info={"routing_key": "cpu", "redelivered": redelivered},
     )
     strategy.logger.info(trace.LOG_RECEIVED, {"name": "pay", "id": "a7"})
-    assert caplog.messages == [f"Task pay[a7] {told} after gen812@100% sent it to cpu"]
+    assert caplog.messages == [f"Task pay[a7] {expected} after gen812@100% sent it to cpu"]
 
 
 class Log:
-    """A worker's log of tasks that succeeded, which counts the lines that logging has made."""
+    """A worker's log of task successes, which counts the calls of its formatter."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, form: str) -> None:
         self.handler = logging.StreamHandler(io.StringIO())
@@ -84,16 +84,16 @@ class Log:
         monkeypatch.setattr(self.handler, "format", format_)
         monkeypatch.setattr(
             trace.logger, "handlers", [logging.NullHandler(), self.handler]
-        )  # as Celery has it
+        )  # as Celery configures it
         monkeypatch.setattr(trace.logger, "propagate", False)
         monkeypatch.setattr(trace.logger, "level", logging.INFO)
 
     def lines(self, number: int) -> list[str]:
-        """Have so many tasks succeed; return what is written."""
+        """Log ``number`` task successes, and return the lines."""
         self.handler.stream = io.StringIO()
         for each in range(number):
-            about: dict[str, Any] = {"id": each, "name": "100%", "return_value": "None", "runtime": 0.5}
-            trace.info(trace.LOG_SUCCESS, about)
+            fields: dict[str, Any] = {"id": each, "name": "100%", "return_value": "None", "runtime": 0.5}
+            trace.info(trace.LOG_SUCCESS, fields)
         return str(self.handler.stream.getvalue()).splitlines()
 
 
@@ -102,7 +102,7 @@ def without_time(lines: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("form", FORMATS)
-def test_each_line_is_the_one_that_logging_makes(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_log_lines_equal_those_of_the_logging_module(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log(monkeypatch, form)
     usual = without_time(log.lines(5))
     assert usual[4].endswith("Task 100%[4] succeeded in 0.5s: None")
@@ -111,7 +111,7 @@ def test_each_line_is_the_one_that_logging_makes(form: str, monkeypatch: pytest.
     assert without_time(log.lines(5)) == usual
 
 
-def test_logging_makes_one_line_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_the_log_formatter_only_once_per_second(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log(monkeypatch, FORMATS[0])
     task_log.patch_task_log()
     monkeypatch.setattr(time, "time", lambda: 1_800_000_000.0625)
@@ -124,7 +124,7 @@ def test_logging_makes_one_line_a_second(monkeypatch: pytest.MonkeyPatch) -> Non
     assert ":01,500: " in then[-1]
 
 
-def test_who_else_listens_gets_each_record(
+def test_additional_log_handlers_receive_every_record(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     log = Log(monkeypatch, FORMATS[0])
@@ -134,7 +134,7 @@ def test_who_else_listens_gets_each_record(
     assert {record.funcName for record in caplog.records} == {"info"}
 
 
-def test_who_has_put_itself_into_logging_sees_each_record(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logging_instrumentation_sees_every_record(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log(monkeypatch, FORMATS[0])
     seen: list[logging.LogRecord] = []
     task_log.patch_task_log()

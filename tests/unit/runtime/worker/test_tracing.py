@@ -1,4 +1,4 @@
-"""The trace that a task is sent in goes on where it runs, whatever stands in the message's headers."""
+"""A task continues its sender's trace, and invalid trace headers do no harm."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker import failures, tracing
 from clusterkit.runtime._worker.consumer import Consumer
 
-#: A trace and a span of it, as another program writes them.
+#: A trace id and a span id from another program.
 PARENT = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331")
 
 
 class UnprintableError(Exception):
-    """Says nothing of itself."""
+    """Raises from repr() and str()."""
 
     def __repr__(self) -> str:
         raise ValueError("no")
@@ -36,7 +36,7 @@ class UnprintableError(Exception):
 
 @pytest.fixture(scope="module")
 def spans() -> Iterator[InMemorySpanExporter]:
-    """What this process has traced."""
+    """The exporter that collects this process's spans."""
     exporter = InMemorySpanExporter()
     with otlp.set_up(SimpleSpanProcessor(exporter)):
         yield exporter
@@ -60,7 +60,7 @@ def node(spans: InMemorySpanExporter) -> Iterator[Node]:
 
 
 def run(node: Node, spans: InMemorySpanExporter, by: int, **headers: Any) -> tuple[str, Any]:
-    """Return what became of a message, and the span of its task."""
+    """Run a task; return how its message was settled, and the task's span."""
     spans.clear()
     id_ = str(uuid.uuid4())
     node.receive(Fuzzed({"task": "unit.divide", "id": id_, **headers}, f"[[{by}], {{}}, {{}}]".encode()))
@@ -72,7 +72,7 @@ def run(node: Node, spans: InMemorySpanExporter, by: int, **headers: Any) -> tup
     return outcome, span
 
 
-def test_a_task_goes_on_with_the_trace_of_its_message(node: Node, spans: InMemorySpanExporter) -> None:
+def test_a_task_continues_the_trace_of_its_message(node: Node, spans: InMemorySpanExporter) -> None:
     outcome, span = run(node, spans, 1, traceparent="-".join(["00", *PARENT, "01"]))
     assert (outcome, span.name, span.status.status_code) == (
         "ack",
@@ -83,7 +83,7 @@ def test_a_task_goes_on_with_the_trace_of_its_message(node: Node, spans: InMemor
 
 
 @pytest.mark.parametrize(("by", "error"), [(0, "ZeroDivisionError"), (-1, "UnprintableError")])
-def test_a_task_that_raises_says_so_in_its_trace(
+def test_records_a_tasks_exception_in_its_span(
     by: int, error: str, node: Node, spans: InMemorySpanExporter
 ) -> None:
     outcome, span = run(node, spans, by)
@@ -93,14 +93,14 @@ def test_a_task_that_raises_says_so_in_its_trace(
 
 
 @pytest.mark.parametrize("parent", [5, None, "", "00-x", ["00"], {"a": 1}])
-def test_a_header_that_is_no_trace_begins_a_new_one(
+def test_an_invalid_trace_header_starts_a_new_trace(
     parent: Any, node: Node, spans: InMemorySpanExporter
 ) -> None:
     outcome, span = run(node, spans, 1, traceparent=parent, tracestate=parent, baggage=parent)
     assert (outcome, span.parent) == ("ack", None)
 
 
-def test_each_message_that_is_made_in_a_trace_belongs_to_it(node: Node, spans: InMemorySpanExporter) -> None:
+def test_published_messages_carry_the_current_trace(node: Node, spans: InMemorySpanExporter) -> None:
     spans.clear()
     divide = node.app.tasks["unit.divide"]
     with trace.get_tracer("unit").start_as_current_span("a web request") as request:
@@ -118,7 +118,7 @@ def test_each_message_that_is_made_in_a_trace_belongs_to_it(node: Node, spans: I
     ]
 
 
-def test_so_do_many_that_are_made_of_one_pattern(node: Node, spans: InMemorySpanExporter) -> None:
+def test_templated_messages_carry_the_current_trace(node: Node, spans: InMemorySpanExporter) -> None:
     maker = frames.Maker(node.app, node.app.tasks["unit.divide"], {})
     with trace.get_tracer("unit").start_as_current_span("a web request") as request:
         heads = [maker.message(number, str(uuid.uuid4()), (1,), {}).head for number in range(3)]

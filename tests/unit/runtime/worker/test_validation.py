@@ -1,4 +1,4 @@
-"""What a task message must be, before Celery sees it."""
+"""Validation of task messages before Celery sees them."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def message(payload: Any, **headers: Any) -> Any:
         message(b"neither does this"),
     ],
 )
-def test_what_celery_runs_passes(good: Any) -> None:
+def test_accepts_messages_that_celery_can_run(good: Any) -> None:
     check(good)
 
 
-#: For each field only values that end no worker of Celery's own, which does without some of them.
+#: Field -> values that validation rejects.
 WRONG: dict[str, list[Any]] = {
     "task": [5, "", None, "\ud800"],
     "id": [None, "", 5, b"\xff", "i" * 256],
@@ -96,7 +96,7 @@ WRONG: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize(("field", "value"), [(name, one) for name, all_ in WRONG.items() for one in all_])
-def test_a_wrong_value_is_refused_with_the_fields_name_wherever_it_stands(field: str, value: Any) -> None:
+def test_rejects_an_invalid_field_by_name_in_headers_and_body(field: str, value: Any) -> None:
     with pytest.raises(MalformedTaskError, match=rf"^header {field} "):
         check(message([[], {}, {}], **{**HEADERS, field: value}))
     with pytest.raises(MalformedTaskError, match=rf"^in the body, {field} "):
@@ -105,7 +105,7 @@ def test_a_wrong_value_is_refused_with_the_fields_name_wherever_it_stands(field:
         check(message([[], {}, {**EMBED, field: value}], **HEADERS))
 
 
-def test_what_passes_is_as_celery_can_use_it() -> None:
+def test_normalizes_valid_fields_for_celery() -> None:
     never = "9999-12-31T23:59:59.999999"
     good = message([[], {}, {}], **HEADERS, retries=1.0, group_index=0.0, expires=never)
     check(good)
@@ -152,12 +152,12 @@ def test_a_message_of_another_languages_client_runs_on_stock_celery_and_passes(s
         check(node.message(sent))
 
 
-def test_every_field_of_the_table_has_its_wrong_values_here() -> None:
+def test_every_validated_field_has_invalid_test_values() -> None:
     assert validation.FIELDS.keys() <= {*WRONG, *CONVERTED}
 
 
 @pytest.mark.parametrize("name", sorted(validation.SET_BY_WORKER))
-def test_the_body_cannot_replace_what_the_worker_sets(name: str) -> None:
+def test_the_body_cannot_override_fields_that_the_worker_sets(name: str) -> None:
     with pytest.raises(MalformedTaskError, match=f"{name} must not be present"):
         check(message([[], {}, {**EMBED, name: "x"}], **HEADERS))
 
@@ -184,12 +184,12 @@ def test_the_body_cannot_replace_what_the_worker_sets(name: str) -> None:
         (message(None, **{UNREADABLE: "OverflowError: year"}), "cannot be read: OverflowError: year"),
     ],
 )
-def test_a_body_that_is_none_is_refused_with_the_reason(bad: Any, reason: str) -> None:
+def test_rejects_a_malformed_message_with_the_reason(bad: Any, reason: str) -> None:
     with pytest.raises(MalformedTaskError, match=reason):
         check(bad)
 
 
-def test_a_signature_that_never_ends_is_refused() -> None:
+def test_rejects_a_signature_that_is_nested_too_deeply() -> None:
     nested: dict[str, Any] = SIGNATURE
     for _ in range(2 * validation.MAX_DEPTH):
         nested = {**GROUP, "kwargs": {"tasks": [nested]}}

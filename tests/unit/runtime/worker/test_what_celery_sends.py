@@ -1,4 +1,4 @@
-"""What Celery itself and other clients send passes the check: both protocols, whatever the canvas."""
+"""Messages from Celery and other clients pass validation, for both protocols and every canvas type."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def stamped() -> None:
 
 
 def running(**request: Any) -> Any:
-    """Have the task run, as in a worker."""
+    """Run the task as a worker would."""
     add.push_request(
         id="i", task=add.name, args=(1,), kwargs={}, called_directly=False, root_id="i",
         delivery_info={"exchange": "", "routing_key": "x"}, timelimit=[None, 5], **request,
@@ -102,7 +102,9 @@ WAYS: dict[str, Callable[[], Any]] = {
 
 @pytest.mark.parametrize("protocol", [1, 2])
 @pytest.mark.parametrize("way", WAYS)
-def test_what_celery_sends_passes(way: str, protocol: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accepts_every_message_that_celery_sends(
+    way: str, protocol: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sent: list[Message] = []
 
     def publish(_: Any, body: Any, *__: Any, headers: Any = None, serializer: Any = None, **___: Any) -> None:
@@ -120,7 +122,7 @@ def test_what_celery_sends_passes(way: str, protocol: int, monkeypatch: pytest.M
 
     monkeypatch.setattr(kombu.Producer, "publish", publish)
     monkeypatch.setitem(app.conf, "task_protocol", protocol)
-    app.__dict__.pop("amqp", None)  # which keeps the protocol it began with
+    app.__dict__.pop("amqp", None)  # it caches the protocol version
     WAYS[way]()
     assert sent
     for message in sent:
@@ -139,7 +141,7 @@ def test_what_celery_sends_passes(way: str, protocol: int, monkeypatch: pytest.M
         ({}, {"task": "t", "id": "1", "args": [1], "kwargs": {}, "retries": 0, "eta": None, "expires": None}),
     ],
 )
-def test_what_other_clients_send_passes(headers: dict[str, Any], body: Any) -> None:
+def test_accepts_messages_from_other_clients(headers: dict[str, Any], body: Any) -> None:
     check(
         Message(
             json.dumps(body).encode(),

@@ -1,4 +1,4 @@
-"""What a node that sizes itself sees of its work, and what its host has room for."""
+"""The load and host capacity that autosizing measures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from clusterkit.runtime._worker.workload import Host, measure
 
 
 def worker(channel: Any, *peers: str) -> Any:
-    """Return a worker with four slots, of which three are taken, and a queue."""
+    """Return a worker with one queue and four slots, three of them busy."""
     node = SimpleNamespace(
         hostname="cpu.b@h1",
         connection_errors=(OSError,),
@@ -29,19 +29,19 @@ def worker(channel: Any, *peers: str) -> Any:
     return node
 
 
-def test_what_the_broker_says_of_its_queues_counts_when_it_has_come() -> None:
-    asked: list[Any] = []
+def test_counts_the_queue_length_once_the_broker_has_replied() -> None:
+    queried: list[Any] = []
     channel = SimpleNamespace(
-        _callbacks={}, send_method=lambda method, _, question: asked.append(question[1])
+        _callbacks={}, send_method=lambda method, _, arguments: queried.append(arguments[1])
     )
     node = worker(channel)
     assert (measure(node).busy, measure(node).waiting) == (3, 0)
     channel._callbacks[spec.Queue.DeclareOk]("cpu", 12, 1)
     assert measure(node).waiting == 12
-    assert asked == ["cpu"] * 3
+    assert queried == ["cpu"] * 3
 
 
-def test_what_waits_in_a_queue_that_it_consumes_no_more_is_not_its_work() -> None:
+def test_ignores_the_backlog_of_a_cancelled_queue() -> None:
     channel = SimpleNamespace(_callbacks={}, send_method=lambda *_: None)
     node = worker(channel)
     measure(node)
@@ -50,7 +50,7 @@ def test_what_waits_in_a_queue_that_it_consumes_no_more_is_not_its_work() -> Non
     assert measure(node).waiting == 0
 
 
-def test_a_node_takes_care_of_its_part_of_what_waits() -> None:
+def test_counts_only_this_workers_share_of_the_backlog() -> None:
     channel = SimpleNamespace(_callbacks={}, send_method=lambda *_: None)
     node = worker(channel, "cpu@h1", "cpu@h2", "cpu@h3")
     measure(node)
@@ -58,7 +58,7 @@ def test_a_node_takes_care_of_its_part_of_what_waits() -> None:
     assert measure(node).waiting == 4
 
 
-def test_a_broker_that_is_gone_is_asked_in_vain() -> None:
+def test_ignores_connection_errors_when_querying_queue_lengths() -> None:
     def send(*_: Any) -> None:
         raise BrokenPipeError
 
@@ -66,12 +66,14 @@ def test_a_broker_that_is_gone_is_asked_in_vain() -> None:
 
 
 @pytest.mark.parametrize(
-    ("share", "free", "most"), [(1.0, 10, 2), (0.1, 100, 20), (0.1, 10, 12)], ids=["cores", "waits", "memory"]
+    ("share", "free", "capacity"),
+    [(1.0, 10, 2), (0.1, 100, 20), (0.1, 10, 12)],
+    ids=["cores", "waits", "memory"],
 )
-def test_a_host_has_room_for_what_its_cores_can_run_and_its_memory_can_hold(
-    monkeypatch: pytest.MonkeyPatch, share: float, free: int, most: int
+def test_host_capacity_is_limited_by_cores_and_memory(
+    monkeypatch: pytest.MonkeyPatch, share: float, free: int, capacity: int
 ) -> None:
-    """Four processes are at work, on two cores."""
+    """Four busy processes on two cores."""
     now = 0.0
     monkeypatch.setattr(workload, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(workload, "_cpu_demand", lambda _: now * share)
@@ -82,9 +84,9 @@ def test_a_host_has_room_for_what_its_cores_can_run_and_its_memory_can_hold(
     for second in range(20):
         now = float(second)
         found = host.capacity(4, [1, 2, 3, 4], 4)
-    assert found == pytest.approx(most, rel=0.01)
+    assert found == pytest.approx(capacity, rel=0.01)
 
 
-def test_the_hosts_own_figures_can_be_read() -> None:
+def test_reads_cpu_demand_and_memory_from_the_real_host() -> None:
     assert workload._cpu_demand(os.getpid()) > 0
     assert memory.available() > memory.resident(os.getpid()) > 0
