@@ -1,4 +1,4 @@
-"""What all tests share: selection by tier, distribution over processes, and the report of measurements.
+"""Shared pytest hooks: selection by tier, distribution over processes, and the report of measurements.
 
 Tests that share servers or ports form a group, which runs in one process, in order. Each folder is a group;
 the files of `integration/` that need other settings form another, and each file of unit tests is its own.
@@ -18,7 +18,7 @@ from progress import Progress
 from tiers import COLLECTED, TIER, is_selected
 from xdist.scheduler import LoadScopeScheduling
 
-#: Files of those folders that have a cluster of their own, on ports of their own.
+#: Files that deploy their own cluster on their own ports. Each is a separate group.
 ALONE = {
     "integration/test_benchmarks.py",
     "integration/test_compare.py",
@@ -26,14 +26,14 @@ ALONE = {
     "integration/test_upgrade.py",
     "cluster/test_lab.py",
 }
-#: Files that share the lab of Debian 14, with those tests of others whose first parameter is `forky`.
+#: Files that share the Debian 14 lab. Tests in other files whose first parameter is `forky` join them.
 DEBIAN_14 = {"cluster/test_autoscale.py", "cluster/test_debian14.py", "cluster/test_move.py"}
 #: Runs last in its lab: it leaves the hosts deployed with its own settings.
 LAST = Path(__file__).parent / "cluster/test_autoscale.py"
 OTHER_SETTINGS = "integration, other settings"
-#: Groups of more than five minutes, in the order in which they begin.
+#: Groups that take more than five minutes, in the order in which they start.
 LONGEST = ("cluster", "integration", OTHER_SETTINGS, "Debian 14")
-#: Seconds after which a unit test has hung. Others have much longer (pyproject.toml): they bring up clusters.
+#: Timeout of a unit test in seconds. Other tests deploy clusters and get more (pyproject.toml).
 UNIT_TIMEOUT = 600
 _KEY = "clusterkit_figures"
 
@@ -41,7 +41,7 @@ _KEY = "clusterkit_figures"
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Report progress, record long tests, and let tests interrupt the processes that they start."""
-    # A shell has what it starts in the background ignore Ctrl-C, and so would all that is started from there.
+    # A shell starts background jobs with SIGINT ignored, and their child processes would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     reporter = config.pluginmanager.getplugin("terminalreporter")
@@ -87,12 +87,12 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 def settings_of(item: pytest.Item) -> str:
-    """Return what is the same for files whose cluster has the same settings."""
+    """Return a sort key that is equal for test files with the same cluster settings."""
     return repr(getattr(getattr(item, "module", None), "SETTINGS", item.path))
 
 
 class Groups(LoadScopeScheduling):
-    """Gives a process a whole group at a time."""
+    """An xdist scheduler that assigns a whole group to a process at a time."""
 
     def _split_scope(self, nodeid: str) -> str:
         group = group_of(nodeid)
@@ -118,14 +118,14 @@ def _changes_the_cluster(file: str) -> bool:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Groups:
-    """Hand out tests by group. The marks of pytest-xdist 3.8 for that have no effect with pytest 9.2."""
+    """Distribute tests by group. The `xdist_group` marks of pytest-xdist 3.8 do not work with pytest 9.2."""
     config.option.loadscopereorder = False
     return Groups(config, log)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_sessionfinish(session: pytest.Session) -> Iterator[None]:
-    """Hand the figures of one of several processes to the one that prints."""
+    """Send an xdist worker's measurements to the controller process."""
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
         output[_KEY] = MEASUREMENTS
@@ -134,12 +134,12 @@ def pytest_sessionfinish(session: pytest.Session) -> Iterator[None]:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: object) -> None:
-    """Take them over."""
+    """Collect the measurements of an xdist worker that has finished."""
     MEASUREMENTS.extend(getattr(node, "workeroutput", {}).get(_KEY, ()))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say what was measured."""
+    """Print the measurements."""
     if MEASUREMENTS:
         terminalreporter.section("measured")
         for line in MEASUREMENTS:

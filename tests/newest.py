@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Runs tests with the newest release of each dependency, also of those that the kit pins: `make newest`.
+"""Runs tests against the newest release of every dependency, including pinned ones: `make newest`.
 
-They run in a clone of what is committed, with an environment of its own, which stays there until the next
-run. The end of the output says what is newer than in this checkout, and which tests failed; the exit code is
-then not 0.
+The tests run in a clone of the last commit with its own virtual environment, which is kept until the next
+run. The output ends with the packages that are newer than in this checkout and the tests that failed. The
+exit code is nonzero if a test failed.
 """
 
 from __future__ import annotations
@@ -32,18 +32,19 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[1]
 CLONE = ROOT / ".cluster" / ".newest"
-#: Of the tests on a cluster those that use most of the dependencies: every pool, the clients, Flower.
+#: The default tests: all unit tests, and the integration tests that exercise the most dependencies (every
+#: pool, the clients, Flower).
 CHOICE = [
     "--numprocesses=2",
     "tests/unit",
     *(f"tests/integration/test_{name}.py" for name in ("promises", "told", "clients", "flower")),
 ]
-#: What is lifted. A bare `<` in requirements/*.in stays: from that release on it is known not to work.
+#: The version constraints to remove. A bare `<` in requirements/*.in stays: it marks a known incompatibility.
 _LIMIT = re.compile(r"(==|,<)\d[\d.]*")
 
 
 def main() -> None:
-    """Make the clone, run the tests in it, and say what is newer and what broke."""
+    """Create the clone, run the tests in it, and report newer packages and failures."""
     flags = command_line_variables(os.environ.pop("MAKEFLAGS", ""))
     os.environ.pop("MAKELEVEL", None)
     shutil.rmtree(CLONE, ignore_errors=True)
@@ -51,7 +52,7 @@ def main() -> None:
     for file in chain(CLONE.glob("requirements/*.in"), CLONE.glob("deploy/**/pyproject.toml")):
         file.write_text(_LIMIT.sub("", file.read_text(encoding="utf-8")), encoding="utf-8")
     (CLONE / ".venv").mkdir()
-    (CLONE / ".venv/cache").symlink_to(ROOT / ".venv/cache")  # what was fetched once need not be again
+    (CLONE / ".venv/cache").symlink_to(ROOT / ".venv/cache")  # reuse downloaded packages
     subprocess.run([CLONE / "requirements/pin", ROOT / ".venv/bin/uv"], check=True)
     subprocess.run(["make", ".venv/.ready-dev"], cwd=CLONE, check=True)
 
@@ -85,7 +86,7 @@ def _newer(pinned: dict[str, str], newest: dict[str, str]) -> Table:
 
 
 def _broken(report: Path) -> Table:
-    """Return a line for each file and reason; pytest has named the tests already."""
+    """Return a table of failure counts by file and message; pytest has already listed the tests."""
     reasons = Counter(
         (str(test.get("classname")), problem.get("message", "").partition("\n")[0])
         for test in ET.parse(report).iter("testcase")  # noqa: S314 - pytest wrote it

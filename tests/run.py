@@ -22,13 +22,13 @@ from pathlib import Path
 from clusterkit.ops.common.makeflags import command_line_variables
 
 ROOT = Path(__file__).resolve().parents[1]
-#: Where `tests/support/prometheus.py` looks for it.
+#: `tests/support/prometheus.py` expects Prometheus here.
 PROMETHEUS = ROOT / ".cluster" / ".prometheus"
-#: With cgroup v1 all containers together get as much of the cores as one session, and each server on this
-#: machine is a session. So the lab's seven hosts get seven shares, or its tests wait for all others.
+#: With cgroup v1, all containers together get the CPU share of one session, and each local server is a
+#: session. The lab's seven hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
-#: Processes of a whole tier. CI runs `test-integration` beside `test-hosts`: more than three processes in
-#: total overload two cores, and tests then miss their deadlines.
+#: Number of processes for a whole tier. CI runs `test-integration` in parallel with `test-hosts`: more than
+#: three processes in total overload two cores, and tests then time out.
 PROCESSES = {"test": 3, "test-integration": 2, "test-hosts": 1}
 #: A whole tier stops at the fifth failure: once a test has broken the cluster, each later one waits for its
 #: deadline and buries the first failure.
@@ -73,46 +73,46 @@ def _provide_packages() -> None:
         _unpack("prometheus", PROMETHEUS, "the tests of alerts")
     sys.path.insert(0, str(ROOT / "tests" / "support"))
     try:
-        import cpython_tests  # noqa: PLC0415 - which is what may be missing
+        import cpython_tests  # noqa: PLC0415 - this import is what may fail
 
         cpython_tests.modules()
-    except Exception:  # noqa: BLE001 - whatever is missing, the package has it
+    except Exception:  # noqa: BLE001 - the package fixes any import failure
         version = f"{sys.version_info.major}.{sys.version_info.minor}"
         _install(f"libpython{version}-testsuite", "the tests of the executor")
 
 
 @contextlib.contextmanager
 def _apt_lock() -> Iterator[None]:
-    """Keep the other tiers of this checkout from running apt, which fails when it is already running."""
+    """Serialize apt calls between the tiers of this checkout: apt fails if it is already running."""
     with Path(__file__).open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
 def _provide_engine() -> None:
-    """Have an engine and the base image, or two processes of the tests would make it at the same time."""
-    from clusterkit.ops.build import images  # noqa: PLC0415 - unit tests need not wait for it
+    """Set up the Docker engine and the base image now, so that test processes do not race to do it."""
+    from clusterkit.ops.build import images  # noqa: PLC0415 - slow import that unit tests do not need
 
     with _apt_lock():
-        images.ensure_engine(ROOT / ".cluster" / "docker.log", _say)
-        images.ensure_base(images.RELEASES[0], _say)
-    with contextlib.suppress(OSError):  # there is no such group, or it is not ours to change
+        images.ensure_engine(ROOT / ".cluster" / "docker.log", _log)
+        images.ensure_base(images.RELEASES[0], _log)
+    with contextlib.suppress(OSError):  # the cgroup does not exist, or is not writable
         CONTAINERS.mkdir(exist_ok=True)
         (CONTAINERS / "cpu.shares").write_text(str(7 * 1024), encoding="ascii")
 
 
 def _install(package: str, purpose: str) -> None:
-    _say(f"installing {package} for {purpose}")
+    _log(f"installing {package} for {purpose}")
     try:
         _apt("update")
         _apt("install", "--no-install-recommends", package)
     except (OSError, subprocess.CalledProcessError) as error:
-        _say(f"{package} could not be installed, those tests will be skipped: {_why(error)}")
+        _log(f"{package} could not be installed, those tests will be skipped: {_last_error_line(error)}")
 
 
 def _unpack(package: str, place: Path, purpose: str) -> None:
-    """Have the programs of a package whose service shall not run on this machine."""
-    _say(f"fetching {package} for {purpose}")
+    """Extract a package into ``place`` without installing it, so that its service is not started."""
+    _log(f"fetching {package} for {purpose}")
     try:
         _apt("update")
         with tempfile.TemporaryDirectory() as folder:
@@ -121,11 +121,11 @@ def _unpack(package: str, place: Path, purpose: str) -> None:
             place.parent.mkdir(parents=True, exist_ok=True)  # a fresh clone has none
             subprocess.run(["dpkg-deb", "--extract", file, place], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError) as error:
-        _say(f"{package} could not be fetched, those tests will be skipped: {_why(error)}")
+        _log(f"{package} could not be fetched, those tests will be skipped: {_last_error_line(error)}")
 
 
 def _apt(*arguments: str) -> None:
-    """Run apt-get, again after a while if it fails: somebody else may be at it, or a server busy."""
+    """Run apt-get, with two retries: another process may hold its lock, or a mirror may be busy."""
     as_root = [] if os.geteuid() == 0 else ["sudo", "-n"]
     apt = [*as_root, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-y", "-qq"]
     for pause in (5, 20, 0):
@@ -136,12 +136,12 @@ def _apt(*arguments: str) -> None:
         time.sleep(pause)
 
 
-def _why(error: OSError | subprocess.CalledProcessError) -> str:
-    said: bytes = getattr(error, "stderr", None) or str(error).encode()
-    return said.decode(errors="replace").strip().rpartition("\n")[2]
+def _last_error_line(error: OSError | subprocess.CalledProcessError) -> str:
+    output: bytes = getattr(error, "stderr", None) or str(error).encode()
+    return output.decode(errors="replace").strip().rpartition("\n")[2]
 
 
-def _say(line: str) -> None:
+def _log(line: str) -> None:
     print(line, file=sys.stderr, flush=True)  # noqa: T201
 
 

@@ -1,1 +1,1 @@
-"""On a cluster of one host, which is this machine."""
+"""Tests that run on a single-host cluster on this machine."""

@@ -1,7 +1,7 @@
-"""One real cluster for all tests here that run in the same process.
+"""Fixtures for one real cluster, shared by all integration tests in a process.
 
-A file says with `SETTINGS` what its cluster has other than the usual, or has a fixture `cluster` of its own.
-Those files are a group of their own (tests/conftest.py), so that it changes as seldom as can be.
+A test file overrides cluster settings with `SETTINGS`, or defines its own `cluster` fixture. Such files form
+a separate group (tests/conftest.py), to minimize redeployments.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from harness import PROCESS, LocalCluster, new_cluster
 
 @pytest.fixture(scope="package")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """The cluster, with whatever settings it has."""
+    """The shared cluster, with whichever settings were deployed last."""
     cluster = new_cluster(f"itest{PROCESS or ''}", tmp_path_factory.mktemp("clusters"))
-    cluster.make("cluster-destroy", "YES=1")  # what an interrupted run may have left
+    cluster.make("cluster-destroy", "YES=1")  # remove the leftovers of an interrupted run
     yield cluster
     cluster.make("cluster-destroy", "YES=1")
 
 
 @pytest.fixture(scope="module")
 def cluster(shared: LocalCluster, request: pytest.FixtureRequest) -> LocalCluster:
-    """The cluster with the file's settings, healthy; tests leave it so."""
+    """The healthy cluster with the test file's settings. Tests must leave it in that state."""
     shared.ensure_deployed(**getattr(request.module, "SETTINGS", {}))
     return shared
 
 
 @pytest.fixture(scope="package")
 def writable() -> Iterator[Path]:
-    """A directory that `writable` may name. None below /tmp is one, and the checkout may be there."""
+    """A directory for the `writable` setting, which rejects paths below /tmp, where the checkout may be."""
     with tempfile.TemporaryDirectory(dir=Path.home(), prefix=".clusterkit-test-") as folder:
         yield Path(folder)
 

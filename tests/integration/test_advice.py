@@ -1,4 +1,4 @@
-"""Problems that `make cluster-status` names, made by real means: what it advises is typed, and helps."""
+"""The commands that `make cluster-status` suggests fix the problems that it reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from clusterkit.ops.remote import session
 pytestmark = pytest.mark.long
 
 
-def test_an_up_mends_whatever_is_stopped_or_deleted(cluster: LocalCluster) -> None:
+def test_up_restores_stopped_services_and_deleted_definitions(cluster: LocalCluster) -> None:
     supervisorctl = str(cluster.home / "bin" / "supervisorctl")
     subprocess.run([supervisorctl, "stop", "scheduler"], check=True, capture_output=True)
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
@@ -28,7 +28,7 @@ def test_an_up_mends_whatever_is_stopped_or_deleted(cluster: LocalCluster) -> No
     cluster.healthy()
 
 
-def test_a_drained_host_works_again(cluster: LocalCluster) -> None:
+def test_suggested_command_restores_a_drained_host(cluster: LocalCluster) -> None:
     cluster.make("cluster-drain", "HOST=localhost", "FORCE=1")
     cluster.apply_advice("queue default has no consumer")
     cluster.healthy()

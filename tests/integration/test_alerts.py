@@ -1,7 +1,7 @@
-"""Alerts about what has to last for a while, on the metrics of a real cluster.
+"""Alerts that need a long-lasting fault, tested on the metrics of a real cluster.
 
-Each fault is real, and lasts until Prometheus has seen it. Then the rule gets what Prometheus recorded, as
-if it had gone on.
+Each fault is real and lasts until Prometheus has scraped it. The recorded metrics are then extrapolated over
+hours and passed to the alert rule with promtool.
 """
 
 from __future__ import annotations
@@ -38,26 +38,29 @@ SETTINGS: dict[str, Any] = {
         {"name": "deaf", "pool": "prefork", "queues": ["deaf"], "concurrency": 1},
     ],
 }
-#: What operators do to a cluster that is well.
-USUAL = (
+#: Routine operations on a healthy cluster.
+ROUTINE_OPERATIONS = (
     ("cluster-release",),
     ("cluster-scale", "NODE=cpu", "N=3"),
     ("broker-restart",),
     ("cluster-restart", "SERVICE=worker-cpu"),
 )
-#: Seconds of rest after that: most alerts about it would have come by then.
-REST = 480
+#: Idle seconds after the operations, enough for most alerts to fire.
+IDLE_SECONDS = 480
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What an alert is about, and when it has to fire, counted from a minute before the fault."""
+    """An alert's labels, and the times at which it must not yet fire and must fire.
+
+    Times count from one minute before the fault.
+    """
 
     labels: dict[str, str]
     early: str
     fired: str
     grows: bool = False
-    """Whether what changed meanwhile would have gone on changing, or have stayed."""
+    """Whether the extrapolated metrics keep growing or keep their last value."""
 
 
 FAULTS = {
@@ -68,13 +71,13 @@ FAULTS = {
     "ClusterkitBacklogGrows": Fault({"queue": "held"}, "2h50m", "3h10m", grows=True),
     "ClusterkitTasksRunAgain": Fault({"task": "promises.app.again"}, "29m", "35m", grows=True),
 }
-#: Hours for which each fault goes on, and when all alerts are over.
+#: The extrapolated duration of each fault in hours, and the time by which all alerts must have resolved.
 HOURS, OVER = 4, "5h30m"
 
 
 @pytest.fixture(scope="module")
 def folder(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What `make cluster-metrics OUT=` writes."""
+    """The output directory of `make cluster-metrics OUT=`."""
     folder = tmp_path_factory.mktemp("prometheus")
     cluster.make("cluster-metrics", f"OUT={folder}")
     return folder
@@ -82,27 +85,27 @@ def folder(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> P
 
 @pytest.fixture(scope="module")
 def server(cluster: LocalCluster, folder: Path) -> Iterator[prometheus.Server]:
-    """A Prometheus with the cluster's metrics and alerts, as they are."""
+    """A Prometheus server with the cluster's unmodified scrape configuration and alert rules."""
     with prometheus.serving(folder / f"clusterkit-{cluster.name}.yml") as server:
-        # One that has never seen a counter at 0 does not see it grow.
+        # Prometheus cannot detect a counter's increase unless it has scraped the counter at 0.
         seen = 'clusterkit_tasks_started_total{task="promises.app.again"}'
         eventually(lambda: server.find(seen), what="it has the metrics", cluster=cluster, every=2)
         yield server
 
 
-def test_each_fault_is_told_of_if_it_goes_on(
+def test_each_lasting_fault_fires_its_alert(
     cluster: LocalCluster, app: Celery, server: prometheus.Server, folder: Path
 ) -> None:
-    began, gate = time.time(), str(uuid.uuid4())
-    have_a_channel_hang(cluster, "deaf")
-    for _ in range(100):  # more than the node takes in advance
+    started, gate = time.time(), str(uuid.uuid4())
+    suspend_channel(cluster, "deaf")
+    for _ in range(100):  # more than the node prefetches
         app.send_task("promises.app.echo", queue="deaf")
     for _ in range(2):
         app.send_task("promises.app.hold", (gate,), queue="held")
     try:
-        grew = trouble_grows(cluster, app, server)
-        stayed = {"start": began - 60, "end": time.time()}
-    finally:  # or they would have the slots in all tests that follow
+        grew = grow_backlog_and_retries(cluster, app, server)
+        stayed = {"start": started - 60, "end": time.time()}
+    finally:  # otherwise the tasks would occupy the slots in all later tests
         with result_store(cluster) as store:
             store.set(f"clusterkit:executions:{gate}", 1, ex=3600)
     cluster.make("cluster-restart", "SERVICE=worker-deaf")
@@ -123,22 +126,24 @@ def test_each_fault_is_told_of_if_it_goes_on(
     cluster.healthy()
 
 
-def have_a_channel_hang(cluster: LocalCluster, queue: str) -> None:
-    """Have the broker hand nothing more to who takes tasks from ``queue``, while its connection lives."""
+def suspend_channel(cluster: LocalCluster, queue: str) -> None:
+    """Suspend the consumer's channel in the broker: deliveries from ``queue`` stop, the connection stays."""
 
     def ctl(*arguments: str) -> str:
         command = [str(cluster.home / "bin" / "rabbitmqctl"), "--quiet", *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     listed = ctl("list_consumers", "queue_name", "channel_pid")
-    # A node that has just changed how much it takes in advance has two consumers there.
+    # A node that has just changed its prefetch count has two consumers on the queue.
     channel = re.findall(rf"^{queue}\s+(<\S+>)", listed, re.MULTILINE)[0]
     ctl("eval", f'sys:suspend(rabbit_misc:string_to_pid("{channel}")).')
 
 
-def trouble_grows(cluster: LocalCluster, app: Celery, server: prometheus.Server) -> dict[str, float]:
-    """Have tasks run again, and others wait, more and more of them; return the span in which they did."""
-    began = time.time()
+def grow_backlog_and_retries(
+    cluster: LocalCluster, app: Celery, server: prometheus.Server
+) -> dict[str, float]:
+    """Cause retries and a growing backlog until Prometheus has recorded them; return the time range."""
+    started = time.time()
 
     def grows() -> bool:
         app.send_task("promises.app.sleep", (0,), queue="held")
@@ -148,24 +153,24 @@ def trouble_grows(cluster: LocalCluster, app: Celery, server: prometheus.Server)
     eventually(
         grows, what="Prometheus has seen a queue grow", within=2 * WAIT_TIMEOUT, cluster=cluster, every=5
     )
-    return {"start": began, "end": time.time()}
+    return {"start": started, "end": time.time()}
 
 
 def stopped(cluster: LocalCluster, server: prometheus.Server, service: str, seen: str) -> dict[str, float]:
-    """Stop a service until Prometheus has seen it; return the span from a minute before."""
-    began = time.time()
+    """Stop a service until the query ``seen`` matches; return the time range, starting a minute earlier."""
+    started = time.time()
     with cluster.without(service):
         eventually(lambda: server.find(seen), what=f"{service} is missed", cluster=cluster, every=1)
-        return {"start": began - 60, "end": time.time()}
+        return {"start": started - 60, "end": time.time()}
 
 
 def result_store(cluster: LocalCluster) -> Any:
-    """Return a client of the result store that may do everything."""
+    """Return a result store client with the operator's permissions."""
     return store_client(ClusterFile.load(cluster.home / "operator.json"), retry_for=WAIT_TIMEOUT)
 
 
 def problems(alert: str, server: prometheus.Server, folder: Path, span: dict[str, float]) -> str:
-    """Return what is wrong with an alert when its rule gets what Prometheus saw in a ``span``, for hours."""
+    """Test an alert rule on the metrics recorded in ``span``, extrapolated; return promtool's errors."""
     (rules,) = folder.glob("*.rules.yml")
     (group,) = yaml.safe_load(rules.read_text())["groups"]
     expressions = " ".join(rule["expr"] for rule in group["rules"] if rule["alert"] == alert)
@@ -189,41 +194,43 @@ def problems(alert: str, server: prometheus.Server, folder: Path, span: dict[str
     return prometheus.problems(rules, [test])
 
 
-def test_nothing_fires_while_a_cluster_is_operated_and_when_it_rests(
+def test_no_alert_fires_during_routine_operations_or_when_idle(
     cluster: LocalCluster, app: Celery, server: prometheus.Server
 ) -> None:
-    began = time.time()
-    for target, *variables in USUAL:
-        for _ in range(6):  # some run meanwhile, and some wait
+    started = time.time()
+    for target, *variables in ROUTINE_OPERATIONS:
+        for _ in range(6):  # some tasks run during the operation, and some wait
             app.send_task("promises.app.sleep", (20,), queue="default")
         cluster.make(target, *variables)
-    rests = time.time()
-    eventually(lambda: time.time() > rests + REST, what="it has rested", within=2 * REST, every=10)
-    found = server.find("ALERTS", start=began, end=time.time())
+    idle = time.time()
+    eventually(
+        lambda: time.time() > idle + IDLE_SECONDS, what="it has rested", within=2 * IDLE_SECONDS, every=10
+    )
+    found = server.find("ALERTS", start=started, end=time.time())
     pending = {one["metric"]["alertname"]: 30 * len(one["values"]) for one in found}
     MEASUREMENTS.append(
-        f"operated for {rests - began:.0f} s; alerts that were pending, and for how many seconds: {pending}"
+        f"operated for {idle - started:.0f} s; alerts that were pending, and for how many seconds: {pending}"
     )
     assert [one["metric"] for one in found if one["metric"]["alertstate"] == "firing"] == []
 
 
-def test_prometheus_gets_the_metrics_of_a_hundred_more_worker_nodes(
+def test_prometheus_scrapes_100_more_worker_nodes_in_time(
     cluster: LocalCluster, server: prometheus.Server, folder: Path
 ) -> None:
-    """Each has run tasks of twenty names, and says so every ten seconds, as real ones do."""
+    """Each simulated node reports counters for 20 task names every 10 s, like a real node."""
     own, nodes = counters.Counters(), [f"many@n{number}" for number in range(100)]
     (watching,) = (
         one for one in psutil.process_iter(["cmdline"]) if f"{folder}/data" in " ".join(one.info["cmdline"])
     )
     processes = {"metrics": psutil.Process(cluster.pid_of("metrics")), "Prometheus": watching}
 
-    def ran() -> dict[str, float]:
-        """Return the seconds of processor time that each process has had."""
+    def cpu_seconds() -> dict[str, float]:
+        """Return the CPU seconds used by each process."""
         return {name: sum(process.cpu_times()[:2]) for name, process in processes.items()}
 
     with result_store(cluster) as store:
 
-        def tell() -> bool:
+        def write_counters() -> bool:
             for name in range(20):
                 own.started(f"app.task{name}", 0.1, redelivered=False)
                 own.succeeded(f"app.task{name}", 0.2)
@@ -233,12 +240,16 @@ def test_prometheus_gets_the_metrics_of_a_hundred_more_worker_nodes(
             grown = 'count(changes(clusterkit_tasks_started_total{node=~"many@.+"}[1h]) >= 6) == 2000'
             return bool(server.find(grown))
 
-        tell()
-        began, before = time.time(), ran()
+        write_counters()
+        started, before = time.time(), cpu_seconds()
         eventually(
-            tell, what="all have grown", within=2 * WAIT_TIMEOUT, cluster=cluster, every=counters.INTERVAL
+            write_counters,
+            what="all have grown",
+            within=2 * WAIT_TIMEOUT,
+            cluster=cluster,
+            every=counters.INTERVAL,
         )
-    seconds, after = time.time() - began, ran()
+    seconds, after = time.time() - started, cpu_seconds()
     for name, process in processes.items():
         share, memory = (after[name] - before[name]) / seconds, process.memory_info().rss / 2**20
         MEASUREMENTS.append(f"{name} with 100 more worker nodes: {memory:.0f} MiB, {share:.1%} of a core")

@@ -1,4 +1,4 @@
-"""A cluster is backed up, destroyed to the last file, and restored: who had access has it again."""
+"""A destroyed cluster is restored from its backup, and existing clients can connect again."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ QUEUE = {
 
 @pytest.fixture
 def _inventory_stays(cluster: LocalCluster, tmp_path: Path) -> Iterator[None]:
-    """Whatever fails, the tests that follow have the inventory."""
+    """Restore the inventory for later tests, even if this test fails."""
     kept = shutil.copytree(cluster.directory, tmp_path / "inventory")
     yield
     if not cluster.directory.exists():
@@ -35,7 +35,7 @@ def _inventory_stays(cluster: LocalCluster, tmp_path: Path) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_inventory_stays")
-def test_a_destroyed_cluster_comes_back_from_its_backup(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp_path: Path) -> None:
     old_client, file, password = tmp_path / "client.json", tmp_path / "it.backup", tmp_path / "password"
     password.write_text("of the backup\n")
     shutil.copy(cluster.home / "client.json", old_client)
@@ -56,8 +56,8 @@ def test_a_destroyed_cluster_comes_back_from_its_backup(cluster: LocalCluster, t
 
     wrong = tmp_path / "wrong"
     wrong.write_text("another\n")
-    said = cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={wrong}", code=4).stderr
-    assert "cannot be decrypted" in said
+    output = cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={wrong}", code=4).stderr
+    assert "cannot be decrypted" in output
     assert not cluster.directory.exists(), "nothing was changed"
     done = json.loads(
         cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", "JSON=1").stdout
@@ -75,7 +75,7 @@ def test_a_destroyed_cluster_comes_back_from_its_backup(cluster: LocalCluster, t
         assert "audit" in broker.queues()
 
     (cluster.home / "secrets.yml").write_bytes(secrets + b"# another\n")
-    said = cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", code=2).stderr
-    assert f"{cluster.home / 'secrets.yml'}" in said
-    assert "--force" in said
+    output = cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", code=2).stderr
+    assert f"{cluster.home / 'secrets.yml'}" in output
+    assert "--force" in output
     (cluster.home / "secrets.yml").write_bytes(secrets)

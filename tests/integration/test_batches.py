@@ -65,7 +65,7 @@ class Workers:
         return name
 
     def stop(self, name: str) -> None:
-        """Begin a warm shutdown."""
+        """Start a warm shutdown."""
         self._processes[name].terminate()
 
     def quit(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Benchmarks, with the least of everything, so that none rots. Nothing is said about speed."""
+"""Smoke test: every benchmark runs at its smallest size. Speed is not asserted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """The inventory that `make bench` uses, elsewhere."""
+    """A temporary copy of the inventory that `make bench` uses."""
     directory = tmp_path_factory.mktemp("clusters") / "benchtest"
     shutil.copytree(ROOT / "deploy/clusters/bench", directory)
     settings = yaml.safe_load((directory / "group_vars/all.yml").read_text())
@@ -55,7 +55,7 @@ def quick(cluster: LocalCluster) -> list[dict[str, Any]]:
 
 
 @pytest.mark.timeout(1_500)  # seconds; a busy machine needs more than the usual ten minutes
-def test_each_workload_runs_with_every_system_and_nothing_afterwards(bench: LocalCluster) -> None:
+def test_every_workload_runs_on_every_system_and_leaves_no_processes(bench: LocalCluster) -> None:
     found = quick(bench)
     measured = {table["bench"]: [row["name"] for row in table["rows"]] for table in found}
     assert measured == {name: WORKLOADS[name].names(quick=True) for name in WORKLOADS}

@@ -1,4 +1,4 @@
-"""Another project's app, from its folder: deployed to the same cluster by two lines of its inventory."""
+"""Deploys another project's app from its folder, using `celery_app` and `app_source`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from clusterkit.runtime import client
 from clusterkit.runtime._deploy.environment import packed
 
 SHOP = ROOT / "tests" / "apps" / "shop"
-#: With something in it for each program on its way that would read it otherwise.
+#: A secret with characters that are special to the shell, supervisord, systemd and Jinja.
 LICENCE = "hunter2 '\"#;%(here)s $HOME $$ `id` {{ x }}\n é\\"
 DIGEST = hashlib.sha256(LICENCE.encode()).hexdigest()
 APP: dict[str, Any] = {
@@ -52,7 +52,7 @@ def cluster(shared: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> I
         yield shared
 
 
-def test_its_worker_nodes_run_in_place_of_the_others(cluster: LocalCluster) -> None:
+def test_app_worker_nodes_replace_the_default_nodes(cluster: LocalCluster) -> None:
     status = cluster.healthy()
     assert {node["name"]: node["pool"] for node in status["nodes"]} == {
         "shop@localhost": "prefork",
@@ -63,7 +63,7 @@ def test_its_worker_nodes_run_in_place_of_the_others(cluster: LocalCluster) -> N
     assert not services & {"worker-cpu", "worker-io", "worker-default"}
 
 
-def test_its_tasks_run_with_its_own_dependencies_and_routes(cluster: LocalCluster) -> None:
+def test_tasks_use_the_apps_dependencies_and_routes(cluster: LocalCluster) -> None:
     total = cluster.run_client("submit.py", "shop.orders.total", "[[1000000, 234]]", "--wait")
     assert (total.returncode, json.loads(total.stdout)) == (0, "1,000,234")
     invoice = cluster.run_client("submit.py", "shop.orders.invoice", "[7]", "--wait")
@@ -71,17 +71,17 @@ def test_its_tasks_run_with_its_own_dependencies_and_routes(cluster: LocalCluste
 
 
 def variables(cluster: LocalCluster) -> list[list[str]]:
-    """Return what a process of each worker node has."""
+    """Return the app's environment variables as a task on each worker node sees them."""
     app = client.connect(path=cluster.home / "client.json")
     sent = [app.send_task("shop.orders.variables", queue=queue) for queue in APP["queues"]]
     return [one.get(timeout=WAIT_TIMEOUT) for one in sent]
 
 
-def test_its_variables_are_there_when_it_is_imported(cluster: LocalCluster) -> None:
+def test_environment_variables_are_set_at_import_time(cluster: LocalCluster) -> None:
     assert variables(cluster) == [["Århus #1", DIGEST]] * 2
 
 
-def test_its_secrets_are_where_its_services_find_them_and_nowhere_else(cluster: LocalCluster) -> None:
+def test_secrets_are_stored_only_in_private_service_files(cluster: LocalCluster) -> None:
     secret, hidden = (
         LICENCE.split(maxsplit=1)[0].encode(),
         packed({"SHOP_CITY": "Århus #1", "SHOP_LICENCE": LICENCE}).encode(),
@@ -89,9 +89,9 @@ def test_its_secrets_are_where_its_services_find_them_and_nowhere_else(cluster: 
     for process in cluster.processes():
         assert not {one for one in (secret, hidden) if one in " ".join(process.cmdline()).encode()}
     files = [path for path in cluster.home.rglob("*") if path.is_file() and not path.is_symlink()]
-    has = {path for path in files if any(one in path.read_bytes() for one in (secret, hidden))}
-    assert {path.relative_to(cluster.home).parts[0] for path in has} == {"supervisor"}
-    assert not [path for path in has if path.stat().st_mode & 0o077]
+    containing = {path for path in files if any(one in path.read_bytes() for one in (secret, hidden))}
+    assert {path.relative_to(cluster.home).parts[0] for path in containing} == {"supervisor"}
+    assert not [path for path in containing if path.stat().st_mode & 0o077]
     assert "hunter2" not in json.dumps(cluster.status())
     listed = cluster.make("secrets-list", "JSON=yes").stdout
     (one,) = json.loads(listed)
@@ -100,20 +100,18 @@ def test_its_secrets_are_where_its_services_find_them_and_nowhere_else(cluster: 
     assert one["since"]
 
 
-def test_a_changed_variable_replaces_the_nodes_that_have_it(cluster: LocalCluster) -> None:
+def test_changed_variable_restarts_only_the_nodes_that_use_it(cluster: LocalCluster) -> None:
     before = cluster.pids()
     cluster.settings(**{**yaml.safe_load(cluster.variables.read_text()), **MOVED})
-    said = cluster.make("cluster-up").stderr
+    output = cluster.make("cluster-up").stderr
     cluster.deployed = cluster.variables.read_text()
-    assert "the app's variables: SHOP_CITY changed; restarting: worker-invoices" in said
+    assert "the app's variables: SHOP_CITY changed; restarting: worker-invoices" in output
     assert variables(cluster) == [["Århus #1", DIGEST], ["Rome", DIGEST]]
     after = cluster.pids()
     assert {name for name in before if before[name] != after[name]} == {"worker-invoices"}
 
 
-def test_a_migration_that_fails_changes_nothing_and_a_mended_one_lets_the_release_go_on(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_failed_migration_blocks_the_release_until_it_is_fixed(cluster: LocalCluster, tmp_path: Path) -> None:
     good, before = cluster.variables.read_text(), cluster.pids()
 
     def migrate(statement: str) -> None:
@@ -137,27 +135,27 @@ def test_a_migration_that_fails_changes_nothing_and_a_mended_one_lets_the_releas
     assert "sqlite3.OperationalError: no such table: orders" in refused
     assert cluster.pids() == before
     migrate("CREATE TABLE orders (city)")
-    said = cluster.make("cluster-release").stderr
-    assert "invoice-00007" in said
+    output = cluster.make("cluster-release").stderr
+    assert "invoice-00007" in output
     kept = cluster.make("cluster-audit", "JSON=yes").stdout
     assert [one["code"] for one in json.loads(kept)[-1]["hooks"]] == [0, 0, 0]
-    for text in (refused, said, kept):
+    for text in (refused, output, kept):
         assert DIGEST in text, "the hook has the secret as it is"
         assert "hunter2" not in text
     cluster.variables.write_text(good)
 
 
-def test_a_task_is_tried_again_in_the_queue_that_its_call_named(cluster: LocalCluster) -> None:
+def test_retry_uses_the_queue_of_the_original_call(cluster: LocalCluster) -> None:
     app = client.connect(path=cluster.home / "client.json")
     collected = app.send_task("shop.orders.collect", queue="invoices")
     assert collected.get(timeout=WAIT_TIMEOUT).startswith("invoices")
 
 
-def test_its_schedule_is_kept(cluster: LocalCluster) -> None:
+def test_scheduler_runs_the_apps_schedule(cluster: LocalCluster) -> None:
     cluster.log_of_schedule("ping-now-and-then")
 
 
-def test_running_out_of_memory_is_an_ordinary_failure(cluster: LocalCluster) -> None:
+def test_memory_error_is_an_ordinary_task_failure(cluster: LocalCluster) -> None:
     before = cluster.pid_of("worker-shop")
     app = client.connect(path=cluster.home / "client.json")
     with pytest.raises(MemoryError):
@@ -166,7 +164,7 @@ def test_running_out_of_memory_is_an_ordinary_failure(cluster: LocalCluster) -> 
     assert cluster.pid_of("worker-shop") == before
 
 
-def test_a_release_that_needs_a_variable_of_the_shell_touches_no_service(
+def test_refuses_a_release_that_needs_an_undeclared_environment_variable(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(ENVIRONMENT, "SHOP_PARTNER", "only here")
@@ -182,7 +180,7 @@ def test_a_release_that_needs_a_variable_of_the_shell_touches_no_service(
     assert cluster.running() == before
 
 
-def test_a_project_that_cannot_be_built_is_refused(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_refuses_a_project_that_cannot_be_built(cluster: LocalCluster, tmp_path: Path) -> None:
     good = (cluster.variables).read_text()
     cluster.settings(**APP, app_source=str(tmp_path))
     refused = cluster.make("cluster-up", code=8)

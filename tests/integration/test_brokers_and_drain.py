@@ -1,4 +1,4 @@
-"""One broker and one worker host: what restarting and draining them says and does; who did it is recorded."""
+"""Broker restarts, host draining and the audit log on a single-host cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HOST = "HOST=localhost"
 
 @pytest.fixture
 def _drained(cluster: LocalCluster) -> Iterator[None]:
-    """Whatever a test does, the host works again afterwards."""
+    """Undrain the host after the test, even if the test fails."""
     yield
     if (cluster.home / "drained.json").exists() and "localhost" in (
         cluster.home / "drained.json"
@@ -27,9 +27,7 @@ def _drained(cluster: LocalCluster) -> Iterator[None]:
         cluster.make("cluster-undrain", HOST)
 
 
-def test_the_only_broker_is_restarted_with_a_word_that_clients_wait(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_restarting_the_only_broker_warns_that_clients_must_wait(cluster: LocalCluster, app: Celery) -> None:
     before = cluster.pid_of("rabbitmq")
     done = cluster.make("broker-restart")
     assert "clients and workers wait until it is back" in done.stderr
@@ -38,11 +36,11 @@ def test_the_only_broker_is_restarted_with_a_word_that_clients_wait(
     assert app.send_task("tasks.probes.echo", ["back"]).get(timeout=WAIT_TIMEOUT) == "back"
 
 
-def test_a_broker_that_does_not_exist_is_a_mistake(cluster: LocalCluster) -> None:
+def test_restart_rejects_an_unknown_broker(cluster: LocalCluster) -> None:
     assert "its brokers are: localhost" in cluster.make("broker-restart", "HOST=h9", code=2).stderr
 
 
-def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCluster) -> None:
+def test_memory_alarm_blocks_restart_and_up(cluster: LocalCluster) -> None:
     rabbitmqctl = str(cluster.home / "bin" / "rabbitmqctl")
     before = cluster.pid_of("rabbitmq")
     subprocess.run([rabbitmqctl, "set_vm_memory_high_watermark", "0.00001"], check=True, capture_output=True)
@@ -60,7 +58,7 @@ def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCl
         r"@localhost: memory alarm: [\d,]+ MB are used, and the limit is \d+ MB\s+let the workers", up.stderr
     )
     assert cluster.pid_of("rabbitmq") == before
-    cluster.healthy()  # the next restart would be refused as well
+    cluster.healthy()  # wait for the alarm to clear, or the next restart would be refused too
 
 
 @pytest.mark.parametrize(
@@ -72,7 +70,7 @@ def test_a_broker_in_an_alarm_is_left_alone_and_the_alarm_named(cluster: LocalCl
     ],
     ids=" ".join,
 )
-def test_a_broker_that_an_interrupted_restart_drained_serves_again_after(
+def test_recovers_a_broker_left_in_maintenance_mode(
     cluster: LocalCluster, app: Celery, command: tuple[str, ...]
 ) -> None:
     before = cluster.pid_of("rabbitmq")
@@ -82,7 +80,7 @@ def test_a_broker_that_an_interrupted_restart_drained_serves_again_after(
     assert (cluster.pid_of("rabbitmq") == before) == (command == ("cluster-up",)), "up need not restart it"
 
 
-def test_the_last_host_of_a_queue_is_not_drained(cluster: LocalCluster) -> None:
+def test_refuses_to_drain_the_last_host_of_a_queue(cluster: LocalCluster) -> None:
     refused = cluster.make("cluster-drain", HOST, code=4)
     expected = "draining localhost would leave no consumer for queues: cpu, default, io; nothing was changed"
     assert expected in refused.stderr
@@ -90,26 +88,24 @@ def test_the_last_host_of_a_queue_is_not_drained(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.usefixtures("_drained")
-def test_what_runs_on_a_drained_host_ends_there_and_the_rest_waits(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_drain_finishes_running_tasks_and_leaves_new_ones_queued(cluster: LocalCluster, app: Celery) -> None:
     pool = cluster.pool("cpu")
 
-    def go_on() -> None:
+    def resume() -> None:
         for process in pool:
             process.resume()
 
-    # No longer than what follows takes; and a busy node may take seconds to say what it runs.
+    # The task lasts just long enough: a busy node may take seconds to report its active tasks.
     running = app.send_task("tasks.probes.sleep", [20], queue="cpu")
     eventually(lambda: running.id in _active(cluster), what="it runs", cluster=cluster)
     with suspended(pool):
-        gave_up = cluster.make("cluster-drain", HOST, "FORCE=1", "TIMEOUT=0", "REASON=new disk", code=11)
-        assert f"tasks.probes.sleep ({running.id}) on cpu@localhost for" in gave_up.stderr
+        timed_out = cluster.make("cluster-drain", HOST, "FORCE=1", "TIMEOUT=0", "REASON=new disk", code=11)
+        assert f"tasks.probes.sleep ({running.id}) on cpu@localhost for" in timed_out.stderr
         before = cluster.pid_of("worker-cpu")
         cluster.make("cluster-restart", "SERVICE=worker-cpu")
         assert cluster.pid_of("worker-cpu") == before, "it would consume again"
         later = app.send_task("tasks.probes.echo", ["later"])
-        threading.Timer(10, go_on).start()  # in the middle of:
+        threading.Timer(10, resume).start()  # resume the tasks during the next drain
         done = cluster.make("cluster-drain", HOST, "FORCE=1")
     assert running.ready(), "the drain waits for what runs"
     assert "scheduler" in done.stdout, "what stays is said"
@@ -127,9 +123,9 @@ def test_what_runs_on_a_drained_host_ends_there_and_the_rest_waits(
     assert cluster.status()["drained"] == []
 
 
-def test_the_record_tells_what_was_done_and_how_it_ended(cluster: LocalCluster) -> None:
-    said = cluster.make("cluster-audit", "LINES=200", "JSON=1").stdout
-    entries = [(e["command"].partition(" --cluster")[0], e["outcome"], e["code"]) for e in json.loads(said)]
+def test_audit_log_records_commands_and_their_outcomes(cluster: LocalCluster) -> None:
+    output = cluster.make("cluster-audit", "LINES=200", "JSON=1").stdout
+    entries = [(e["command"].partition(" --cluster")[0], e["outcome"], e["code"]) for e in json.loads(output)]
     assert ("broker restart --timeout 1", "failed", 5) in entries
     assert ("cluster undrain localhost", "ok", 0) in entries
     assert "Changes to cluster itest" in cluster.make("cluster-audit").stdout

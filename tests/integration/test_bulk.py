@@ -1,4 +1,4 @@
-"""Submitting many tasks at once, to a real broker that is restarted, full, in an alarm."""
+"""`submit_many` against a real broker, including restarts, full queues and memory alarms."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 
 QUEUE = "io"
 ECHO = "tasks.probes.echo"
-#: How AMQP's basic.publish begins: class and method.
+#: The class and method ids at the start of an AMQP basic.publish frame.
 PUBLISH = struct.pack(">HH", 60, 40)
 
 
 @pytest.fixture(scope="module")
-def _nobody_reads(cluster: LocalCluster) -> Iterator[None]:
-    """The queue keeps what is sent to it: its worker node is stopped."""
+def _no_consumer(cluster: LocalCluster) -> Iterator[None]:
+    """Stop the queue's worker node, so that messages stay in the queue."""
     with cluster.without(cluster.running_slot("worker-io")):
         yield
     cluster.healthy()
@@ -50,13 +50,13 @@ def _nobody_reads(cluster: LocalCluster) -> Iterator[None]:
 
 @pytest.fixture
 def operator(cluster: LocalCluster) -> Celery:
-    """An app with the operator's rights, which may also send where no queue is."""
+    """An app with the operator's permissions, which may also publish with unroutable keys."""
     return operator_app(cluster.model)
 
 
 @pytest.fixture
-def parked(_nobody_reads: None, operator: Celery) -> Iterator[Callable[[int], list[Any]]]:
-    """Take messages out of the queue; empty before and after."""
+def parked(_no_consumer: None, operator: Celery) -> Iterator[Callable[[int], list[Any]]]:
+    """A function that takes messages from the queue. The queue is purged before and after the test."""
 
     def empty() -> None:
         with operator.connection_for_write() as connection:
@@ -94,7 +94,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
-def test_a_message_is_the_one_that_apply_async_sends(
+def test_messages_equal_those_of_apply_async(
     options: dict[str, Any], app: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     items: list[tuple[Any, dict[str, Any]]] = [
@@ -102,12 +102,12 @@ def test_a_message_is_the_one_that_apply_async_sends(
         (("text \u20ac",), {}),
         ((), {"value": [1, {"a": None}]}),
     ]
-    began = time.monotonic()
+    started = time.monotonic()
     expected = [app.send_task(ECHO, args, kwargs, queue=QUEUE, **options).id for args, kwargs in items]
     submission = submit_many(
         ECHO, [arguments(*args, **kwargs) for args, kwargs in items], app=app, queue=QUEUE, **options
     )
-    took = time.monotonic() - began
+    took = time.monotonic() - started
     by_id = {message.headers["id"]: message for message in parked(2 * len(items))}
     for number, task_id in enumerate(expected):
         own = submission.id(number)
@@ -115,7 +115,7 @@ def test_a_message_is_the_one_that_apply_async_sends(
         assert times(by_id[own]) == pytest.approx(times(by_id[task_id]), rel=0, abs=took + 1)
 
 
-def test_a_shared_task_is_submitted_like_any_other(app: Celery, parked: Callable[[int], list[Any]]) -> None:
+def test_submits_a_shared_task(app: Celery, parked: Callable[[int], list[Any]]) -> None:
     @shared_task(name="test_bulk.shared", queue=QUEUE)
     def shared(number: int) -> None:
         """Do nothing."""
@@ -125,7 +125,7 @@ def test_a_shared_task_is_submitted_like_any_other(app: Celery, parked: Callable
 
 
 def times(message: Any) -> dict[str, float]:
-    """The times in a message, which follow from when it was sent, in seconds."""
+    """Return the message fields that depend on the time of sending, in seconds."""
     headers = {name: message.headers[name] for name in ("eta", "expires")}
     found = {name: datetime.fromisoformat(at).timestamp() for name, at in headers.items() if at}
     found["sent"] = message.headers[SENT]
@@ -135,7 +135,7 @@ def times(message: Any) -> dict[str, float]:
 
 
 def fields(message: Any, task_id: str) -> dict[str, Any]:
-    """All there is in a message; id and times are masked, the broker's headers left out."""
+    """Return a message's content with its id and times masked, and without the broker's headers."""
     headers = {name: value for name, value in message.headers.items() if not name.startswith("x-")}
     headers |= {name: bool(headers[name]) for name in ("eta", "expires", SENT)}
     properties = {**message.properties, "application_headers": headers}
@@ -148,7 +148,7 @@ def fields(message: Any, task_id: str) -> dict[str, Any]:
     return {**text, "body": message.body}
 
 
-def test_client_and_broker_have_the_same_limit_for_a_message(
+def test_client_and_broker_have_the_same_message_size_limit(
     app: Celery, operator: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     too_large = "x" * LARGEST_MESSAGE
@@ -164,8 +164,8 @@ def test_client_and_broker_have_the_same_limit_for_a_message(
     assert len(parked(1)) == 1
 
 
-#: By the broker's number of priority levels. With two, every third delivery of a queue is of the lower level,
-#: and the queue's earlier deliveries determine which of the first three that is.
+#: Number of broker priority levels -> valid delivery orders. With two levels, every third delivery has the
+#: lower priority, and the queue's earlier deliveries determine which of the first three that is.
 ORDERS = {
     0: [[0, 1, 2, 3, 4]],
     2: [[3, 4, 0, 1, 2], [3, 0, 4, 1, 2], [0, 3, 4, 1, 2]],
@@ -173,7 +173,9 @@ ORDERS = {
 }
 
 
-def test_a_priority_counts_or_is_said_to_be_ignored(app: Celery, parked: Callable[[int], list[Any]]) -> None:
+def test_priority_is_applied_or_ignored_with_a_warning(
+    app: Celery, parked: Callable[[int], list[Any]]
+) -> None:
     with app.connection_for_write() as connection:
         connection.connect()
         levels = capabilities.of(connection.connection.server_properties["version"]).priorities
@@ -182,32 +184,32 @@ def test_a_priority_counts_or_is_said_to_be_ignored(app: Celery, parked: Callabl
         lambda *args, **more: submit_many(ECHO, args, app=app, queue=QUEUE, **more),
     ):
         priorities._warn.cache_clear()
-        with warnings.catch_warnings(record=True) as said:
+        with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             submit(0)
             submit(1, priority=1)
-            submit(2)  # as 4
+            submit(2)  # no priority counts as 4
             submit(3, priority=5)
             submit(4, priority=9)
         ignored = [
-            str(one.message) for one in said if "the priority of a task is ignored" in str(one.message)
+            str(one.message) for one in caught if "the priority of a task is ignored" in str(one.message)
         ]
         assert len(ignored) == (0 if levels else 1), "once for all"
         order = [json.loads(message.body)[0][0] for message in parked(5)]
         assert order in ORDERS[levels]
 
 
-def test_results_are_there_when_they_are_asked_for(app: Celery) -> None:
-    told: list[tuple[int, int]] = []
+def test_reports_progress_and_returns_results_in_order(app: Celery) -> None:
+    progress: list[tuple[int, int]] = []
     submission = submit_many(
-        ECHO, range(500), app=app, queue="default", on_progress=lambda *counts: told.append(counts)
+        ECHO, range(500), app=app, queue="default", on_progress=lambda *counts: progress.append(counts)
     )
     assert (len(submission), submission.confirmed, submission.refused) == (500, 500, 0)
-    assert told[-1] == (500, 500)
+    assert progress[-1] == (500, 500)
     assert [result.get(timeout=WAIT_TIMEOUT) for result in submission] == list(range(500))
 
 
-def test_a_killed_broker_loses_nothing_that_was_submitted(
+def test_killed_broker_loses_no_submitted_task(
     cluster: LocalCluster, app: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     killed: list[int] = []
@@ -227,7 +229,7 @@ def test_a_killed_broker_loses_nothing_that_was_submitted(
     assert len(found) - 20_000 <= 500, "at most a window was sent twice"
 
 
-#: Publishes in eight threads, and then does so again in two processes.
+#: Publishes from eight threads, forks, and publishes again from both processes.
 FORK = """
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -248,7 +250,7 @@ os._exit(0)
 """
 
 
-def test_a_process_that_was_forked_has_connections_of_its_own(
+def test_forked_process_opens_its_own_connections(
     cluster: LocalCluster, parked: Callable[[int], list[Any]]
 ) -> None:
     environment = {**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(cluster.model.state_dir / "client.json")}
@@ -257,7 +259,7 @@ def test_a_process_that_was_forked_has_connections_of_its_own(
     assert sorted(numbers) == list(range(300))
 
 
-def test_a_broker_of_the_list_that_is_dead_is_passed_by(
+def test_skips_an_unreachable_broker_in_the_url_list(
     operator: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     operator.conf.broker_url = f"amqp://127.0.0.1:1//;{operator.conf.broker_url}"
@@ -266,7 +268,7 @@ def test_a_broker_of_the_list_that_is_dead_is_passed_by(
 
 
 class Relay(socketserver.ThreadingTCPServer):
-    """A broker node that can be cut off: then it takes what publishers send, and confirms nothing."""
+    """A TCP proxy that simulates a partitioned broker node: it accepts publishes but confirms none."""
 
     daemon_threads = True
 
@@ -285,10 +287,10 @@ class RelayHandler(socketserver.BaseRequestHandler):
     def handle(self) -> None:
         with socket.create_connection(self.server.broker) as broker:
             threading.Thread(target=self._back, args=(broker,), daemon=True).start()
-            silent = False
+            dropping = False
             while piece := self.request.recv(65_536):
-                silent = silent or (self.server.is_cut_off and PUBLISH in piece)
-                if not silent:
+                dropping = dropping or (self.server.is_cut_off and PUBLISH in piece)
+                if not dropping:
                     broker.sendall(piece)
 
     def _back(self, broker: socket.socket) -> None:
@@ -299,7 +301,7 @@ class RelayHandler(socketserver.BaseRequestHandler):
 
 @pytest.fixture
 def relay(cluster: LocalCluster) -> Iterator[Relay]:
-    """A node of the broker before the one there is."""
+    """A proxy that acts as a second broker node."""
     with Relay(cluster.model.ports.amqp) as relay:
         yield relay
         relay.shutdown()
@@ -307,7 +309,7 @@ def relay(cluster: LocalCluster) -> Iterator[Relay]:
 
 @pytest.fixture
 def publisher(cluster: LocalCluster, relay: Relay) -> Celery:
-    """An app that knows both nodes."""
+    """An app that connects to the proxy first and fails over to the real broker."""
     app = operator_app(cluster.model)
     url = app.conf.broker_url
     first = url.replace(f":{cluster.model.ports.amqp}", f":{relay.server_address[1]}")
@@ -316,7 +318,7 @@ def publisher(cluster: LocalCluster, relay: Relay) -> Celery:
     return app
 
 
-def test_a_broker_node_that_is_cut_off_from_the_others_is_left(
+def test_fails_over_from_a_partitioned_broker_node(
     relay: Relay, publisher: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     def numbers() -> Iterator[int]:
@@ -330,7 +332,7 @@ def test_a_broker_node_that_is_cut_off_from_the_others_is_left(
     assert found == {submission.id(number) for number in range(3_000)}
 
 
-def test_after_a_publish_that_was_not_confirmed_the_next_goes_to_another_node(
+def test_next_publish_uses_another_node_after_a_confirm_timeout(
     relay: Relay, publisher: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     publisher.send_task(ECHO, [0], queue=QUEUE, timeout=WAIT_TIMEOUT)
@@ -341,7 +343,7 @@ def test_after_a_publish_that_was_not_confirmed_the_next_goes_to_another_node(
     assert [json.loads(message.body)[0] for message in parked(2)] == [[0], [2]]
 
 
-def test_each_task_that_no_queue_takes_is_told(operator: Celery, parked: Callable[[int], list[Any]]) -> None:
+def test_reports_each_unroutable_task(operator: Celery, parked: Callable[[int], list[Any]]) -> None:
     operator.conf.task_routes = [
         lambda _name, args, *_, **__: {
             "exchange": "celery",
@@ -362,7 +364,7 @@ def test_each_task_that_no_queue_takes_is_told(operator: Celery, parked: Callabl
     assert refusal.value.submission.sent < 100, "it ended there"
 
 
-def test_what_a_full_queue_refuses_is_sent_again_and_then_told(
+def test_retries_and_then_reports_messages_rejected_by_a_full_queue(
     cluster: LocalCluster, app: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     control = cluster.home / "bin" / "rabbitmqctl"
@@ -373,12 +375,12 @@ def test_what_a_full_queue_refuses_is_sent_again_and_then_told(
     )
     try:
         refused: list[Refused] = []
-        began = time.monotonic()
-        # A small window: what is under way when the queue gets full is taken all the same.
+        started = time.monotonic()
+        # Use a small window: the queue still accepts messages that are in flight when it fills up.
         submission = submit_many(
             ECHO, range(100), app=app, queue=QUEUE, window=20, timeout=8, on_refused=refused.append
         )
-        assert time.monotonic() - began > 8
+        assert time.monotonic() - started > 8
         assert refused
         assert {one.reason for one in refused} == {"the broker refused it (queue full, or not available)"}
         assert submission.confirmed + submission.refused == 100
@@ -389,7 +391,7 @@ def test_what_a_full_queue_refuses_is_sent_again_and_then_told(
         subprocess.run([control, "-q", "clear_policy", "-p", vhost, "full"], check=True)
 
 
-def test_while_the_broker_holds_publishers_back_there_is_an_error_in_time(
+def test_times_out_while_the_broker_blocks_publishers(
     cluster: LocalCluster, app: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     control = cluster.home / "bin" / "rabbitmqctl"
@@ -400,10 +402,10 @@ def test_while_the_broker_holds_publishers_back_there_is_an_error_in_time(
     subprocess.run([control, "-q", "set_vm_memory_high_watermark", "absolute", "1MB"], check=True)
     try:
         eventually(cluster.has_memory_alarm, what="there is an alarm")
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(SubmissionTimeoutError, match="alarm") as late:
             submit_many(ECHO, iter(range(1_000_000)), app=app, queue=QUEUE, window=50, timeout=3)
-        assert time.monotonic() - began < 60, "it does not wait as its app would"
+        assert time.monotonic() - started < 60, "it does not wait as its app would"
         submission = late.value.submission
         assert submission.confirmed == 0
         assert submission.unknown == tuple(range(50)), "it took no more than a window from the iterable"
@@ -431,7 +433,7 @@ print(*peaks)
 """
 
 
-def test_a_lazy_iterable_of_any_length_takes_the_same_memory(
+def test_memory_use_does_not_grow_with_the_length_of_the_iterable(
     cluster: LocalCluster, parked: Callable[[int], list[Any]]
 ) -> None:
     done = subprocess.run(
@@ -447,7 +449,7 @@ def test_a_lazy_iterable_of_any_length_takes_the_same_memory(
     assert late - early < 2_048, f"KiB: {early} after 10,000 tasks, {late} after 100,000"
 
 
-def test_an_item_that_is_wrong_ends_it_and_what_was_before_is_sent(
+def test_error_in_the_iterable_propagates_after_earlier_items_are_sent(
     app: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     def items() -> Iterator[Any]:
@@ -459,7 +461,7 @@ def test_an_item_that_is_wrong_ends_it_and_what_was_before_is_sent(
     assert len(parked(10)) == 10
 
 
-def test_the_script_submits_numbers(cluster: LocalCluster) -> None:
+def test_bulk_script_submits_tasks(cluster: LocalCluster) -> None:
     done = cluster.run_client("bulk.py", "--count", "300", "--queue", "default", "--wait")
     assert done.returncode == 0, done.stderr
     assert "300 confirmed" in done.stdout

@@ -1,7 +1,7 @@
-"""Celery's own integration tests, unchanged, on a worker node of the kit.
+"""Runs Celery's own integration tests, unmodified, against a clusterkit worker node.
 
-Their source is that of the Celery version that the kit pins. Where they would start a worker and a broker,
-`tests/apps/celery_suite` gives them the cluster's.
+The tests come from the source of the pinned Celery version. `tests/apps/celery_suite` replaces their worker
+and broker fixtures with the cluster's.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from resultstore import program
 pytestmark = pytest.mark.long
 
 PROJECT = ROOT / "tests/apps/celery_suite"
-#: Not `test_inspect.py`, which knows its worker by name, nor those of other brokers and result stores.
+#: Excludes `test_inspect.py`, which hard-codes its worker's name, and tests of other brokers and backends.
 FILES = ("test_canvas.py", "test_group_chains.py", "test_tasks.py")
-#: Seconds for all of them: they took 24 minutes on two cores that others used, too.
-SUITE_PATIENCE = 3_600
-#: The worker would have to be a thread of the tests' own process.
+#: Timeout in seconds for the whole suite, which took 24 minutes on two shared cores.
+SUITE_TIMEOUT = 3_600
+#: These tests need the worker to run as a thread of the test process.
 _IN_PROCESS = "looks into the worker's memory, log or signals"
 _STORE = "reads the result store past the app"
 _RACE = "Celery's `get` raises the part's error or a ChordError that names it, whichever it sees first"
-#: Tests that are left out, by what their names begin with, and why.
+#: Node id prefix of each deselected test -> reason.
 LEFT_OUT = {
     "test_canvas.py::test_chord::test_chord_on_error": _STORE,
     "test_canvas.py::test_chord::test_error_propagates_to_chord_from_chain_tail": _RACE,
@@ -73,8 +73,8 @@ LEFT_OUT = {
 
 
 @pytest.fixture(scope="module")
-def notes() -> Iterator[int]:
-    """The port of a store in which the suite's tasks note what they did; the kit's own is not for that."""
+def scratch_store_port() -> Iterator[int]:
+    """The port of a separate Valkey server, which the suite's tasks use to record their calls."""
     (port,) = free_ports(1)
     with subprocess.Popen([program(), "--port", str(port), "--bind", "127.0.0.1", "--save", ""]) as server:
         yield port
@@ -82,8 +82,8 @@ def notes() -> Iterator[int]:
 
 
 @pytest.fixture(scope="module")
-def suite(tmp_path_factory: pytest.TempPathFactory, notes: int) -> Path:
-    """Celery's source with an app that has the tasks of its tests."""
+def suite(tmp_path_factory: pytest.TempPathFactory, scratch_store_port: int) -> Path:
+    """An app directory that contains Celery's integration tests and their tasks."""
     folder = tmp_path_factory.mktemp("celery")
     wanted = f"celery=={celery.__version__}"
     fetch = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary=:all:", wanted]
@@ -94,7 +94,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory, notes: int) -> Path:
     shutil.copytree(PROJECT, folder / "app")
     others = shutil.ignore_patterns("unit", "smoke")
     shutil.copytree(source / "t", folder / "app/t", ignore=others)
-    (folder / "app/celery_suite/notes.py").write_text(f"PORT = {notes}\n")
+    (folder / "app/celery_suite/notes.py").write_text(f"PORT = {scratch_store_port}\n")
     with (folder / "app/t/integration/conftest.py").open("a") as conftest:
         conftest.write(
             (PROJECT / "fixtures.py").read_text().replace("from __future__ import annotations\n", "")
@@ -117,7 +117,7 @@ def cluster(shared: LocalCluster, suite: Path) -> LocalCluster:
 def test_celerys_own_integration_tests_pass(cluster: LocalCluster, suite: Path) -> None:
     left_out = [f"--deselect=t/integration/{name}" for name in LEFT_OUT]
     files = [f"t/integration/{name}" for name in FILES]
-    log = suite / "suite.log"  # to be looked at while the tests run
+    log = suite / "suite.log"  # can be followed while the tests run
     with log.open("w") as output:
         done = subprocess.run(
             [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-c", "suite.ini", *left_out, *files],
@@ -125,11 +125,11 @@ def test_celerys_own_integration_tests_pass(cluster: LocalCluster, suite: Path) 
             env={**ENVIRONMENT, "CLUSTERKIT_SUITE": str(cluster.home / "operator.json")},
             stdout=output,
             stderr=subprocess.STDOUT,
-            timeout=SUITE_PATIENCE,
+            timeout=SUITE_TIMEOUT,
             check=False,
         )
-    said = log.read_text()
-    assert done.returncode == 0, said[-30_000:]
-    found = re.search(r"\d+ passed.*", said)
+    text = log.read_text()
+    assert done.returncode == 0, text[-30_000:]
+    found = re.search(r"\d+ passed.*", text)
     assert found
     MEASUREMENTS.append(f"Celery's own integration tests: {found[0].strip('= ')}, {len(LEFT_OUT)} left out")

@@ -1,4 +1,4 @@
-"""The scripts in clients/, run as a user runs them."""
+"""Runs the scripts in clients/ as subprocesses, as a user would."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_submit_prints_the_result(cluster: LocalCluster) -> None:
     assert (done.returncode, json.loads(done.stdout)) == (0, 832040)
 
 
-def test_make_submit_does_the_same(cluster: LocalCluster) -> None:
+def test_make_submit_prints_the_result(cluster: LocalCluster) -> None:
     done = subprocess.run(
         ["make", "submit", f"CLUSTER={cluster.name}", "TASK=tasks.compute.fibonacci", "ARGS=[30]"],
         cwd=ROOT,
@@ -50,7 +50,7 @@ def test_make_submit_does_the_same(cluster: LocalCluster) -> None:
     ],
     ids=["unknown task", "bad JSON", "unknown queue", "failing task", "argument out of range", "not in time"],
 )
-def test_each_mistake_has_its_message_and_exit_code(
+def test_each_error_has_a_message_and_an_exit_code(
     arguments: tuple[str, ...], code: int, said: str, cluster: LocalCluster
 ) -> None:
     done = cluster.run_client("submit.py", *arguments)
@@ -59,7 +59,7 @@ def test_each_mistake_has_its_message_and_exit_code(
     assert "Traceback" not in done.stderr
 
 
-def test_an_unknown_cluster_is_told(cluster: LocalCluster) -> None:
+def test_reports_an_unknown_cluster(cluster: LocalCluster) -> None:
     done = subprocess.run(
         [BIN / "python", ROOT / "clients/submit.py", "--cluster", "nowhere", "tasks.probes.echo"],
         capture_output=True,
@@ -91,7 +91,7 @@ def words_of(output: str) -> dict[str, int]:
     return dict(json.loads(output))
 
 
-def test_mandelbrot_writes_a_picture_that_looks_right(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_mandelbrot_writes_a_symmetric_image(cluster: LocalCluster, tmp_path: Path) -> None:
     path = tmp_path / "picture.png"
     done = cluster.run_client(
         "mandelbrot.py", "--out", str(path), "--width", "320", "--height", "240", "--tile", "64"
@@ -101,7 +101,7 @@ def test_mandelbrot_writes_a_picture_that_looks_right(cluster: LocalCluster, tmp
         assert picture.size == (320, 240)
         pixels = picture.convert("RGB")
         colours = collections.Counter(pixels.getdata())
-        # The set itself is one colour, in the middle; symmetric about the real axis.
+        # The set has one colour, covers the centre, and is symmetric about the real axis.
         assert pixels.getpixel((160, 120)) == colours.most_common(1)[0][0]
         upper, lower = pixels.getpixel((60, 20)), pixels.getpixel((60, 219))
         assert upper == lower
@@ -130,7 +130,7 @@ def site(tmp_path: Path) -> Iterator[str]:
     server.shutdown()
 
 
-def test_crawl_walks_a_site_and_keeps_to_its_rules(cluster: LocalCluster, site: str) -> None:
+def test_crawl_follows_links_and_obeys_robots_txt(cluster: LocalCluster, site: str) -> None:
     refused = cluster.run_client("crawl.py", site, "--json")
     assert "private" in refused.stdout + refused.stderr or refused.returncode == 9
     done = cluster.run_client("crawl.py", site, "--json", "--allow-private")
@@ -140,7 +140,7 @@ def test_crawl_walks_a_site_and_keeps_to_its_rules(cluster: LocalCluster, site: 
     assert "robots" in json.dumps(summary["skipped"])
 
 
-def test_ctrl_c_says_how_to_get_the_result_later(cluster: LocalCluster) -> None:
+def test_ctrl_c_prints_how_to_get_the_result_later(cluster: LocalCluster) -> None:
     script = subprocess.Popen(
         [
             BIN / "python",
@@ -161,8 +161,8 @@ def test_ctrl_c_says_how_to_get_the_result_later(cluster: LocalCluster) -> None:
     waiting = psutil.Process(script.pid)
     eventually(lambda: waiting.status() == psutil.STATUS_SLEEPING, every=0.01, what="it waits")
     script.send_signal(signal.SIGINT)
-    said = script.stderr.read()
+    output = script.stderr.read()
     assert script.wait(timeout=WAIT_TIMEOUT) == 130
-    assert f"result.py {task_id}" in said
+    assert f"result.py {task_id}" in output
     later = cluster.run_client("result.py", task_id, "--wait")
     assert (later.returncode, later.stdout.strip()) == (0, "10.0")

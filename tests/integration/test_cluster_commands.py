@@ -1,4 +1,4 @@
-"""The commands of the front door, on a cluster that runs."""
+"""The main make targets, run against a live cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_new_cluster_runs_the_pinned_servers(cluster: LocalCluster) -> None:
         assert psutil.Process(cluster.pid_of(service)).exe().startswith(str(prefix)), service
 
 
-def test_a_second_up_changes_nothing_and_says_so(cluster: LocalCluster) -> None:
+def test_second_up_reports_no_change(cluster: LocalCluster) -> None:
     again = cluster.make("cluster-up")
     assert "no change" in again.stdout
     assert "changed:" not in again.stderr
@@ -44,19 +44,19 @@ def test_a_second_up_changes_nothing_and_says_so(cluster: LocalCluster) -> None:
     assert "Preflight" in every_step.stderr
 
 
-def test_what_was_changed_by_hand_is_found_and_an_up_mends_it(cluster: LocalCluster) -> None:
+def test_detects_manual_changes_and_up_reverts_them(cluster: LocalCluster) -> None:
     before = Baseline.load(cluster.model)
     assert before
     home = cluster.home
-    # What is found last comes first, so that each hides the ones before it.
-    for command, told in (
+    # `verify` reports only the first difference, so make the changes in reverse order of its checks.
+    for command, message in (
         ([home / "bin/rabbitmqctl", "add_user", "stranger", "a password"], "broker: users stranger"),
         ([home / "bin/rabbitmqctl", "clear_policy", "cpu"], "policy cpu is different from the inventory"),
         (["chmod", "o+r", home / "scheduler/cluster.json"], "localhost: scheduler/cluster.json"),
         ([home / "bin/supervisorctl", "stop", "flower"], "service flower on localhost: stopped"),
     ):
         subprocess.run([*map(str, command)], check=True, capture_output=True)
-        with pytest.raises(baseline.ChangedError, match=told):
+        with pytest.raises(baseline.ChangedError, match=message):
             baseline.verify(cluster.model, before)
     cluster.make("cluster-up")
     after = Baseline.load(cluster.model)
@@ -79,8 +79,8 @@ def test_status_lists_every_worker_node_with_its_pool(cluster: LocalCluster) -> 
     assert {queue["type"] for queue in status["queues"]} == {"quorum"}
 
 
-def test_status_is_a_table_for_people(cluster: LocalCluster) -> None:
-    said = cluster.make("cluster-status").stdout
+def test_status_prints_tables_by_default(cluster: LocalCluster) -> None:
+    output = cluster.make("cluster-status").stdout
     for word in (
         "Services",
         "Worker nodes",
@@ -89,10 +89,10 @@ def test_status_is_a_table_for_people(cluster: LocalCluster) -> None:
         "healthy",
         f"http://127.0.0.1:{PORT_BASE + 555}/",
     ):
-        assert word in said
+        assert word in output
 
 
-def test_a_cluster_is_watched_until_somebody_has_seen_enough(cluster: LocalCluster) -> None:
+def test_status_watch_repeats_until_interrupted(cluster: LocalCluster) -> None:
     command = [str(BIN / "clusterkit"), "cluster", "status", "--watch", "--cluster", str(cluster.directory)]
     with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True) as watching:
         assert watching.stdout
@@ -103,7 +103,9 @@ def test_a_cluster_is_watched_until_somebody_has_seen_enough(cluster: LocalClust
     assert watching.returncode == 0
 
 
-def test_what_is_down_or_deleted_is_told_and_an_up_mends_it(cluster: LocalCluster, app: Celery) -> None:
+def test_status_reports_a_stopped_broker_and_a_deleted_queue_and_up_restores_them(
+    cluster: LocalCluster, app: Celery
+) -> None:
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         channel.queue_delete(DEAD_LETTERS)
     app.send_task("tasks.nobody.knows", queue="io")
@@ -113,10 +115,10 @@ def test_what_is_down_or_deleted_is_told_and_an_up_mends_it(cluster: LocalCluste
     supervisorctl = str(cluster.home / "bin" / "supervisorctl")
     subprocess.run([supervisorctl, "stop", "rabbitmq"], check=True, capture_output=True)
     try:
-        said = cluster.make("cluster-status", code=6)
-        assert "service rabbitmq on localhost: stopped" in said.stdout
-        assert "did not answer" in said.stdout
-        assert "unknown   brokers, worker nodes, queues" in said.stdout
+        output = cluster.make("cluster-status", code=6)
+        assert "service rabbitmq on localhost: stopped" in output.stdout
+        assert "did not answer" in output.stdout
+        assert "unknown   brokers, worker nodes, queues" in output.stdout
         assert cluster.run_client("submit.py", "tasks.probes.echo").returncode == 6
     finally:
         cluster.apply_advice("service rabbitmq")
@@ -125,7 +127,7 @@ def test_what_is_down_or_deleted_is_told_and_an_up_mends_it(cluster: LocalCluste
     cluster.healthy()
 
 
-def test_check_has_an_answer_from_every_node_on_each_of_its_queues(cluster: LocalCluster) -> None:
+def test_probe_gets_a_reply_from_every_node_on_each_of_its_queues(cluster: LocalCluster) -> None:
     answers = json.loads(cluster.make("cluster-status", "PROBE=yes", "JSON=1").stdout)
     assert answers["complete"]
     assert {queue: list(nodes) for queue, nodes in answers["answers_ms"].items()} == {
@@ -142,7 +144,7 @@ def test_logs_show_one_service_or_all(cluster: LocalCluster) -> None:
     assert "Did you mean 'flower'?" in misspelt.stderr
 
 
-def test_logs_show_what_became_of_a_task(cluster: LocalCluster) -> None:
+def test_logs_show_the_history_of_a_task(cluster: LocalCluster) -> None:
     failed = cluster.run_client("submit.py", "tasks.compute.fibonacci", "[-3]", "--wait")
     command = re.search(r"cluster-logs .*(TASK=\S+)", failed.stderr)
     assert command, failed.stderr
@@ -152,7 +154,7 @@ def test_logs_show_what_became_of_a_task(cluster: LocalCluster) -> None:
     assert "task state: FAILURE since" in shown
 
 
-def test_a_node_that_takes_no_tasks_is_restarted_as_the_status_says_and_the_others_are_left_alone(
+def test_suggested_restart_affects_only_the_node_that_consumes_nothing(
     cluster: LocalCluster,
 ) -> None:
     before = cluster.running()
@@ -164,7 +166,7 @@ def test_a_node_that_takes_no_tasks_is_restarted_as_the_status_says_and_the_othe
     cluster.make("cluster-status", "PROBE=yes")
 
 
-def test_a_queue_that_tasks_are_for_cannot_leave_the_inventory(cluster: LocalCluster) -> None:
+def test_refuses_to_remove_a_queue_that_tasks_are_routed_to(cluster: LocalCluster) -> None:
     before, good = cluster.pids(), cluster.variables.read_text()
     names = ("default", "compute", "io")
     nodes = [{"name": name, "queues": [name]} for name in names]
@@ -178,10 +180,10 @@ def test_a_queue_that_tasks_are_for_cannot_leave_the_inventory(cluster: LocalClu
     assert cluster.pids() == before
 
 
-def test_flower_says_where_it_is_but_not_its_password(cluster: LocalCluster) -> None:
-    said = cluster.make("flower").stdout
-    assert f"http://127.0.0.1:{PORT_BASE + 555}/" in said
-    assert "secrets.yml" in said
+def test_flower_target_prints_the_url_and_where_the_password_is(cluster: LocalCluster) -> None:
+    output = cluster.make("flower").stdout
+    assert f"http://127.0.0.1:{PORT_BASE + 555}/" in output
+    assert "secrets.yml" in output
 
 
 def test_everything_listens_on_loopback_only(cluster: LocalCluster) -> None:
@@ -196,7 +198,7 @@ def test_everything_listens_on_loopback_only(cluster: LocalCluster) -> None:
     assert {address.ip for address in listening} <= {"127.0.0.1", "::1"}
 
 
-def test_secrets_are_in_no_argument_and_no_readable_file(cluster: LocalCluster) -> None:
+def test_secrets_are_not_in_command_lines_or_readable_files(cluster: LocalCluster) -> None:
     secrets = (cluster.home / "secrets.yml").read_text()
     passwords = [
         line.rpartition(" ")[2] for line in secrets.splitlines() if ": " in line and not line.startswith("#")
@@ -234,7 +236,7 @@ def test_down_keeps_messages_and_results_for_the_next_up(cluster: LocalCluster) 
     assert "kept" in result.stdout
 
 
-def test_a_taken_port_is_named_with_its_variable_before_anything_is_changed(tmp_path: Path) -> None:
+def test_up_reports_a_port_in_use_and_its_setting_before_any_change(tmp_path: Path) -> None:
     other = new_cluster("itest-taken", tmp_path, port_base=PORT_BASE + 1000)
     with socket.create_server(("127.0.0.1", PORT_BASE + 1000 + 379)):
         refused = other.make("cluster-up", code=4)
@@ -279,13 +281,13 @@ def test_two_clusters_run_side_by_side_and_one_can_be_destroyed(
     assert all(path.exists() for path in socket_directories if str(cluster.home) in str(path))
 
 
-def test_destroy_asks_first(cluster: LocalCluster) -> None:
-    unasked = cluster.make("cluster-destroy", code=2)
-    assert f"make cluster-destroy CLUSTER={cluster.directory} YES=yes" in unasked.stderr
+def test_destroy_requires_confirmation(cluster: LocalCluster) -> None:
+    unconfirmed = cluster.make("cluster-destroy", code=2)
+    assert f"make cluster-destroy CLUSTER={cluster.directory} YES=yes" in unconfirmed.stderr
     cluster.healthy()
 
 
-def test_the_command_works_as_a_module_and_has_help_with_examples() -> None:
+def test_cli_runs_as_a_module_and_help_has_examples() -> None:
     for arguments in (["--help"], ["cluster", "up", "--help"], ["cluster", "status", "--help"]):
         done = subprocess.run(
             [ROOT / ".venv/bin/python", "-m", "clusterkit", *arguments],

@@ -1,6 +1,6 @@
-"""Control commands on every pool: each does what it says, or is refused with what would do it.
+"""Remote control commands on every pool: each works, or is refused with an alternative.
 
-All share the cluster of `everypool`.
+All tests share the `everypool` cluster.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ SETTINGS = everypool.SETTINGS
 
 @pytest.fixture(scope="module")
 def operator(cluster: LocalCluster) -> Celery:
-    """The app of who may send control commands."""
+    """An app with the permission to send control commands."""
     return operator_app(cluster.model)
 
 
 @pytest.fixture(scope="module")
 def store(operator: Celery) -> Any:
-    """The result store, with all rights."""
+    """A result store client with the operator's permissions."""
     return operator.backend.client
 
 
 def runs(store: Any, result: AsyncResult) -> int:
-    """How often a task began."""
+    """Return how many times a task has started."""
     return int(store.llen(f"clusterkit:executions:{result.id}"))
 
 
-def told(operator: Celery, command: str, *nodes: str, **arguments: Any) -> dict[str, dict[str, str]]:
-    """Send a command to nodes, all if none is named; return their answers by name."""
+def broadcast(operator: Celery, command: str, *nodes: str, **arguments: Any) -> dict[str, dict[str, str]]:
+    """Broadcast a command to ``nodes`` (default: all); return node name -> reply."""
     nodes = nodes or tuple(POOLS)
     answers = operator.control.broadcast(
         command,
@@ -55,23 +55,23 @@ def told(operator: Celery, command: str, *nodes: str, **arguments: Any) -> dict[
         timeout=WAIT_TIMEOUT,
     )
     found = {
-        name.partition("@")[0].partition(".")[0]: said for each in answers for name, said in each.items()
+        name.partition("@")[0].partition(".")[0]: reply for each in answers for name, reply in each.items()
     }
     assert set(found) == set(nodes)
     return found
 
 
-def consumes(operator: Celery, node: str, queues: set[str]) -> None:
-    """Wait until a node takes tasks from these queues and no others."""
+def wait_for_queues(operator: Celery, node: str, queues: set[str]) -> None:
+    """Wait until a node consumes from exactly these queues."""
 
     def found() -> set[str]:
-        answer: Any = told(operator, "active_queues", node)[node]
+        answer: Any = broadcast(operator, "active_queues", node)[node]
         return {queue["name"] for queue in answer}
 
     eventually(lambda: found() == queues, what=f"{node} consumes {', '.join(sorted(queues))}")
 
 
-def test_a_program_that_asked_before_gets_answers_after_their_queue_has_expired(operator: Celery) -> None:
+def test_control_client_gets_replies_after_its_reply_queue_expired(operator: Celery) -> None:
     with operator.connection_for_write() as connection:
         mailbox = operator.control.mailbox(connection)
         for _ in range(5):
@@ -79,19 +79,19 @@ def test_a_program_that_asked_before_gets_answers_after_their_queue_has_expired(
             connection.default_channel.queue_delete(mailbox.reply_queue.name)  # as the broker does after 10 s
 
 
-def test_a_misspelt_queue_is_refused_with_the_one_that_was_meant(operator: Celery) -> None:
+def test_misspelt_queue_is_refused_with_a_suggestion(operator: Celery) -> None:
     for command in ("add_consumer", "cancel_consumer"):
-        for name, answer in told(operator, command, queue="evenlet").items():
+        for name, answer in broadcast(operator, command, queue="evenlet").items():
             assert "Did you mean 'eventlet'?" in answer["error"], name
 
 
-def test_a_node_takes_tasks_from_one_more_queue_and_leaves_it_again(operator: Celery) -> None:
+def test_node_adds_and_cancels_a_consumer(operator: Celery) -> None:
     for name in POOLS:
         other = "gevent" if name != "gevent" else "default"
-        assert "ok" in told(operator, "add_consumer", name, queue=other)[name]
-        consumes(operator, name, {name, other})
-        assert "ok" in told(operator, "cancel_consumer", name, queue=other)[name]
-        consumes(operator, name, {name})
+        assert "ok" in broadcast(operator, "add_consumer", name, queue=other)[name]
+        wait_for_queues(operator, name, {name, other})
+        assert "ok" in broadcast(operator, "cancel_consumer", name, queue=other)[name]
+        wait_for_queues(operator, name, {name})
 
 
 def celery_name(slot: str) -> str:
@@ -103,7 +103,7 @@ def test_a_starting_node_ignores_earlier_commands_except_revokes(
 ) -> None:
     slots = {node: cluster.running_slot(f"worker-{node}") for node in ("default", "gevent")}
     revoked = {node: uuid() for node in slots}
-    # A sender without the kit records no revoke in the result store: only the node's control queue has it.
+    # Stock Celery records no revoke in the result store, so only the node's control queue has it.
     stock = Celery(broker=operator.conf.broker_url, set_as_current=False)
     stock.conf.broker_transport_options = {"confirm_publish": True}
     with stock, cluster.without(*slots.values()):
@@ -112,7 +112,7 @@ def test_a_starting_node_ignores_earlier_commands_except_revokes(
             stock.control.revoke(revoked[node], destination=[celery_name(slot)])
 
     def all_revoked() -> bool:
-        answers = told(operator, "revoked", *slots)
+        answers = broadcast(operator, "revoked", *slots)
         return all(revoked[node] in answers[node] for node in slots)
 
     eventually(all_revoked, what="the nodes have handled the last of the earlier commands", cluster=cluster)
@@ -146,32 +146,32 @@ def test_a_reconnecting_node_obeys_commands_that_were_sent_meanwhile(
                 what="the node is disconnected",
             )
         operator.control.add_consumer("default", destination=[celery_name(slot)])
-    consumes(operator, "solo", {"solo", "default"})
-    told(operator, "cancel_consumer", "solo", queue="default")
-    consumes(operator, "solo", {"solo"})
+    wait_for_queues(operator, "solo", {"solo", "default"})
+    broadcast(operator, "cancel_consumer", "solo", queue="default")
+    wait_for_queues(operator, "solo", {"solo"})
 
 
 @pytest.mark.parametrize("node", ["gevent", "eventlet", "threads"])
-def test_a_node_with_more_tasks_than_slots_hears_its_broker_and_gives_them_back_when_it_stops(
+def test_full_node_answers_commands_and_requeues_prefetched_tasks_on_shutdown(
     cluster: LocalCluster, operator: Celery, store: Any, node: str
 ) -> None:
-    """Two slots, and two tasks from each of two queues."""
+    """The node has two slots, and receives two tasks from each of two queues."""
     gate, service = f"{node}-is-full", cluster.running_slot(f"worker-{node}")
 
-    def holds(what: str) -> int:
-        return len(told(operator, what, node)[node])
+    def count_tasks(what: str) -> int:
+        return len(broadcast(operator, what, node)[node])
 
     def send(queue: str) -> list[AsyncResult]:
         return [operator.send_task("promises.app.hold", [gate], queue=queue) for _ in range(2)]
 
     with cluster.without(cluster.running_slot("worker-default")):
-        told(operator, "add_consumer", node, queue="default")
-        consumes(operator, node, {node, "default"})
+        broadcast(operator, "add_consumer", node, queue="default")
+        wait_for_queues(operator, node, {node, "default"})
         running = send(node)
         try:
-            eventually(lambda: holds("active") == 2, what="both slots are at work")
+            eventually(lambda: count_tasks("active") == 2, what="both slots are at work")
             waiting = send("default")
-            eventually(lambda: holds("reserved") == 2, what="it has read both that came after them")
+            eventually(lambda: count_tasks("reserved") == 2, what="it has read both that came after them")
             os.kill(cluster.pid_of(service), signal.SIGTERM)
             eventually(lambda: cluster.waiting("default") == 2, what="they are back while the others run")
         finally:
@@ -198,10 +198,10 @@ def test_an_idle_node_starts_no_task_that_is_sent_after_sigterm(
 
 
 @pytest.mark.parametrize("node", ["default", "gevent", "eventlet", "threads"])
-def test_a_node_that_is_full_leaves_tasks_of_its_other_queue_to_another_node(
+def test_full_node_requeues_tasks_of_its_other_queue_for_another_node(
     cluster: LocalCluster, operator: Celery, store: Any, node: str
 ) -> None:
-    """The node has two slots; `solo` has one, and is the other node of its queue."""
+    """The node has two slots. The `solo` node has one, and also consumes from the second queue."""
     log = cluster.home / "log" / f"{cluster.running_slot(f'worker-{node}')}.log"
 
     def hold(queue: str, gate: str) -> AsyncResult:
@@ -217,8 +217,8 @@ def test_a_node_that_is_full_leaves_tasks_of_its_other_queue_to_another_node(
 
     try:
         long = [hold(node, "own"), hold(node, "own"), hold("solo", "other")]
-        told(operator, "add_consumer", node, queue="solo")
-        consumes(operator, node, {node, "solo"})
+        broadcast(operator, "add_consumer", node, queue="solo")
+        wait_for_queues(operator, node, {node, "solo"})
         short = echoes()
         eventually(
             lambda: "requeued to queue solo" in log.read_text(), what="it took them, and gave them back"
@@ -226,36 +226,36 @@ def test_a_node_that_is_full_leaves_tasks_of_its_other_queue_to_another_node(
         end("other")
         assert [one.get(timeout=WAIT_TIMEOUT) for one in short] == [0, 1]
         long.append(hold("solo", "again"))
-        end("own")  # and now it is the only one with a free slot
+        end("own")  # now only this node has a free slot
         assert [one.get(timeout=WAIT_TIMEOUT) for one in echoes()] == [0, 1]
     finally:
         for gate in ("own", "other", "again"):
             end(gate)
-        told(operator, "cancel_consumer", node, queue="solo")
+        broadcast(operator, "cancel_consumer", node, queue="solo")
     assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in long] == [("ended", 1)] * 4
-    consumes(operator, node, {node})
+    wait_for_queues(operator, node, {node})
 
 
 @pytest.mark.parametrize("command", REFUSED)
-def test_what_a_command_cannot_do_is_refused_with_what_does_it(operator: Celery, command: str) -> None:
-    for answer in told(operator, command).values():
+def test_unsupported_command_is_refused_with_an_alternative(operator: Celery, command: str) -> None:
+    for answer in broadcast(operator, command).values():
         assert " with cluster-" in answer["error"]
 
 
-def test_a_time_limit_that_is_set_acts_and_is_refused_where_the_pool_knows_none(
+def test_time_limit_command_works_only_on_pools_that_support_it(
     cluster: LocalCluster, app: Celery, operator: Celery, store: Any
 ) -> None:
     task = "promises.app.sleep_once"
-    know_it = {"default", "batches", "gevent"}
-    answers = told(operator, "time_limit", task_name=task, hard=3)
-    assert {name for name, answer in answers.items() if "ok" in answer} == know_it
+    supported = {"default", "batches", "gevent"}
+    answers = broadcast(operator, "time_limit", task_name=task, hard=3)
+    assert {name for name, answer in answers.items() if "ok" in answer} == supported
     try:
-        sent = [app.send_task(task, [WAIT_TIMEOUT], queue=name) for name in know_it]
+        sent = [app.send_task(task, [WAIT_TIMEOUT], queue=name) for name in supported]
         eventually(
             lambda: all(runs(store, result) > 1 for result in sent), what="each ran again", cluster=cluster
         )
     finally:
-        assert "ok" in told(operator, "time_limit", "default", task_name=task)["default"]
-        told(operator, "time_limit", task_name=task)
-    answers = told(operator, "time_limit", "gevent", task_name="promises.app.sleep_onse", hard=3)
+        assert "ok" in broadcast(operator, "time_limit", "default", task_name=task)["default"]
+        broadcast(operator, "time_limit", task_name=task)
+    answers = broadcast(operator, "time_limit", "gevent", task_name="promises.app.sleep_onse", hard=3)
     assert f"Did you mean {task!r}?" in answers["gevent"]["error"]

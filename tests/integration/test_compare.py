@@ -1,4 +1,4 @@
-"""`make compare` with every system, on a cluster of its own beside the one of the other tests."""
+"""`make compare` with every system, on a separate cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from clusterkit.runtime.errors import TaskFailedError
 
 @pytest.fixture(scope="module")
 def comparing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """The inventory of the cluster `compare`, on ports of its own."""
+    """A copy of the `compare` cluster on separate ports."""
     settings = yaml.safe_load((ROOT / "deploy/clusters/compare/group_vars/all.yml").read_text())
     moved = {**settings, "home": ".cluster/itest-compare", "port_base": PORT_BASE + 1000}
     cluster = new_cluster("itest-compare", tmp_path_factory.mktemp("clusters"), **moved)
@@ -41,30 +41,33 @@ def compare(cluster: LocalCluster, *variables: str, code: int = 0) -> dict[str, 
     [("multiprocessing", "prefork", "gevent"), pytest.param((), marks=pytest.mark.long)],
     ids=["three", "all"],
 )
-def test_the_systems_do_the_same_work_with_the_same_results(
-    comparing: LocalCluster, names: tuple[str, ...]
-) -> None:
-    systems = chosen(names)  # the plain loop is always there
+def test_all_systems_produce_the_same_results(comparing: LocalCluster, names: tuple[str, ...]) -> None:
+    systems = chosen(names)  # always includes the plain loop
     found = compare(comparing, "N=6", "KEEP=1", f"ONLY={','.join(names)}")
     assert found["problems"] == []
     assert [work["work"] for work in found["works"]] == ["primes", "mandelbrot", "crawl"]
     for work in found["works"]:
-        assert [figure["variant"] for figure in work["figures"]] == [variant.name for variant in systems]
-        assert all(figure["seconds"] > 0 and figure["memory"] > 0 for figure in work["figures"])
+        assert [measurement["variant"] for measurement in work["figures"]] == [
+            variant.name for variant in systems
+        ]
         assert all(
-            bool(figure["servers"]) <= systems[number].celery for number, figure in enumerate(work["figures"])
+            measurement["seconds"] > 0 and measurement["memory"] > 0 for measurement in work["figures"]
+        )
+        assert all(
+            bool(measurement["servers"]) <= systems[number].celery
+            for number, measurement in enumerate(work["figures"])
         )
     files = {file.name for file in Path(found["directory"]).iterdir()}
     assert files == {report.PAGE, report.PICTURE, report.TABLE, report.DATA}
 
 
-def test_while_it_stays_its_workers_call_nothing_that_was_not_allowed(comparing: LocalCluster) -> None:
+def test_kept_cluster_refuses_functions_that_are_not_allowed(comparing: LocalCluster) -> None:
     app = client.connect(path=comparing.home / "client.json")
     with pytest.raises(TaskFailedError, match="may not be called here"):
         client.wait(app.send_task(CALL, ["os:getcwd", []], queue="prefork"), timeout=WAIT_TIMEOUT)
 
 
-def test_a_function_of_the_readers_is_compared_and_results_that_differ_are_told(
+def test_compares_a_user_function_and_reports_differing_results(
     comparing: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "readers.py").write_text(
@@ -73,7 +76,7 @@ def test_a_function_of_the_readers_is_compared_and_results_that_differ_are_told(
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", str(tmp_path))
     only = "ONLY=multiprocessing,prefork"
     found = compare(comparing, "TASK=readers:same", "ARGS=[[1], [2]]", only)
-    assert [figure["problem"] for figure in found["works"][0]["figures"]] == ["", "", ""]
+    assert [measurement["problem"] for measurement in found["works"][0]["figures"]] == ["", "", ""]
     assert not comparing.processes()  # without KEEP=1 the cluster is stopped
     found = compare(comparing, "TASK=readers:other", "N=4", "ONLY=multiprocessing", code=15)
     assert "results differ" in found["problems"][0]

@@ -1,4 +1,4 @@
-"""Dead letters and queues' files, on a real broker: seen with the reason, put back, never lost on the way."""
+"""The `dlq` and `queue` commands on a real broker: listing, replaying, dumping and loading without loss."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state import audit
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, DEATHS
 
-#: Letters that take a look some time.
+#: Enough dead-lettered messages that a listing can be interrupted.
 MANY = 1_500
 
 
 def clusterkit(cluster: LocalCluster, *arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run the command on the cluster; fail with what it printed unless it ends with ``code``."""
+    """Run `clusterkit` on the cluster; fail with its output unless it exits with ``code``."""
     done = subprocess.run(
         [BIN / "clusterkit", *arguments, "--cluster", cluster.directory],
         cwd=ROOT,
@@ -44,12 +44,12 @@ def clusterkit(cluster: LocalCluster, *arguments: str, code: int = 0) -> subproc
 
 def listed(cluster: LocalCluster, *arguments: str) -> list[dict[str, Any]]:
     done = clusterkit(cluster, "dlq", "list", "--limit", "0", "--json", *arguments)
-    letters: list[dict[str, Any]] = json.loads(done.stdout)["letters"]
-    return letters
+    dead_letters: list[dict[str, Any]] = json.loads(done.stdout)["letters"]
+    return dead_letters
 
 
-def letter(cluster: LocalCluster, name: str) -> dict[str, Any]:
-    """Wait for the letter of this name."""
+def wait_for_dead_letter(cluster: LocalCluster, name: str) -> dict[str, Any]:
+    """Wait for the dead-lettered message with this name, and return it."""
 
     def find() -> dict[str, Any] | None:
         return next((one for one in listed(cluster) if one["name"] == name), None)
@@ -59,7 +59,7 @@ def letter(cluster: LocalCluster, name: str) -> dict[str, Any]:
 
 
 def put(cluster: LocalCluster, queue: str, *bodies: bytes, **headers: Any) -> None:
-    """Put messages into a queue, past every exchange."""
+    """Publish messages directly to a queue through the default exchange."""
     with transport.connected(cluster.model) as connection:
         publisher = transport.Publisher(connection, cluster.model)
         for body in bodies:
@@ -73,21 +73,21 @@ def put(cluster: LocalCluster, queue: str, *bodies: bytes, **headers: Any) -> No
 
 
 def waiting(cluster: LocalCluster, queue: str) -> list[transport.Message]:
-    """The messages of a queue, left where they are."""
+    """Return the messages in a queue without removing them."""
     with transport.connected(cluster.model) as connection, transport.Reader(connection, queue) as reader:
         return list(reader.messages(reader.ready))
 
 
 @contextlib.contextmanager
-def nobody_takes(cluster: LocalCluster, queue: str) -> Iterator[None]:
-    """Let messages stay in a queue."""
+def without_consumer(cluster: LocalCluster, queue: str) -> Iterator[None]:
+    """Cancel the queue's consumer for the duration of the block."""
     app = operator_app(cluster.model)
     node = cluster.running_slot(f"worker-{queue}").removeprefix("worker-")
     options: dict[str, Any] = {"destination": [f"{node}@localhost"], "reply": True, "timeout": WAIT_TIMEOUT}
-    # A connection of its own: one of the pool may be from before the broker was restarted.
+    # Use a new connection: a pooled one may predate a broker restart.
     with app.connection_for_write() as connection:
         app.control.cancel_consumer(queue, connection=connection, **options)
-        with connection.channel() as channel:  # the node answers before it does it
+        with connection.channel() as channel:  # the node replies before it cancels the consumer
             eventually(
                 lambda: not channel.queue_declare(queue, passive=True).consumer_count, what="nobody consumes"
             )
@@ -98,7 +98,7 @@ def nobody_takes(cluster: LocalCluster, queue: str) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def _no_letters(cluster: LocalCluster) -> None:
+def _empty_dead_letter_queue(cluster: LocalCluster) -> None:
     clusterkit(cluster, "dlq", "drop", "--all", "--yes")
 
 
@@ -121,10 +121,10 @@ BAD: dict[str, tuple[bytes, dict[str, Any], str]] = {
 
 
 @pytest.mark.core
-def test_what_no_worker_can_run_is_listed_with_the_workers_own_reason(cluster: LocalCluster) -> None:
+def test_lists_rejected_messages_with_the_workers_reason(cluster: LocalCluster) -> None:
     for body, headers, _ in BAD.values():
         put(cluster, "default", body, **headers, **({"id": str(uuid.uuid4())} if headers else {}))
-    eventually(  # a note of why comes later when the result store was slow
+    eventually(  # the reason is recorded later if the result store is slow
         lambda: [bool(one["worker"]) for one in listed(cluster)] == [True] * len(BAD),
         what="all are dead, with a reason",
         every=0.5,
@@ -146,24 +146,24 @@ def test_what_no_worker_can_run_is_listed_with_the_workers_own_reason(cluster: L
 
 
 @pytest.mark.core
-def test_a_delayed_unknown_task_dies_in_its_own_queue_not_in_the_delays(
+def test_delayed_unknown_task_is_dead_lettered_from_its_target_queue(
     cluster: LocalCluster, app: Celery
 ) -> None:
     sent = app.send_task("tasks.nobody.knows", [1], queue="cpu", countdown=1)
-    found = letter(cluster, sent.id)
+    found = wait_for_dead_letter(cluster, sent.id)
     assert (found["queue"], found["times"], found["arguments"]) == ("cpu", 1, "[1]")
     error = clusterkit(cluster, "dlq", "replay", sent.id[:8], code=10).stderr
     assert "has no task 'tasks.nobody.knows'" in error
     clusterkit(cluster, "dlq", "replay", sent.id[:8], "--force")
-    assert letter(cluster, sent.id)["times"] == 2
+    assert wait_for_dead_letter(cluster, sent.id)["times"] == 2
 
 
-def test_a_task_that_expired_is_kept_and_runs_when_it_is_forced_to(
+def test_expired_task_is_dead_lettered_and_replays_only_with_force(
     cluster: LocalCluster, app: Celery
 ) -> None:
-    with nobody_takes(cluster, "io"):
+    with without_consumer(cluster, "io"):
         sent = app.send_task("tasks.probes.echo", ["late"], queue="io", expires=1)
-        assert letter(cluster, sent.id)["reason"] == "expired"
+        assert wait_for_dead_letter(cluster, sent.id)["reason"] == "expired"
     clusterkit(cluster, "dlq", "replay", sent.id, code=10)
     clusterkit(cluster, "dlq", "replay", sent.id, "--force")
     assert sent.get(timeout=WAIT_TIMEOUT) == "late"
@@ -171,11 +171,11 @@ def test_a_task_that_expired_is_kept_and_runs_when_it_is_forced_to(
 
 
 @pytest.mark.core
-def test_a_replayed_message_is_what_it_was(cluster: LocalCluster) -> None:
+def test_replay_preserves_body_and_headers(cluster: LocalCluster) -> None:
     death = [{"queue": "io", "reason": "delivery_limit", "count": 1}]
     headers = {"task": "tasks.probes.echo", "id": str(uuid.uuid4()), "mine": {"deep": [1, "two", None]}}
     put(cluster, DEAD_LETTERS, b'[["x"],{},{}]', **headers, **{"x-death": death})
-    with nobody_takes(cluster, "io"):
+    with without_consumer(cluster, "io"):
         clusterkit(cluster, "dlq", "replay", "--task", "tasks.probes.echo")
         (message,) = waiting(cluster, "io")
     assert message.body == b'[["x"],{},{}]'
@@ -184,7 +184,7 @@ def test_a_replayed_message_is_what_it_was(cluster: LocalCluster) -> None:
     assert message.properties["correlation_id"] == headers["id"]
 
 
-def test_names_are_refused_unless_they_mean_one_letter(cluster: LocalCluster) -> None:
+def test_refuses_ambiguous_or_unknown_selections(cluster: LocalCluster) -> None:
     for name in ("twin-1", "twin-2"):
         put(cluster, DEAD_LETTERS, b"{}", task="tasks.probes.echo", id=name)
     assert "twin-1, twin-2" in clusterkit(cluster, "dlq", "replay", "twin", code=2).stderr
@@ -195,49 +195,49 @@ def test_names_are_refused_unless_they_mean_one_letter(cluster: LocalCluster) ->
     assert len(listed(cluster)) == 2, "nothing was lost by the refusals"
 
 
-def test_a_look_that_is_killed_loses_nothing_and_keeps_the_order(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalCluster, tmp_path: Path) -> None:
     put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))
     before = [one["arguments"] for one in listed(cluster)]
     assert before == [f"[{number}]" for number in range(MANY)]
     output = tmp_path / "letters"
     with output.open("w") as file:
         arguments = ("dlq", "list", "--limit", "0", "--json", "--cluster", str(cluster.directory))
-        looking = subprocess.Popen(
+        listing = subprocess.Popen(
             [str(BIN / "clusterkit"), *arguments], cwd=ROOT, env=ENVIRONMENT, stdout=file
         )
     eventually(lambda: output.stat().st_size > 0, what="it looks", every=0.01)
-    looking.send_signal(signal.SIGKILL)
-    looking.wait()
+    listing.send_signal(signal.SIGKILL)
+    listing.wait()
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == MANY, what="the broker has noticed")
     put(cluster, DEAD_LETTERS, b'[["new"],{},{}]')
     assert [one["arguments"] for one in listed(cluster)] == [*before, '["new"]']
 
 
-def test_what_is_dropped_can_be_had_back(cluster: LocalCluster) -> None:
+def test_dropped_message_can_be_restored_from_its_file(cluster: LocalCluster) -> None:
     put(cluster, "default", b"{", task="tasks.probes.echo", id="dropped-1")
-    before = letter(cluster, "dropped-1")
+    before = wait_for_dead_letter(cluster, "dropped-1")
     assert "Drop 1 of 1" in clusterkit(cluster, "dlq", "drop", "dropped-1", code=2).stderr
     done = json.loads(clusterkit(cluster, "dlq", "drop", "dropped-1", "--yes", "--json").stdout)
     assert listed(cluster) == []
     clusterkit(cluster, "queue", "load", done["file"])
-    assert letter(cluster, "dropped-1") == before
+    assert wait_for_dead_letter(cluster, "dropped-1") == before
     commands = [entry.command.split()[:2] for entry in audit.entries(cluster.model, 2)]
     assert commands == [["dlq", "drop"], ["queue", "load"]]
 
 
-def test_many_letters_that_were_dropped_do_not_come_back(cluster: LocalCluster) -> None:
-    """RabbitMQ forgets some of more than 32 acknowledgements when their connection ends soon after."""
+def test_dropping_many_messages_leaves_none_behind(cluster: LocalCluster) -> None:
+    """With over 32 acknowledgements pending, RabbitMQ loses some if the connection closes soon after."""
     for _ in range(3):
         put(cluster, DEAD_LETTERS, *[b"{}"] * 300)
         clusterkit(cluster, "dlq", "drop", "--all", "--yes")
         assert cluster.waiting(DEAD_LETTERS) == 0
 
 
-def test_a_queue_goes_to_a_file_and_back(cluster: LocalCluster, app: Celery, tmp_path: Path) -> None:
+def test_dumps_a_queue_to_a_file_and_loads_it_again(
+    cluster: LocalCluster, app: Celery, tmp_path: Path
+) -> None:
     file = tmp_path / "io.jsonl"
-    with nobody_takes(cluster, "io"):
+    with without_consumer(cluster, "io"):
         results = [app.send_task("tasks.probes.echo", [number], queue="io") for number in range(20)]
         cluster.make("queue-dump", "QUEUE=io", f"FILE={file}")
         assert waiting(cluster, "io") == []
@@ -257,7 +257,7 @@ def test_a_queue_goes_to_a_file_and_back(cluster: LocalCluster, app: Celery, tmp
     assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(20))
 
 
-def test_a_full_queue_of_dead_letters_is_told_and_those_that_wait_arrive_when_it_has_room(
+def test_reports_a_full_dead_letter_queue_and_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
     with session.administrator(cluster.model) as broker:
@@ -269,33 +269,34 @@ def test_a_full_queue_of_dead_letters_is_told_and_those_that_wait_arrive_when_it
                 put(cluster, "default", b"{")
                 eventually(lambda: not cluster.waiting("default"), what="it is rejected")
 
-            def told() -> bool:
-                said = str(cluster.status()["problems"])
-                return f"{DEAD_LETTERS} is full" in said and "dead letters cannot leave queue default" in said
+            def is_reported() -> bool:
+                output = str(cluster.status()["problems"])
+                return (
+                    f"{DEAD_LETTERS} is full" in output
+                    and "dead letters cannot leave queue default" in output
+                )
 
-            eventually(told, what="status tells of it", cluster=cluster)
+            eventually(is_reported, what="status tells of it", cluster=cluster)
         finally:
             broker.add_definitions({"policies": [policy]})
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == 8, what="all have arrived", cluster=cluster)
 
 
 @contextlib.contextmanager
-def gone_in_the_end(cluster: LocalCluster, queue: str) -> Iterator[None]:
-    """Delete a queue that would make the cluster unhealthy in all tests after one that fails."""
+def deleting_queue(cluster: LocalCluster, queue: str) -> Iterator[None]:
+    """Delete a queue on exit, so that a failure does not leave the cluster unhealthy for later tests."""
     try:
         yield
     finally:
         with transport.connected(cluster.model) as connection, connection.channel() as channel:
-            channel.queue_delete(queue)  # nothing happens if there is none
+            channel.queue_delete(queue)  # succeeds even if the queue does not exist
 
 
-def test_an_old_queue_is_removed_and_its_tasks_run_also_those_with_a_delay(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_removing_a_queue_moves_its_ready_and_delayed_tasks(cluster: LocalCluster, app: Celery) -> None:
     old, soon = "old", f"{'0.' * (DELAY_BITS - 5)}1.0.0.0.0.old"
-    names = [str(uuid.uuid4()) for _ in range(80)]  # 32 that cannot leave the delays would block them
+    names = [str(uuid.uuid4()) for _ in range(80)]  # 32 unroutable messages would block the delay queues
     with (
-        gone_in_the_end(cluster, old),
+        deleting_queue(cluster, old),
         transport.connected(cluster.model) as connection,
         connection.channel() as channel,
     ):
@@ -313,22 +314,22 @@ def test_an_old_queue_is_removed_and_its_tasks_run_also_those_with_a_delay(
         cluster.apply_advice("queue old is not in the inventory any more")
         assert [app.AsyncResult(name).get(timeout=WAIT_TIMEOUT) for name in names] == ["old"] * len(names)
         assert old not in str(cluster.status()["queues"])
-        for key in (old, f"#.{old}"):  # a backup would have them
+        for key in (old, f"#.{old}"):  # otherwise a later backup would include these bindings
             channel.queue_unbind("default", EXCHANGE, key)
         channel.exchange_unbind(EXCHANGE, DELAY_EXCHANGE, f"#.{old}")
 
 
-def test_a_queue_that_is_needed_is_not_removed(cluster: LocalCluster) -> None:
-    for queue, to, said in (
+def test_refuses_to_remove_a_required_or_unknown_queue(cluster: LocalCluster) -> None:
+    for queue, to, message in (
         ("io", "cpu", "is in the inventory"),
         (DEAD_LETTERS, "cpu", "clusterkit needs it"),
         ("old", "cqu", "Did you mean 'cpu'?"),
         ("nowhere", "cpu", "there is no queue 'nowhere'"),
     ):
-        assert said in clusterkit(cluster, "queue", "remove", queue, "--to", to, code=2).stderr
+        assert message in clusterkit(cluster, "queue", "remove", queue, "--to", to, code=2).stderr
 
 
-#: The command, killed when the broker has the 700th message and before that is noted.
+#: Runs the CLI, and kills it after the broker confirms message 700 but before the progress is saved.
 KILLED = """
 import os, signal
 from clusterkit.ops.cli.main import main
@@ -346,7 +347,7 @@ main()
 """
 
 
-def test_a_load_that_was_killed_goes_on_where_it_was(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_killed_load_resumes_where_it_stopped(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "many.jsonl"
     put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))
     clusterkit(cluster, "queue", "dump", DEAD_LETTERS, str(file))

@@ -1,4 +1,4 @@
-"""A developer's own RabbitMQ: a virtual host without the cluster's queues, exchanges and policies."""
+"""A worker on a plain RabbitMQ virtual host, without the cluster's queues, exchanges and policies."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ VHOST = "development"
 
 def test_a_worker_runs_on_a_plain_rabbitmq(cluster: LocalCluster, tmp_path: Path) -> None:
     url = urlsplit(session.operator_app(cluster.model).conf.broker_url)
-    rights = {"user": url.username, "vhost": VHOST, "configure": ".*", "write": ".*", "read": ".*"}
+    permissions = {"user": url.username, "vhost": VHOST, "configure": ".*", "write": ".*", "read": ".*"}
     with session.administrator(cluster.model) as broker:
-        broker.add_definitions({"vhosts": [{"name": VHOST}], "permissions": [rights]})
+        broker.add_definitions({"vhosts": [{"name": VHOST}], "permissions": [permissions]})
         try:
             outcome = devapp.run(url._replace(path=f"/{VHOST}").geturl(), tmp_path)
         finally:

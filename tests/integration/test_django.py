@@ -1,4 +1,4 @@
-"""A Django project with its database: migrations, transactions, connections, and the schedule kept there."""
+"""A Django project on PostgreSQL: migrations, transactions, reconnection and the database scheduler."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ def run(app: Celery, task: str, *arguments: Any) -> Any:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_directories_to_write_to_are_made(writable: Path) -> None:
+def test_creates_writable_directories(writable: Path) -> None:
     assert (writable / "reports" / "daily").is_dir()
 
 
-def test_a_task_follows_its_transaction_and_its_result_is_in_the_database_too(app: Celery) -> None:
+def test_task_is_sent_on_commit_and_results_are_copied_to_the_database(app: Celery) -> None:
     run(app, "place", "tea")
     with pytest.raises(ValueError, match="nothing"):
         run(app, "place", "nothing")
@@ -58,9 +58,9 @@ def test_a_task_follows_its_transaction_and_its_result_is_in_the_database_too(ap
     assert sorted(listed) == [["place", "FAILURE"], ["place", "SUCCESS"], ["ship", "SUCCESS"]]
 
 
-def test_no_task_minds_that_the_database_was_restarted(app: Celery, database: Postgres) -> None:
+def test_tasks_succeed_after_a_database_restart(app: Celery, database: Postgres) -> None:
     def work() -> None:
-        """Have every process of the pool use its connection, at the same time as the other."""
+        """Run enough tasks at once that every pool process uses its database connection."""
         for sent in [app.send_task("orders.tasks.shipped") for _ in range(20)]:
             assert "tea" in sent.get(timeout=WAIT_TIMEOUT)
 
@@ -70,16 +70,14 @@ def test_no_task_minds_that_the_database_was_restarted(app: Celery, database: Po
     work()
 
 
-def test_the_schedule_in_the_database_recovers_after_a_clock_was_a_day_ahead(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_database_schedule_recovers_from_a_last_run_in_the_future(cluster: LocalCluster, app: Celery) -> None:
     with cluster.without("scheduler"):
         run(app, "repeat_from_tomorrow", "cocoa")
     cluster.log_of_schedule("repeat cocoa")
     run(app, "stop_repeating", "cocoa")
 
 
-def test_one_scheduler_runs_the_schedule_in_the_database_and_another_goes_on_from_there(
+def test_standby_scheduler_takes_over_the_database_schedule(
     cluster: LocalCluster, app: Celery, tmp_path: Path
 ) -> None:
     supervisorctl = str(cluster.home / "bin" / "supervisorctl")

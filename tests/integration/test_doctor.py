@@ -1,6 +1,6 @@
-"""`make cluster-doctor` on a cluster that runs: silent while it is healthy, right about what was done to it.
+"""`make cluster-doctor` on a live cluster: no findings when healthy, and one for each misconfiguration.
 
-Faults that take time to cause are in tests/unit/ops/doctor/, as answers of a real cluster.
+Faults that take long to cause are tested in tests/unit/ops/doctor/, with recorded responses.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from harness import LocalCluster
 
-#: An entry of an app that is gone; its run is due never.
+#: A schedule entry for a task that no longer exists. It is never due.
 ENTRY = {"name": "old", "task": "shop.gone", "args": [], "kwargs": {}, "options": {}, "enabled": True}
 POLICY = {
     "vhost": "/",
@@ -35,7 +35,7 @@ POLICY = {
     "definition": {"max-length": 5000},
 }
 USER = {"name": "visitor", "password_hash": "", "tags": []}
-#: The node `io` has another name, and the others another limit.
+#: Renames the node `io`, and changes the time limit of the others.
 CHANGED = [
     {"name": "default", "queues": ["default"], "time_limit": 600},
     {"name": "cpu", "queues": ["cpu"], "time_limit": 600},
@@ -44,8 +44,8 @@ CHANGED = [
 
 
 @pytest.fixture
-def ill(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluster]:
-    """The cluster after somebody was at it, and with an inventory that was changed since the last up."""
+def misconfigured(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluster]:
+    """The cluster with manual changes, and with inventory changes that are not deployed."""
     inventory = cluster.variables.read_text()
     app = operator_app(cluster.model)
     store = app.backend.client
@@ -58,7 +58,7 @@ def ill(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluster]:
             store.config_set("maxmemory-policy", "volatile-lru")
             limit(app, 90_000)
             cluster.settings(worker_nodes=CHANGED, writable=[str(no_directory)])
-            # A queue tells its policy with its figures, every 5 s.
+            # The HTTP API shows a queue's policy with its statistics, which update every 5 s.
             eventually(
                 lambda: (
                     "ours" in {queue.get("policy") for queue in broker.items("queues/%2F", "name", "policy")}
@@ -77,7 +77,7 @@ def ill(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluster]:
 
 
 def limit(app: Celery, seconds: int | None) -> None:
-    """Give a task a time limit of its own on all three worker nodes, until they are restarted."""
+    """Set a task's time limit on all three worker nodes, until they restart."""
     answers = app.control.time_limit(
         "tasks.probes.echo", hard=seconds, reply=True, timeout=WAIT_TIMEOUT, limit=3
     )
@@ -85,17 +85,17 @@ def limit(app: Celery, seconds: int | None) -> None:
 
 
 def findings(cluster: LocalCluster, code: int = 0) -> list[dict[str, Any]]:
-    said = json.loads(cluster.make("cluster-doctor", "JSON=1", code=code).stdout)
-    found: list[dict[str, Any]] = said["findings"]
+    report = json.loads(cluster.make("cluster-doctor", "JSON=1", code=code).stdout)
+    found: list[dict[str, Any]] = report["findings"]
     return found
 
 
-def test_the_doctor_finds_nothing_on_a_healthy_cluster(cluster: LocalCluster) -> None:
+def test_doctor_finds_nothing_on_a_healthy_cluster(cluster: LocalCluster) -> None:
     assert findings(cluster) == []
 
 
-def test_the_doctor_finds_what_was_done_to_the_cluster(ill: LocalCluster) -> None:
-    found = findings(ill, code=7)
+def test_doctor_reports_each_misconfiguration(misconfigured: LocalCluster) -> None:
+    found = findings(misconfigured, code=7)
     assert {finding["rule"] for finding in found} == {
         "foreign-policy",
         "foreign-permissions",

@@ -1,4 +1,4 @@
-"""Drills on a cluster of one host: what they count, and what they leave behind."""
+"""Drills on a single-host cluster: their task counts and their cleanup."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 
-#: Enough for a fault to meet some of them, on a busy machine too.
+#: Enough tasks that some are running during the fault, even on a busy machine.
 LOAD = ("TASKS=120", "RATE=20", "SEED=1")
 
 
 def drill(cluster: LocalCluster, name: str, *options: str) -> dict[str, Any]:
-    """Run a drill; return what it found."""
+    """Run a drill and return its outcome."""
     run = json.loads(cluster.make("drill", f"DRILL={name}", "JSON=1", *LOAD, *options).stdout)
     (outcome,) = run["outcomes"]
     found: dict[str, Any] = outcome
@@ -85,7 +85,7 @@ def test_killed_pool_processes_lose_nothing(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.long
-def test_a_killed_broker_loses_nothing_of_a_load_sent_in_bulk(cluster: LocalCluster) -> None:
+def test_killed_broker_loses_no_task_sent_in_bulk(cluster: LocalCluster) -> None:
     outcome = drill(cluster, "broker-killed", "BULK=1")
     ledger = outcome["ledger"]
     assert ledger["sent"] >= 120
@@ -93,7 +93,7 @@ def test_a_killed_broker_loses_nothing_of_a_load_sent_in_bulk(cluster: LocalClus
     assert not ledger["lost"]
 
 
-def test_callers_of_dead_letters_are_told_although_who_tells_them_is_killed(cluster: LocalCluster) -> None:
+def test_callers_learn_of_dead_letters_although_the_notifier_is_killed(cluster: LocalCluster) -> None:
     before = cluster.waiting(DEAD_LETTERS)
     ledger = drill(cluster, "notifier-killed")["ledger"]
     assert ledger["dead"]
@@ -102,7 +102,7 @@ def test_callers_of_dead_letters_are_told_although_who_tells_them_is_killed(clus
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == before, what="the dead letters are as before")
 
 
-def test_malformed_messages_of_each_kind_are_dead_letters_with_the_field_that_is_wrong(
+def test_malformed_messages_are_dead_lettered_and_the_invalid_field_is_logged(
     cluster: LocalCluster,
 ) -> None:
     before = {service: cluster.pid_of(service) for service in ("worker-cpu", "worker-io", "worker-default")}
@@ -125,7 +125,7 @@ def test_every_task_runs_and_has_its_own_result(cluster: LocalCluster, name: str
     assert (ledger["lost"], ledger["results_missing"], ledger["results_wrong"]) == ([], 0, 0)
 
 
-def test_of_what_a_killed_producer_was_sending_nobody_knows(cluster: LocalCluster) -> None:
+def test_unconfirmed_tasks_of_a_killed_producer_count_as_unknown(cluster: LocalCluster) -> None:
     outcome = drill(cluster, "producer-killed")
     ledger = outcome["ledger"]
     assert ledger["sent"] == ledger["confirmed"] + ledger["unknown"]
@@ -140,14 +140,14 @@ def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: 
         with cluster.broker() as broker:
             return any(node.memory_alarm for node in broker.nodes())
 
-    with (tmp_path / "said").open("w") as said:
+    with (tmp_path / "said").open("w") as output:
         command = [str(BIN / "clusterkit"), "drill", "memory-alarm", "--tasks", "100", "--rate", "20"]
         running = subprocess.Popen(
             [*command, "--cluster", str(cluster.directory)],
             cwd=ROOT,
             env=ENVIRONMENT,
-            stdout=said,
-            stderr=said,
+            stdout=output,
+            stderr=output,
         )
     eventually(alarmed, what="there is an alarm", cluster=cluster, every=0.5)
     running.send_signal(signal.SIGINT)
@@ -157,7 +157,7 @@ def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: 
 
 
 @pytest.mark.long
-def test_a_drill_sees_what_celerys_own_settings_lose(tmp_path: Path) -> None:
+def test_drill_detects_tasks_lost_with_stock_celery_settings(tmp_path: Path) -> None:
     stock = new_cluster("stocktest", tmp_path, port_base=PORT_BASE + 1000, celery_settings="stock")
     try:
         stock.up()

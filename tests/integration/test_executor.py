@@ -1,4 +1,4 @@
-"""concurrent.futures over a real cluster, and CPython's own tests of it."""
+"""`ClusterExecutor` on a real cluster, including CPython's own concurrent.futures tests."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def executor(app: Celery) -> Iterator[ClusterExecutor]:
         yield executor
 
 
-def test_map_gives_results_in_order_whatever_the_chunks(executor: ClusterExecutor) -> None:
+def test_map_returns_results_in_order_for_any_chunk_size(executor: ClusterExecutor) -> None:
     expected = [compute._fibonacci(n % 50) for n in range(3_000)]
     numbers = [n % 50 for n in range(3_000)]
     assert list(executor.map(compute.fibonacci, numbers)) == expected
@@ -42,7 +42,7 @@ def test_map_gives_results_in_order_whatever_the_chunks(executor: ClusterExecuto
 
 
 @pytest.mark.parametrize("chunksize", [None, 2])
-def test_arguments_arrive_as_they_are(executor: ClusterExecutor, chunksize: int | None) -> None:
+def test_arguments_arrive_unchanged(executor: ClusterExecutor, chunksize: int | None) -> None:
     values = [{"a": [1], "k": {}}, [2, [3]], None, 'a "text" \u00fc', "x" * 60_000]
     assert list(executor.map(probes.echo, values, chunksize=chunksize)) == values
     counted = executor.map(functools.partial(compute.count_primes, 0), [10, 100], chunksize=chunksize)
@@ -52,7 +52,7 @@ def test_arguments_arrive_as_they_are(executor: ClusterExecutor, chunksize: int 
     assert list(executor.map(compute.count_primes, [0, 90], [10, 100], chunksize=chunksize)) == [4, 1]
 
 
-def test_futures_work_with_the_standard_librarys_functions(executor: ClusterExecutor) -> None:
+def test_futures_work_with_wait_and_as_completed(executor: ClusterExecutor) -> None:
     futures: dict[Any, int] = {executor.submit(compute.fibonacci, n): n for n in range(200)}
     assert {futures[done]: done.result() for done in as_completed(futures, timeout=WAIT_TIMEOUT)} == {
         n: compute._fibonacci(n) for n in range(200)
@@ -60,7 +60,7 @@ def test_futures_work_with_the_standard_librarys_functions(executor: ClusterExec
     assert not wait(futures, timeout=0).not_done
 
 
-def test_an_exception_is_the_original_one_and_says_where(executor: ClusterExecutor) -> None:
+def test_raises_the_original_exception_with_the_remote_traceback(executor: ClusterExecutor) -> None:
     with pytest.raises(RuntimeError, match="on purpose") as failure:
         executor.submit(probes.fail, "on purpose").result(timeout=WAIT_TIMEOUT)
     assert "probes.py" in str(failure.value.__cause__)
@@ -70,7 +70,7 @@ def test_an_exception_is_the_original_one_and_says_where(executor: ClusterExecut
         next(values)
 
 
-def test_a_worker_calls_nothing_but_the_apps_functions(app: Celery, executor: ClusterExecutor) -> None:
+def test_refuses_a_function_outside_the_app(app: Celery, executor: ClusterExecutor) -> None:
     with pytest.raises(BadInputError, match="do not call posix:system"):
         executor.submit(os.system, "true").result(timeout=WAIT_TIMEOUT)
 
@@ -93,17 +93,19 @@ def test_worker_refuses_a_function_that_is_not_opted_in(
 
 
 @pytest.mark.parametrize("function", ["posix:system", "os:system", "tasks.probes:os.system"])
-def test_nor_does_it_when_a_message_asks_for_it(function: str, app: Celery, tmp_path: Path) -> None:
+def test_worker_refuses_a_forged_message_that_calls_os_system(
+    function: str, app: Celery, tmp_path: Path
+) -> None:
     path = tmp_path / "made"
     app.send_task("clusterkit.call", [function, [[f"touch {path}"]], "celery-task-meta-x"], queue="cpu")
     assert (
         app.send_task("clusterkit.probe", ["after"], queue="cpu").get(timeout=WAIT_TIMEOUT)["note"] == "after"
     )
-    time.sleep(0.5)  # the other process of the node may be the one that has it
+    time.sleep(0.5)  # the node's other pool process may have received the call
     assert not path.exists()
 
 
-def test_mistakes_are_told_before_anything_is_sent(executor: ClusterExecutor) -> None:
+def test_invalid_calls_raise_before_anything_is_sent(executor: ClusterExecutor) -> None:
     with pytest.raises(BadInputError, match="lambda"):
         executor.submit(lambda: 1)
     with pytest.raises(BadInputError, match="JSON"):
@@ -114,7 +116,7 @@ def test_mistakes_are_told_before_anything_is_sent(executor: ClusterExecutor) ->
         executor.map(compute.fibonacci, [1], chunksize=0)
 
 
-def test_a_call_that_is_too_large_together_with_what_all_have_in_common_fails_alone(
+def test_call_too_large_with_its_partial_arguments_fails_alone(
     executor: ClusterExecutor,
 ) -> None:
     large = "x" * (9 * 2**20)
@@ -125,7 +127,7 @@ def test_a_call_that_is_too_large_together_with_what_all_have_in_common_fails_al
     assert other.result(timeout=WAIT_TIMEOUT) == 1
 
 
-def test_a_killed_process_in_the_middle_of_a_map_loses_no_call(
+def test_killed_pool_process_during_map_loses_no_call(
     cluster: LocalCluster, executor: ClusterExecutor
 ) -> None:
     main = psutil.Process(cluster.pid_of("worker-cpu"))
@@ -141,7 +143,7 @@ def test_a_killed_process_in_the_middle_of_a_map_loses_no_call(
     assert found == [0.01 + n / 1e6 for n in range(600)]
 
 
-def test_a_broker_restart_in_the_middle_of_a_map_loses_no_call(cluster: LocalCluster, app: Celery) -> None:
+def test_broker_restart_during_map_loses_no_call(cluster: LocalCluster, app: Celery) -> None:
     with ClusterExecutor(app=app, queue="cpu") as executor:
         values = executor.map(probes.sleep, [0.02 + n / 1e6 for n in range(400)], chunksize=4)
         found = list(itertools.islice(values, 20))
@@ -150,10 +152,10 @@ def test_a_broker_restart_in_the_middle_of_a_map_loses_no_call(cluster: LocalClu
     assert found == [0.02 + n / 1e6 for n in range(400)]
 
 
-def test_a_call_that_no_worker_has_begun_is_cancelled(cluster: LocalCluster, app: Celery) -> None:
+def test_cancels_a_call_that_has_not_started(cluster: LocalCluster, app: Celery) -> None:
     with ClusterExecutor(app=app, queue="cpu") as executor:
         cores = os.cpu_count() or 1
-        seconds = [8] * cores + [0] * cores  # behind the first, `last` has not begun when it is cancelled
+        seconds = [8] * cores + [0] * cores  # keeps `last` queued until it is cancelled
         busy = [executor.submit(probes.sleep, one) for one in seconds]
         last = executor.submit(probes.fail, "it was not to run")
         eventually(busy[0].running, what="the first has begun", cluster=cluster)
@@ -163,7 +165,7 @@ def test_a_call_that_no_worker_has_begun_is_cancelled(cluster: LocalCluster, app
         assert [future.result(timeout=WAIT_TIMEOUT) for future in busy] == seconds
 
 
-def test_a_shutdown_cancels_what_has_not_begun(cluster: LocalCluster, app: Celery) -> None:
+def test_shutdown_cancels_calls_that_have_not_started(cluster: LocalCluster, app: Celery) -> None:
     executor = ClusterExecutor(app=app, queue="cpu")
     futures = [executor.submit(probes.sleep, 1) for _ in range(100)]
     eventually(futures[0].running, what="the first has begun", cluster=cluster)
@@ -174,14 +176,14 @@ def test_a_shutdown_cancels_what_has_not_begun(cluster: LocalCluster, app: Celer
         executor.submit(probes.sleep, 1)
 
 
-def test_a_result_that_is_late_is_a_timeout(executor: ClusterExecutor) -> None:
+def test_late_result_raises_timeout_error(executor: ClusterExecutor) -> None:
     with pytest.raises(TimeoutError):
         list(executor.map(probes.sleep, [0, 8], timeout=1, chunksize=1))
     with pytest.raises(TimeoutError):
         executor.submit(probes.sleep, 8).result(timeout=0.5)
 
 
-def test_a_call_that_ends_its_process_each_time_fails_in_the_end(executor: ClusterExecutor) -> None:
+def test_call_that_always_kills_its_process_raises_broken_executor(executor: ClusterExecutor) -> None:
     future = executor.submit(probes.crash, again=True)
     with pytest.raises(BrokenExecutor, match="died"):
         future.result(timeout=WAIT_TIMEOUT)
@@ -198,7 +200,7 @@ executor.submit(sleep, 1).add_done_callback(lambda future: print(future.result()
 """
 
 
-def test_a_program_that_ends_waits_for_its_calls(cluster: LocalCluster) -> None:
+def test_program_waits_for_its_calls_at_exit(cluster: LocalCluster) -> None:
     done = subprocess.run(
         [BIN / "python", "-c", SCRIPT, cluster.name],
         cwd=ROOT,
@@ -213,7 +215,7 @@ def test_a_program_that_ends_waits_for_its_calls(cluster: LocalCluster) -> None:
 
 @pytest.fixture(scope="module")
 def _worker_for_cpython(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """A worker node in the place of `io` that may call what CPython's tests call."""
+    """Replace the `io` node with a worker that may call the functions used by CPython's tests."""
     log = tmp_path_factory.mktemp("calls") / "worker.log"
     environment = {
         **ENVIRONMENT,
@@ -265,12 +267,12 @@ GROUPS = {
     "shutdown": "ExecutorShutdownTest",
     "process_pool": "ProcessPoolExecutorTest",
 }
-#: Of the tests of processes, those that are about any executor.
-OF_PROCESSES = {"test_map_chunksize"}
+#: The ProcessPoolExecutor tests that apply to any executor.
+GENERIC_PROCESS_POOL_TESTS = {"test_map_chunksize"}
 
 
-#: Those that look which calls have not ended, a second or two after they began.
-LOOKS_BEFORE_THE_END = {
+#: Tests that check which calls are still running one or two seconds after they started.
+TIMING_SENSITIVE = {
     *("test_first_completed", "test_first_completed_some_already_completed", "test_first_exception"),
     *("test_first_exception_some_already_complete", "test_first_exception_one_already_failed"),
     *("test_timeout", "test_zero_timeout", "test_map_timeout"),
@@ -278,7 +280,7 @@ LOOKS_BEFORE_THE_END = {
 
 
 class Sleepy(ClusterExecutor):
-    """Has calls that sleep for some time sleep longer: on a busy machine a test may look late."""
+    """Extends nonzero `time.sleep` calls by 4 s, because a test may check late on a busy machine."""
 
     def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
         return super().submit(fn, *(_longer(args) if fn is time.sleep else args), **kwargs)
@@ -291,7 +293,7 @@ def _longer(seconds: Iterable[float]) -> list[float]:
     return [one + 4 if one else one for one in seconds]
 
 
-def of_cpython() -> list[Any]:
+def cpython_cases() -> list[Any]:
     try:
         found = cpython_tests.modules()
     except ModuleNotFoundError:
@@ -303,17 +305,17 @@ def of_cpython() -> list[Any]:
         )
         for place, group in GROUPS.items()
         for name in unittest.TestLoader().getTestCaseNames(getattr(found[place], group))
-        if place != "process_pool" or name in OF_PROCESSES
+        if place != "process_pool" or name in GENERIC_PROCESS_POOL_TESTS
     ]
 
 
 @pytest.mark.usefixtures("_worker_for_cpython")
-@pytest.mark.parametrize(("place", "name"), of_cpython())
-def test_of_cpython(place: str, name: str, app: Celery) -> None:
+@pytest.mark.parametrize(("place", "name"), cpython_cases())
+def test_passes_cpython_test(place: str, name: str, app: Celery) -> None:
     found = cpython_tests.modules()
 
     def executor_type(max_workers: int, **_: Any) -> ClusterExecutor:
-        executor = Sleepy if name in LOOKS_BEFORE_THE_END else ClusterExecutor
+        executor = Sleepy if name in TIMING_SENSITIVE else ClusterExecutor
         return executor(max_workers, app=app, queue="io")
 
     bases = (

@@ -1,4 +1,4 @@
-"""A FastAPI project: its tasks on a gevent node, its web application a producer with files of its own."""
+"""A FastAPI project: tasks run on a gevent node, and the web application uses exported producer files."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from ports import free_ports
 
 pytestmark = pytest.mark.long
 API = ROOT / "tests" / "apps" / "api"
-#: As many as the web application has threads, and the worker node greenlets.
+#: Concurrent requests: equal to the web application's threads and the worker node's greenlets.
 AT_ONCE = 100
 
 
 class Supplier(ThreadingHTTPServer):
-    """Who is asked for prices. It answers none before ``AT_ONCE`` tasks ask, and the test lets it."""
+    """A fake price API. It holds its responses until ``AT_ONCE`` requests wait and the test releases them."""
 
     request_queue_size = AT_ONCE
     daemon_threads = True
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Answer)
+        super().__init__(("127.0.0.1", 0), SupplierHandler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        #: Passed when all ask, and once more when the test has seen it.
-        self.all_ask = threading.Barrier(AT_ONCE + 1)
+        #: Passed twice: when all requests have arrived, and when the test releases them.
+        self.barrier = threading.Barrier(AT_ONCE + 1)
 
 
-class Answer(BaseHTTPRequestHandler):
-    """The supplier's answer."""
+class SupplierHandler(BaseHTTPRequestHandler):
+    """Handles one price request."""
 
     server: Supplier
 
@@ -41,8 +41,8 @@ class Answer(BaseHTTPRequestHandler):
         product = self.path.strip("/")
         known = product.isdecimal() and self.headers["Authorization"] == "Bearer of a test"
         if known:
-            self.server.all_ask.wait(WAIT_TIMEOUT)
-            self.server.all_ask.wait(WAIT_TIMEOUT)
+            self.server.barrier.wait(WAIT_TIMEOUT)
+            self.server.barrier.wait(WAIT_TIMEOUT)
         price = f"{product}.5".encode()
         self.send_response(200 if known else 404)
         self.send_header("Content-Length", str(len(price)))
@@ -50,7 +50,7 @@ class Answer(BaseHTTPRequestHandler):
         self.wfile.write(price)
 
     def log_message(self, *_: object) -> None:
-        """Keep the test's output short."""
+        """Disable request logging."""
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +78,7 @@ def cluster(shared: LocalCluster, supplier: Supplier) -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def web(cluster: LocalCluster, supplier: Supplier, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of the web application, which has nothing of the kit but what was exported for it."""
+    """The URL of the web application, which runs with only the files from `make producer-export`."""
     home = tmp_path_factory.mktemp("web")
     cluster.make("producer-export", "NAME=web", f"OUT={home / 'export'}")
     (library,) = (home / "export").glob("*.whl")
@@ -107,19 +107,19 @@ def web(cluster: LocalCluster, supplier: Supplier, tmp_path_factory: pytest.Temp
         server.wait(WAIT_TIMEOUT)
 
 
-def test_a_hundred_requests_wait_for_their_tasks_and_hold_up_no_other(web: str, supplier: Supplier) -> None:
-    async def ask() -> list[float]:
-        no_limits = httpx.Limits()  # by default a client has a hundred connections at most
+def test_100_requests_waiting_for_tasks_do_not_block_the_event_loop(web: str, supplier: Supplier) -> None:
+    async def fetch_prices() -> list[float]:
+        no_limits = httpx.Limits()  # the default is at most 100 connections
         async with httpx.AsyncClient(base_url=web, timeout=WAIT_TIMEOUT, limits=no_limits) as client:
             prices = [asyncio.create_task(client.get(f"/prices/{number}")) for number in range(AT_ONCE)]
-            await asyncio.to_thread(supplier.all_ask.wait, WAIT_TIMEOUT)
+            await asyncio.to_thread(supplier.barrier.wait, WAIT_TIMEOUT)
             assert (await client.get("/health")).json() == "ok"
-            await asyncio.to_thread(supplier.all_ask.wait, WAIT_TIMEOUT)
+            await asyncio.to_thread(supplier.barrier.wait, WAIT_TIMEOUT)
             return [(await price).json() for price in prices]
 
-    assert asyncio.run(ask()) == [number + 0.5 for number in range(AT_ONCE)]
+    assert asyncio.run(fetch_prices()) == [number + 0.5 for number in range(AT_ONCE)]
 
 
-def test_a_task_that_fails_raises_in_the_web_application(web: str) -> None:
+def test_task_exception_is_raised_in_the_web_application(web: str) -> None:
     answer = httpx.get(f"{web}/prices/unicorn", timeout=WAIT_TIMEOUT)
     assert (answer.status_code, answer.json()) == (404, {"detail": "the supplier has no unicorn"})

@@ -1,4 +1,4 @@
-"""Nothing is lost: faults caused on purpose while tasks run."""
+"""No task is lost when faults are injected while tasks run."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError, PublishTimeoutError
 
-#: Tasks sent while the broker restarts, at least.
+#: The minimum number of tasks to send during a broker restart.
 MANY = 300
 
 
-def begun(cluster: LocalCluster, app: Celery, queue: str, seconds: int) -> tuple[AsyncResult, int]:
-    """Send a task; return it as soon as it runs, and its process.
+def start_task(cluster: LocalCluster, app: Celery, queue: str, seconds: int) -> tuple[AsyncResult, int]:
+    """Send a task and wait until it starts; return its result and the pid of its process.
 
-    It notes down that it has begun. A busy worker node that is asked may answer when it is over.
+    Reads the task's own start record, because a busy node may answer `inspect` only after the task finishes.
     """
     run, store = uuid.uuid4().hex, operator_app(cluster.model).backend.client
     sent = app.send_task(DRILL, [run, seconds, 1_000 * seconds], queue=queue)
-    (note,) = eventually(lambda: store.lrange(key(run), 0, 0), what="the task runs", cluster=cluster)
-    return sent, int(json.loads(note)["pid"])
+    (record,) = eventually(lambda: store.lrange(key(run), 0, 0), what="the task runs", cluster=cluster)
+    return sent, int(json.loads(record)["pid"])
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +45,7 @@ def _healthy_afterwards(cluster: LocalCluster) -> Iterator[None]:
 
 @pytest.mark.core
 def test_a_task_whose_pool_process_is_killed_completes(cluster: LocalCluster, app: Celery) -> None:
-    result, process = begun(cluster, app, "default", 8)
+    result, process = start_task(cluster, app, "default", 8)
     os.kill(process, signal.SIGKILL)
     assert result.get(timeout=WAIT_TIMEOUT) == 8
 
@@ -56,11 +56,11 @@ def test_a_task_that_kills_its_own_process_runs_again(app: Celery) -> None:
 
 
 @pytest.mark.core
-def test_a_task_whose_worker_node_is_killed_completes_and_the_node_comes_back(
+def test_task_completes_and_node_restarts_after_the_node_is_killed(
     cluster: LocalCluster, app: Celery
 ) -> None:
     main = psutil.Process(cluster.pid_of("worker-cpu"))
-    result, _ = begun(cluster, app, "cpu", 8)
+    result, _ = start_task(cluster, app, "cpu", 8)
     for process in [main, *main.children(recursive=True)]:
         process.kill()
     assert result.get(timeout=WAIT_TIMEOUT) == 8
@@ -76,7 +76,7 @@ def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: C
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
-    # While the broker is away a publish waits for it; afterwards there must be a good many tasks.
+    # Publishing blocks while the broker is down, so continue until enough tasks have been sent.
     while restart.poll() is None or len(results) < MANY:
         results.append(app.send_task("tasks.probes.echo", [len(results)], timeout=WAIT_TIMEOUT))
     assert restart.returncode == 0
@@ -97,13 +97,13 @@ def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Cel
 
 @pytest.mark.core
 def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Celery) -> None:
-    began = time.monotonic()
+    started = time.monotonic()
     delayed = app.send_task("tasks.probes.echo", ["later"], countdown=10)
     at_once = app.send_task("tasks.probes.echo", ["now"])
     assert at_once.get(timeout=WAIT_TIMEOUT) == "now"
     assert not delayed.ready(), "a delayed task must not hold up another"
     assert delayed.get(timeout=WAIT_TIMEOUT) == "later"
-    assert time.monotonic() - began >= 10
+    assert time.monotonic() - started >= 10
 
 
 def test_a_worker_restores_the_delay_binding_of_its_queue(cluster: LocalCluster, app: Celery) -> None:
@@ -115,9 +115,7 @@ def test_a_worker_restores_the_delay_binding_of_its_queue(cluster: LocalCluster,
 
 
 @pytest.mark.core
-def test_a_task_that_kills_its_process_each_time_ends_in_the_dead_letters(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_task_that_always_kills_its_process_is_dead_lettered(cluster: LocalCluster, app: Celery) -> None:
     dead = cluster.waiting(DEAD_LETTERS)
     sent = app.send_task("tasks.probes.crash", kwargs={"again": True}, queue="io")
     eventually(
@@ -132,14 +130,12 @@ def test_a_task_that_kills_its_process_each_time_ends_in_the_dead_letters(
 
 
 @pytest.mark.core
-def test_a_queue_nobody_declared_is_refused(app: Celery) -> None:
+def test_refuses_an_undeclared_queue(app: Celery) -> None:
     with pytest.raises(NotAllowedError, match="Did you mean 'cpu'"):
         app.send_task("tasks.probes.echo", [1], queue="cpuu")
 
 
-def test_a_publisher_gets_an_error_while_the_broker_holds_publishers_back(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_publish_times_out_during_a_memory_alarm(cluster: LocalCluster, app: Celery) -> None:
     control = cluster.home / "bin" / "rabbitmqctl"
     normal = subprocess.run(
         [control, "-q", "environment", "--formatter", "json"], capture_output=True, text=True, check=True
@@ -150,10 +146,10 @@ def test_a_publisher_gets_an_error_while_the_broker_holds_publishers_back(
     try:
         eventually(cluster.has_memory_alarm, what="there is an alarm")
         assert "alarm" in str(cluster.status()["problems"])
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(PublishTimeoutError, match="alarm"):
             app.send_task("tasks.probes.echo", [1], timeout=3)
-        assert time.monotonic() - began < WAIT_TIMEOUT, "it does not wait as its app would"
+        assert time.monotonic() - started < WAIT_TIMEOUT, "it does not wait as its app would"
         assert running.get(timeout=WAIT_TIMEOUT), "a worker goes on and its result arrives"
     finally:
         value = watermark if isinstance(watermark, (int, float)) else watermark.get("absolute", watermark)
@@ -162,20 +158,18 @@ def test_a_publisher_gets_an_error_while_the_broker_holds_publishers_back(
     assert app.send_task("tasks.probes.echo", [2]).get(timeout=WAIT_TIMEOUT) == 2, "tasks run again"
 
 
-def test_a_publisher_of_a_broker_that_is_down_gets_an_error_in_time(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_publish_times_out_while_the_broker_is_down(cluster: LocalCluster, app: Celery) -> None:
     with cluster.without("rabbitmq"):
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(PublishTimeoutError, match="cannot be reached"):
             app.send_task("tasks.probes.echo", [1], timeout=3)
-        assert 2 < time.monotonic() - began < WAIT_TIMEOUT, "it does not wait as its app would"
+        assert 2 < time.monotonic() - started < WAIT_TIMEOUT, "it does not wait as its app would"
     back = app.send_task("tasks.probes.echo", ["back"], timeout=WAIT_TIMEOUT)
     assert back.get(timeout=WAIT_TIMEOUT) == "back"
 
 
 @pytest.mark.core
-def test_a_chord_survives_the_death_of_its_workers(cluster: LocalCluster, app: Celery) -> None:
+def test_chord_completes_after_its_pool_processes_are_killed(cluster: LocalCluster, app: Celery) -> None:
     header = group(app.signature("tasks.probes.sleep", [0.5], queue="cpu") for _ in range(8))
     pool = cluster.pool("cpu")
     result = (header | app.signature("tasks.probes.echo", queue="default")).apply_async()
@@ -188,17 +182,17 @@ def test_a_chord_survives_the_death_of_its_workers(cluster: LocalCluster, app: C
 
 
 @pytest.mark.core
-def test_a_warm_stop_lets_running_tasks_finish(cluster: LocalCluster, app: Celery) -> None:
-    result, _ = begun(cluster, app, "io", 10)
+def test_warm_shutdown_lets_running_tasks_finish(cluster: LocalCluster, app: Celery) -> None:
+    result, _ = start_task(cluster, app, "io", 10)
     cluster.make("cluster-restart", "SERVICE=worker-io")
     assert result.ready(), "the restart waited for the running task"
     assert result.successful()
 
 
-def test_the_scheduler_has_sent_its_task_and_missed_none_of_the_faults_above(cluster: LocalCluster) -> None:
+def test_scheduler_logs_no_error_during_the_preceding_faults(cluster: LocalCluster) -> None:
     assert "SchedulingError" not in cluster.log_of_schedule()
 
 
-def test_queues_can_be_seen_by_the_monitor_alone(cluster: LocalCluster) -> None:
+def test_management_api_rejects_the_guest_user(cluster: LocalCluster) -> None:
     url = f"http://127.0.0.1:{cluster.model.ports.management}/api/overview"
     assert httpx.get(url, auth=("guest", "guest"), trust_env=False).status_code == 401

@@ -18,7 +18,7 @@ from playwright.sync_api import Page, sync_playwright
 
 from clusterkit.runtime._config.node_name import logical
 
-#: Without these Chromium calls home at every start, into a network that may be closed.
+#: These flags stop Chromium's start-up network requests, which may be blocked.
 QUIET = [
     "--no-sandbox",
     "--disable-gpu",
@@ -55,7 +55,7 @@ def page(login: tuple[str, str, str]) -> Iterator[Page]:
 
 
 @pytest.mark.core
-def test_nobody_gets_in_without_the_password(login: tuple[str, str, str]) -> None:
+def test_requires_the_password(login: tuple[str, str, str]) -> None:
     url, user, _ = login
     for path in ("/", "/workers", "/tasks", "/broker", "/api/workers", "/api/tasks"):
         assert httpx.get(url + path, trust_env=False).status_code == 401
@@ -63,7 +63,7 @@ def test_nobody_gets_in_without_the_password(login: tuple[str, str, str]) -> Non
 
 
 @pytest.mark.core
-def test_its_options_file_is_private(cluster: LocalCluster) -> None:
+def test_options_file_is_private(cluster: LocalCluster) -> None:
     options = cluster.home / "flower" / "flower.py"
     assert options.stat().st_mode & 0o777 == 0o600
 
@@ -96,19 +96,21 @@ def test_the_api_reports_every_node_and_a_finished_task(
 
 
 def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:
-    page.goto("/workers")  # which looks again every second
+    page.goto("/workers")  # the page refreshes every second
     for name in ("cpu@localhost", "io@localhost", "default@localhost"):
         page.locator("tr", has_text=name).filter(has_text="Online").wait_for()
 
 
-def test_a_worker_s_page_shows_its_pool(page: Page) -> None:
+def test_worker_page_shows_the_pool(page: Page) -> None:
     page.goto("/workers")
     page.get_by_role("link", name="cpu@localhost").click()
     page.get_by_role("heading", name="Worker pool options").wait_for()
     assert "prefork" in page.content()
 
 
-def test_a_task_can_be_found_and_its_page_tells_all(page: Page, cluster: LocalCluster, app: Celery) -> None:
+def test_task_is_listed_and_its_page_shows_the_details(
+    page: Page, cluster: LocalCluster, app: Celery
+) -> None:
     result = app.send_task("tasks.probes.echo", ["seen in Flower"])
     result.get(timeout=WAIT_TIMEOUT)
 
@@ -126,26 +128,28 @@ def test_a_task_can_be_found_and_its_page_tells_all(page: Page, cluster: LocalCl
         return page.get_by_text("SUCCESS").count() > 0
 
     eventually(succeeded, what="its page says how it ended", cluster=cluster, every=0.5)
-    told = page.content()
-    assert "tasks.probes.echo" in told
-    assert "default@localhost" in told
-    assert "seen in Flower" in told
+    content = page.content()
+    assert "tasks.probes.echo" in content
+    assert "default@localhost" in content
+    assert "seen in Flower" in content
 
 
-def test_the_broker_page_has_the_queues_figures(page: Page, cluster: LocalCluster) -> None:
-    def there(name: str) -> bool:
+def test_broker_page_shows_queue_metrics(page: Page, cluster: LocalCluster) -> None:
+    def has_metrics(name: str) -> bool:
         page.goto("/broker")
         row = page.locator("tr").filter(has=page.get_by_role("cell", name=name, exact=True))
-        # All but the name and "idle since".
-        figures = [cell.strip() for cell in row.locator("td").all_inner_texts()][1:-1]
-        return bool(figures) and all(figure.isdigit() for figure in figures)
+        # All columns except the name and "idle since".
+        metrics = [cell.strip() for cell in row.locator("td").all_inner_texts()][1:-1]
+        return bool(metrics) and all(metric.isdigit() for metric in metrics)
 
     for name in ("default", "cpu", "io"):
-        eventually(functools.partial(there, name), what=f"the figures of {name}", cluster=cluster, every=0.5)
+        eventually(
+            functools.partial(has_metrics, name), what=f"the figures of {name}", cluster=cluster, every=0.5
+        )
 
 
 def opens(page: Page, path: str) -> bool:
-    """Whether a page can be opened; while Flower restarts it cannot."""
+    """Return whether a page loads; it does not while Flower restarts."""
     try:
         answer = page.goto(path)
     except PlaywrightError:
@@ -153,7 +157,7 @@ def opens(page: Page, path: str) -> bool:
     return answer is not None and answer.ok
 
 
-def test_flower_remembers_tasks_over_a_restart(page: Page, cluster: LocalCluster, app: Celery) -> None:
+def test_flower_keeps_tasks_across_a_restart(page: Page, cluster: LocalCluster, app: Celery) -> None:
     result = app.send_task("tasks.probes.echo", ["remembered"])
     result.get(timeout=WAIT_TIMEOUT)
     path = f"/task/{result.id}"

@@ -1,4 +1,4 @@
-"""Malformed messages on every pool, and worker nodes that stand still: nothing ends, hangs or stays."""
+"""Malformed messages on every pool, and unresponsive worker nodes: no crash, hang or leaked message."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ from clusterkit.runtime._worker.leaks import STATS
 from clusterkit.runtime.errors import DeadLetterError
 
 ECHO = "promises.app.echo"
-#: Seconds that a task runs longer than a main process may stand still.
+#: A task duration in seconds that exceeds the watchdog's limit for an unresponsive main process.
 LONGER = 60
 
 SETTINGS = everypool.SETTINGS
 
 
 @pytest.fixture
-def mains(cluster: LocalCluster) -> dict[str, int]:
-    """The main process of each node."""
+def main_pids(cluster: LocalCluster) -> dict[str, int]:
+    """Node name -> pid of its main process."""
     return {name: cluster.pid_of(f"worker-{name}") for name in POOLS}
 
 
 def held(cluster: LocalCluster) -> dict[str, int]:
-    """Messages in each node's queue, those included that it has not acknowledged."""
+    """Return the number of ready and unacknowledged messages in each node's queue."""
     with cluster.broker() as broker:
         queues = broker.queues()
     return {name: queues[name].ready + queues[name].unacknowledged for name in POOLS}
 
 
-def letters(cluster: LocalCluster) -> list[dict[str, Any]]:
+def dead_letters(cluster: LocalCluster) -> list[dict[str, Any]]:
     command = [
         str(BIN / "clusterkit"),
         "dlq",
@@ -62,14 +62,14 @@ def letters(cluster: LocalCluster) -> list[dict[str, Any]]:
 
 
 class Attacker:
-    """Publishes whatever it is told to, as whoever may publish can."""
+    """Publishes arbitrary messages with a producer's permissions."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
         self._connection: Any = None
 
     def send(self, queue: str, fuzzed: Fuzzed) -> bool:
-        """Publish a message; tell whether the broker took it. It closes the connection for some headers."""
+        """Publish a message; return whether the broker accepted it. Some headers close the connection."""
         if self._connection is None:
             self._connection = self._app.connection_for_write()
         message = amqp.Message(
@@ -92,7 +92,7 @@ class Attacker:
 
 
 @pytest.mark.parametrize("queue", POOLS)
-def test_messages_of_other_languages_clients_run(app: Celery, queue: str) -> None:
+def test_runs_messages_from_clients_in_other_languages(app: Celery, queue: str) -> None:
     sender, sent = Attacker(app), {}
     for shape in foreign.SHAPES:
         task_id, message = foreign.message(shape, ECHO)
@@ -102,13 +102,13 @@ def test_messages_of_other_languages_clients_run(app: Celery, queue: str) -> Non
     assert outcomes == dict.fromkeys(foreign.SHAPES, 1)
 
 
-def test_the_dead_letter_of_a_task_that_always_requeues_itself_names_that_cause(app: Celery) -> None:
+def test_dead_letter_error_explains_a_task_that_always_requeues_itself(app: Celery) -> None:
     with pytest.raises(DeadLetterError, match=r"delivery limit reached: .*Reject\(requeue=True\)"):
         app.send_task("promises.app.requeue", queue="default").get(timeout=WAIT_TIMEOUT)
 
 
 def send_fuzzed(app: Celery, queue: str, many: int) -> int:
-    """Publish ``many`` fuzzed messages; return how many the broker took."""
+    """Publish ``many`` fuzzed messages; return how many the broker accepted."""
     attacker, taken = Attacker(app), [0]
 
     @settings(
@@ -126,8 +126,8 @@ def send_fuzzed(app: Celery, queue: str, many: int) -> int:
     return taken[0]
 
 
-def stuck(cluster: LocalCluster) -> dict[str, int]:
-    """What each node found that it held for nothing."""
+def leaked(cluster: LocalCluster) -> dict[str, int]:
+    """Return the number of leaked messages and slots that each node has detected."""
     stats = operator_app(cluster.model).control.inspect(timeout=60, limit=len(POOLS)).stats()
     return {
         logical(name).partition("@")[0]: one[STATS]["messages"] + one[STATS]["slots"]
@@ -136,8 +136,8 @@ def stuck(cluster: LocalCluster) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("many", [200, pytest.param(2_000, marks=pytest.mark.long)])
-def test_fuzzed_messages_run_or_die_and_harm_no_node(
-    cluster: LocalCluster, app: Celery, mains: dict[str, int], many: int
+def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
+    cluster: LocalCluster, app: Celery, main_pids: dict[str, int], many: int
 ) -> None:
     cluster.make("dlq-drop", "ALL=1", "YES=1")
     taken = {name: send_fuzzed(app, name, many) for name in POOLS}
@@ -149,38 +149,38 @@ def test_fuzzed_messages_run_or_die_and_harm_no_node(
         cluster=cluster,
         every=2,
     )
-    assert {name: cluster.pid_of(f"worker-{name}") for name in POOLS} == mains
-    found = letters(cluster)
+    assert {name: cluster.pid_of(f"worker-{name}") for name in POOLS} == main_pids
+    found = dead_letters(cluster)
     for name, pool in POOLS.items():
         dead = [one for one in found if one["queue"] == name]
-        # A node notes down 1,000 reasons an hour at most, and none while the result store is away.
-        noted = [one["worker"] for one in dead if one["worker"]]
-        assert all(note["detail"] for note in noted)
-        kinds = {note["kind"] for note in noted}
+        # A node records at most 1,000 reasons per hour, and none while the result store is unreachable.
+        recorded = [one["worker"] for one in dead if one["worker"]]
+        assert all(record["detail"] for record in recorded)
+        kinds = {record["kind"] for record in recorded}
         assert "MalformedTaskError" in kinds
         MEASUREMENTS.append(
             f"fuzzed messages, {name} ({pool}): {taken[name]} sent, {len(dead)} dead letters,"
-            f" {len(noted)} with a reason ({', '.join(sorted(kinds))}), 0 unacknowledged, 0 ended"
+            f" {len(recorded)} with a reason ({', '.join(sorted(kinds))}), 0 unacknowledged, 0 ended"
         )
-    assert stuck(cluster) == dict.fromkeys(POOLS, 0)
+    assert leaked(cluster) == dict.fromkeys(POOLS, 0)
 
 
-def test_a_main_process_that_stands_still_is_replaced_and_loses_nothing(
-    cluster: LocalCluster, app: Celery, mains: dict[str, int]
+def test_unresponsive_main_process_is_replaced_without_losing_tasks(
+    cluster: LocalCluster, app: Celery, main_pids: dict[str, int]
 ) -> None:
-    """All but that of `solo`, which stands still whenever it runs a task."""
-    stopped = {name: pid for name, pid in mains.items() if POOLS[name] != "solo"}
+    """Excludes `solo`, whose main process is unresponsive whenever it runs a task."""
+    stopped = {name: pid for name, pid in main_pids.items() if POOLS[name] != "solo"}
     sent = {}
     for name, pid in stopped.items():
         os.kill(pid, signal.SIGSTOP)
         sent[name] = [app.send_task(ECHO, [number], queue=name) for number in range(20)]
-    began = time.monotonic()
+    started = time.monotonic()
     served: dict[str, float] = {}
 
     def all_serve() -> bool:
         for name, results in sent.items():
             if name not in served and all(result.ready() for result in results):
-                served[name] = time.monotonic() - began
+                served[name] = time.monotonic() - started
         return len(served) == len(sent)
 
     eventually(all_serve, what="each node serves again", cluster=cluster, every=0.5)
@@ -196,30 +196,30 @@ def test_a_main_process_that_stands_still_is_replaced_and_loses_nothing(
 
 
 @pytest.mark.long
-def test_a_stop_waits_for_running_tasks_and_for_no_node_that_stands_still(
-    cluster: LocalCluster, app: Celery, mains: dict[str, int]
+def test_down_waits_for_running_tasks_but_not_for_an_unresponsive_node(
+    cluster: LocalCluster, app: Celery, main_pids: dict[str, int]
 ) -> None:
-    """The tasks run for longer than a main process may stand still."""
+    """The tasks run longer than the watchdog's limit for an unresponsive main process."""
     logs = {name: cluster.home / "log" / f"{cluster.running_slot(f'worker-{name}')}.log" for name in POOLS}
-    ends = {name: path.stat().st_size for name, path in logs.items()}
+    log_offsets = {name: path.stat().st_size for name, path in logs.items()}
     sent = {
         name: app.send_task("promises.app.sleep", [LONGER], queue=name) for name in POOLS if name != "default"
     }
-    # The node with the pool `solo` says nothing while it works.
+    # The `solo` node does not reply while it runs a task.
     inspect = operator_app(cluster.model).control.inspect(timeout=10, limit=len(POOLS) - 1)
     eventually(
         lambda: sum(map(len, (inspect.active() or {}).values())) >= len(sent) - 1,
         what="the tasks run",
         cluster=cluster,
     )
-    os.kill(mains["default"], signal.SIGSTOP)
-    began = time.monotonic()
+    os.kill(main_pids["default"], signal.SIGSTOP)
+    started = time.monotonic()
     cluster.make("cluster-down")
-    took = time.monotonic() - began
+    took = time.monotonic() - started
     assert took < STOP_TIMEOUT
     MEASUREMENTS.append(f"cluster-down with tasks of {LONGER} s and a node that stands still: {took:.0f} s")
     cluster.up()
     assert [result.get(timeout=WAIT_TIMEOUT) for result in sent.values()] == [LONGER] * len(sent)
     for name, path in logs.items():
-        said = path.read_bytes()[ends[name] :].decode(errors="replace")
-        assert ("has been unresponsive for" in said) == (name == "default"), name
+        output = path.read_bytes()[log_offsets[name] :].decode(errors="replace")
+        assert ("has been unresponsive for" in output) == (name == "default"), name

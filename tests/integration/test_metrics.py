@@ -1,4 +1,4 @@
-"""What Prometheus gets of a cluster that has every pool."""
+"""Prometheus metrics of a cluster that runs every pool."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from clusterkit.runtime.errors import DeadLetterError
 
 SETTINGS = everypool.SETTINGS
 
-#: Task -> its arguments, how often it is sent to each node, and what is then counted.
+#: Task name -> its arguments, the number of calls per node, and the expected counter increases.
 TASKS: dict[str, tuple[list[Any], int, dict[str, int]]] = {
     "promises.app.echo": ([1], 7, {"started": 7, "succeeded": 7}),
     "promises.app.fail": (["builtins:ValueError"], 3, {"started": 3, "failed": 3}),
@@ -35,7 +35,7 @@ TASKS: dict[str, tuple[list[Any], int, dict[str, int]]] = {
 
 
 def counted(cluster: LocalCluster, tasks: Container[str] = TASKS) -> Counter[tuple[str, str, str]]:
-    """What each node counts: how often what became of which of these ``tasks``."""
+    """Return the metric values of ``tasks`` by node, task name and metric name."""
     found: Counter[tuple[str, str, str]] = Counter()
     for family in text_string_to_metric_families(cluster.make("cluster-metrics", "TEXT=yes").stdout):
         for sample in family.samples:
@@ -46,7 +46,7 @@ def counted(cluster: LocalCluster, tasks: Container[str] = TASKS) -> Counter[tup
 
 
 def catch_up(cluster: LocalCluster, app: Celery) -> None:
-    """Wait until each node has reported anew: it does so every 10 s, and earlier tests ran tasks there."""
+    """Wait for a new report from each node (every 10 s), so that earlier tests' tasks are counted."""
     task = "promises.app.sleep"
     before = counted(cluster, [task])
     group(app.signature(task, [0], queue=queue) for queue in POOLS).apply_async().get(timeout=WAIT_TIMEOUT)
@@ -88,10 +88,10 @@ def test_every_pool_counts_each_task_once(cluster: LocalCluster, app: Celery) ->
         assert now[node, task, "task_run_seconds_count"] == now[node, task, "tasks_succeeded_total"]
 
 
-def test_a_dead_letter_is_counted_by_its_queue_and_reason(cluster: LocalCluster, app: Celery) -> None:
+def test_counts_dead_letters_by_queue_and_reason(cluster: LocalCluster, app: Celery) -> None:
     def died() -> list[str]:
-        said = cluster.make("cluster-metrics", "TEXT=yes").stdout
-        return re.findall(r'dead_letters_total\{queue="default",reason="rejected"\} (\S+)', said)
+        output = cluster.make("cluster-metrics", "TEXT=yes").stdout
+        return re.findall(r'dead_letters_total\{queue="default",reason="rejected"\} (\S+)', output)
 
     before = died()
     with pytest.raises(DeadLetterError):
@@ -99,7 +99,7 @@ def test_a_dead_letter_is_counted_by_its_queue_and_reason(cluster: LocalCluster,
     eventually(lambda: died() != before, what="it is counted", cluster=cluster, every=2)
 
 
-def test_a_person_sees_queues_and_nodes_live_and_gets_the_terminal_back(cluster: LocalCluster) -> None:
+def test_top_shows_queues_and_nodes_and_restores_the_terminal(cluster: LocalCluster) -> None:
     options = {"cwd": str(ROOT), "env": {**ENVIRONMENT, "TERM": "xterm-256color"}, "dimensions": (50, 140)}
     command = ["cluster-top", f"CLUSTER={cluster.directory}"]
     screen = pexpect.spawn("make", command, timeout=WAIT_TIMEOUT, **options)
@@ -114,24 +114,22 @@ def test_a_person_sees_queues_and_nodes_live_and_gets_the_terminal_back(cluster:
     assert "make cluster-metrics" in cluster.make("cluster-top", code=2).stderr, "this is no terminal"
 
 
-def test_nobody_gets_them_without_the_password(cluster: LocalCluster) -> None:
+def test_metrics_endpoint_requires_the_password(cluster: LocalCluster) -> None:
     (url,) = urls.metrics(cluster.model)
     assert httpx.get(url, trust_env=False).status_code == 401
     assert httpx.get(url, trust_env=False, auth=("prometheus", "wrong")).status_code == 401
 
 
-def test_the_dashboard_shows_something_in_each_panel(
-    cluster: LocalCluster, app: Celery, tmp_path: Path
-) -> None:
+def test_every_dashboard_query_returns_data(cluster: LocalCluster, app: Celery, tmp_path: Path) -> None:
     def read() -> str:
-        said = cluster.make("cluster-metrics", "TEXT=yes").stdout
-        return said if "clusterkit_task_run_seconds_count{" in said else ""
+        output = cluster.make("cluster-metrics", "TEXT=yes").stdout
+        return output if "clusterkit_task_run_seconds_count{" in output else ""
 
     app.send_task("promises.app.echo", (1,), queue="default").get(timeout=WAIT_TIMEOUT)
     found = eventually(read, what="a task is counted", cluster=cluster, every=3)
     cluster.make("cluster-metrics", f"OUT={tmp_path}")
     board = json.loads((tmp_path / "clusterkit-dashboard.json").read_text())
-    found += 'clusterkit_certificate_expiry_timestamp_seconds{host="h1"} 2e9\n'  # there is no TLS here
+    found += 'clusterkit_certificate_expiry_timestamp_seconds{host="h1"} 2e9\n'  # a local cluster has no TLS
     series = []
     for family in text_string_to_metric_families(found):
         grows = int(family.type in {"counter", "histogram"})
@@ -156,9 +154,7 @@ def test_the_dashboard_shows_something_in_each_panel(
 
 
 @pytest.mark.long
-def test_prometheus_tells_of_a_node_that_is_gone_until_it_is_back(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_missing_node_alert_fires_and_resolves(cluster: LocalCluster, tmp_path: Path) -> None:
     cluster.make("cluster-metrics", f"OUT={tmp_path}")
     configuration, rules = (
         tmp_path / f"clusterkit-{cluster.name}.{ending}" for ending in ("yml", "rules.yml")

@@ -1,4 +1,4 @@
-"""Tasks that belong to a transaction, while whatever is between the database and the worker is killed."""
+"""The transactional outbox delivers committed tasks although the broker or a relay is killed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def server() -> Iterator[Postgres]:
 
 @pytest.fixture(scope="module")
 def cluster(shared: LocalCluster, server: Postgres) -> LocalCluster:
-    """A cluster with a relay of its own, which works with SQLAlchemy."""
+    """A cluster that runs an outbox relay with SQLAlchemy."""
     shared.ensure_deployed(
         celery_app="bank",
         app_source=str(BANK),
@@ -49,7 +49,7 @@ def cluster(shared: LocalCluster, server: Postgres) -> LocalCluster:
 
 @pytest.fixture
 def start(cluster: LocalCluster, server: Postgres) -> Iterator[Start]:
-    """Start Python programs that know cluster and database; what still runs is killed in the end."""
+    """A function that starts Python with the cluster and database configured; teardown kills it."""
     started: list[subprocess.Popen[bytes]] = []
     environment = {
         **ENVIRONMENT,
@@ -71,7 +71,7 @@ def start(cluster: LocalCluster, server: Postgres) -> Iterator[Start]:
 
 @pytest.fixture
 def database(start: Start, server: Postgres) -> Iterator[Engine]:
-    """The database, with the tables that Django's migrations make: SQLAlchemy has to work with them, too."""
+    """The database, with tables created by Django's migrations. SQLAlchemy must work with them too."""
     engine = create_engine(server.url.replace("postgres:", "postgresql+psycopg:"))
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE payments (number INTEGER PRIMARY KEY)"))
@@ -93,8 +93,8 @@ def test_a_task_runs_if_and_only_if_its_transaction_was_committed(
     def done() -> set[int]:
         return {execution.number for execution in store.executions() if execution.end}
 
-    def goes_on() -> None:
-        """Wait until payments that come from now on, of both programs, are done."""
+    def wait_for_new_payments() -> None:
+        """Wait until a new payment from each of the two programs has been processed."""
         before = paid()
         eventually(
             lambda: {number // 100_000 for number in done() - before} == {1, 2},
@@ -106,16 +106,16 @@ def test_a_task_runs_if_and_only_if_its_transaction_was_committed(
         start(str(BANK / "payments.py"), "sqlalchemy", run, "100000"),
         start(str(BANK / "payments.py"), "django", run, "200000"),
     ]
-    goes_on()
+    wait_for_new_payments()
     other = start("-m", "clusterkit.runtime.outbox", "django")
 
     cluster.kill_broker()
     before = len(paid())
     eventually(lambda: len(paid()) > before + 20, what="payments are made while there is no broker")
-    goes_on()
+    wait_for_new_payments()
 
-    psutil.Process(cluster.pid_of("outbox")).kill()  # whichever relay takes over, it or the other
-    goes_on()
+    psutil.Process(cluster.pid_of("outbox")).kill()  # either the restarted relay or the other one takes over
+    wait_for_new_payments()
 
     for program in programs:
         program.kill()
@@ -129,10 +129,10 @@ def test_a_task_runs_if_and_only_if_its_transaction_was_committed(
     cluster.healthy()
 
 
-def test_what_cannot_be_sent_holds_up_nothing_else(
+def test_unroutable_messages_do_not_block_the_others(
     cluster: LocalCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    operator = operator_app(cluster.model)  # may send anywhere, also where no queue is
+    operator = operator_app(cluster.model)  # may publish with any routing key, even an unroutable one
     engine = create_engine(f"sqlite:///{tmp_path}/database")
     metadata = MetaData()
     add_tables(metadata)
@@ -145,8 +145,8 @@ def test_what_cannot_be_sent_holds_up_nothing_else(
         results = [outbox.add(call, connection) for call in [*calls, chord(calls[:2], calls[2])]]
         for result, change in ((results[3], "exchange = 'gone'"), (results[5], "routing_key = 'gone'")):
             connection.execute(text(f"UPDATE {MESSAGES} SET {change} WHERE task_id = :id"), {"id": result.id})
-    ended = threading.Event()
-    relay = threading.Thread(target=Relay(operator, engine, ended).run)
+    stop = threading.Event()
+    relay = threading.Thread(target=Relay(operator, engine, stop).run)
     relay.start()
     try:
         held = {results.pop(5).id, results.pop(3).id}
@@ -155,7 +155,7 @@ def test_what_cannot_be_sent_holds_up_nothing_else(
         with engine.connect() as connection:
             assert set(connection.scalars(text(f"SELECT task_id FROM {MESSAGES}"))) == held
     finally:
-        ended.set()
+        stop.set()
         relay.join()
         engine.dispose()
     assert all(task_id in caplog.text for task_id in held)

@@ -1,6 +1,6 @@
-"""What Parallel Python can do, the kit can: its five abilities, each seen here and there side by side.
+"""Compares clusterkit with Parallel Python on each of Parallel Python's five features.
 
-Only the kit's side is asserted; what Parallel Python did is put down in the table at the end of the run.
+Only clusterkit's behaviour is asserted. Parallel Python's is reported in a table at the end of the run.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ NODES: list[dict[str, Any]] = [
 
 @pytest.fixture(scope="module")
 def cluster(shared: LocalCluster) -> LocalCluster:
-    """Two unequal nodes, deployed where only one core may be used."""
+    """A cluster with two nodes of unequal size, deployed with CPU affinity for one core."""
     shared.settings(worker_nodes=NODES)
     with on_one_core():
         shared.up()
@@ -48,7 +48,7 @@ def cluster(shared: LocalCluster) -> LocalCluster:
 
 @pytest.fixture(scope="module")
 def table() -> Iterator[list[tuple[str, str, str]]]:
-    """Rows of ability, the kit, Parallel Python; printed with the other figures."""
+    """Rows of (feature, clusterkit, Parallel Python), printed with the other measurements."""
     rows = [("", "the kit", f"Parallel Python (ppft {version('ppft')})")]
     yield rows
     widths = [max(len(row[column]) for row in rows) for column in range(3)]
@@ -60,7 +60,7 @@ def table() -> Iterator[list[tuple[str, str, str]]]:
 
 @contextlib.contextmanager
 def on_one_core() -> Iterator[None]:
-    """What is started meanwhile may use one core only, as under taskset or in a container's cpuset."""
+    """Restrict processes started in the block to one core, as taskset or a container's cpuset does."""
     os.sched_setaffinity(0, CORES[:1])
     try:
         yield
@@ -68,7 +68,7 @@ def on_one_core() -> Iterator[None]:
         os.sched_setaffinity(0, CORES)
 
 
-def naps(app: Celery, seconds: float, number: int) -> GroupResult:
+def send_sleep_tasks(app: Celery, seconds: float, number: int) -> GroupResult:
     tasks = group(app.signature("tasks.probes.sleep", [seconds], queue="io") for _ in range(number))
     sent: GroupResult = tasks.apply_async()
     return sent
@@ -84,7 +84,7 @@ def hung(seen: dict[str, Any]) -> str:
     return f"{verdict}, then it hung" if seen["hung"] else verdict
 
 
-def test_the_configuration_is_found_where_only_one_core_may_be_used(
+def test_auto_concurrency_respects_cpu_affinity(
     cluster: LocalCluster, table: list[tuple[str, str, str]]
 ) -> None:
     node = next(node for node in cluster.status()["nodes"] if node["name"] == "cpu@localhost")
@@ -95,7 +95,7 @@ def test_the_configuration_is_found_where_only_one_core_may_be_used(
     assert node["concurrency"] == 1
 
 
-def test_workers_change_while_they_run_and_those_that_go_are_gone(
+def test_scaling_starts_and_stops_pool_processes_at_runtime(
     cluster: LocalCluster, table: list[tuple[str, str, str]]
 ) -> None:
     cluster.make("cluster-scale", "NODE=cpu", "N=4")
@@ -103,14 +103,14 @@ def test_workers_change_while_they_run_and_those_that_go_are_gone(
     cluster.make("cluster-scale", "NODE=cpu", "N=1")
     eventually(lambda: len(cluster.pool("cpu")) == 1, what="one process", cluster=cluster)
     seen = parallelpython.observe("fewer", DEADLINE)
-    there = f"{seen.get('before')}, then {seen.get('after')} (it says {seen.get('said')})"
-    table.append(("processes, 4 and then 1 wanted", "4, then 1", there))
+    ppft_outcome = f"{seen.get('before')}, then {seen.get('after')} (it says {seen.get('said')})"
+    table.append(("processes, 4 and then 1 wanted", "4, then 1", ppft_outcome))
 
 
-def test_unequal_nodes_get_tasks_by_what_they_can_do(
+def test_larger_node_gets_more_tasks(
     cluster: LocalCluster, app: Celery, table: list[tuple[str, str, str]]
 ) -> None:
-    result = naps(app, 0.75, 40)  # long enough that one of the nodes may stand still for some seconds
+    result = send_sleep_tasks(app, 0.75, 40)  # long enough to tolerate a node stalling for a few seconds
     client.wait(result, timeout=WAIT_TIMEOUT)
     done = by_node(result)
     seen = parallelpython.observe("balance", DEADLINE)
@@ -124,11 +124,11 @@ def test_unequal_nodes_get_tasks_by_what_they_can_do(
     assert done["large"] > done["small"] > 0
 
 
-def test_tasks_survive_a_kill_of_a_process_at_work(
+def test_tasks_complete_after_a_busy_pool_process_is_killed(
     cluster: LocalCluster, app: Celery, table: list[tuple[str, str, str]]
 ) -> None:
-    result = naps(app, 4.0, 6)
-    processes: list[int] = eventually(lambda: at_work(cluster), what="tasks that run", cluster=cluster)
+    result = send_sleep_tasks(app, 4.0, 6)
+    processes: list[int] = eventually(lambda: busy_pids(cluster), what="tasks that run", cluster=cluster)
     os.kill(processes[0], signal.SIGKILL)
     done = len(client.wait(result, timeout=WAIT_TIMEOUT))
     seen = parallelpython.observe("killed", DEADLINE)
@@ -136,17 +136,17 @@ def test_tasks_survive_a_kill_of_a_process_at_work(
     assert done == 6
 
 
-def test_a_node_that_was_killed_comes_back_and_works(
+def test_killed_node_restarts_and_runs_tasks(
     cluster: LocalCluster, app: Celery, table: list[tuple[str, str, str]]
 ) -> None:
     before = cluster.pid_of("worker-large")
-    result = naps(app, 4.0, 6)
-    eventually(lambda: at_work(cluster), what="tasks that run", cluster=cluster)
+    result = send_sleep_tasks(app, 4.0, 6)
+    eventually(lambda: busy_pids(cluster), what="tasks that run", cluster=cluster)
     os.kill(before, signal.SIGKILL)
     done = len(client.wait(result, timeout=WAIT_TIMEOUT))
 
     def works_again() -> bool:
-        more = naps(app, 0.25, 8)
+        more = send_sleep_tasks(app, 0.25, 8)
         client.wait(more, timeout=WAIT_TIMEOUT)
         return by_node(more)["large"] > 0
 
@@ -154,14 +154,14 @@ def test_a_node_that_was_killed_comes_back_and_works(
     assert cluster.pid_of("worker-large") != before
     for how in ("listed", "discovered"):
         seen = parallelpython.observe(f"restarted_{how}", DEADLINE)
-        there = hung(seen) if seen.get("before") else "was never found"
+        ppft_outcome = hung(seen) if seen.get("before") else "was never found"
         kit = f"{done} of 6 done, works again" if how == "listed" else ""
-        table.append((f"node killed and started again ({how})", kit, there))
+        table.append((f"node killed and started again ({how})", kit, ppft_outcome))
     assert done == 6
 
 
-def at_work(cluster: LocalCluster) -> list[int]:
-    """The processes of the large node that run a task now."""
+def busy_pids(cluster: LocalCluster) -> list[int]:
+    """Return the pids of the `large` node's pool processes that are running a task."""
     control = session.operator_app(cluster.model).control
     active = control.inspect(destination=["large@localhost"], timeout=10).active() or {}
     return [task["worker_pid"] for tasks in active.values() for task in tasks if task["worker_pid"]]

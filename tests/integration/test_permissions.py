@@ -1,4 +1,4 @@
-"""Each user of the broker can do its work, and is refused the rest: run against a private RabbitMQ node."""
+"""Each broker user has the permissions that it needs and no others. Uses a separate RabbitMQ node."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def chord_of(n):
 
 
 def wait_until(what: str, check: Callable[[], Any], *, log: Path | None = None) -> Any:
-    """Return the first true answer of ``check``; fail, with the log's end, when there is none in time."""
+    """Poll ``check`` and return its first true value; on timeout, fail with the end of ``log``."""
     deadline = time.monotonic() + WAIT_TIMEOUT
     while time.monotonic() < deadline:
         answer = check()
@@ -100,7 +100,7 @@ def wait_until(what: str, check: Callable[[], Any], *, log: Path | None = None) 
 
 
 def login(port: int, user: str, password: str) -> amqp.Connection:
-    """Return a connection that has its publishes confirmed."""
+    """Return a connection with publisher confirms enabled."""
     return amqp.Connection(
         f"127.0.0.1:{port}",
         userid=user,
@@ -111,7 +111,7 @@ def login(port: int, user: str, password: str) -> amqp.Connection:
 
 
 def stop(process: subprocess.Popen[bytes]) -> None:
-    """End ``process``: politely, then by force."""
+    """Stop ``process`` with SIGTERM, or with SIGKILL after 60 s."""
     if process.poll() is None:
         process.send_signal(signal.SIGTERM)
         try:
@@ -123,7 +123,7 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 @dataclass(frozen=True)
 class Broker:
-    """A RabbitMQ node of our own, loaded with a cluster's definitions."""
+    """A separate RabbitMQ node, loaded with a cluster's definitions."""
 
     cluster: Cluster
     secrets: Secrets
@@ -133,7 +133,7 @@ class Broker:
     management: int
 
     def ctl(self, *arguments: str | Path) -> str:
-        """Run rabbitmqctl and return what it says."""
+        """Run rabbitmqctl and return its output."""
         command = [testservers.programs().rabbitmq / "rabbitmqctl", "--quiet", "--node", NODE, *arguments]
         done = subprocess.run(
             command, env=self.environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
@@ -157,7 +157,7 @@ class Broker:
         return f"amqp://{role}:{self.secrets.broker[role]}@127.0.0.1:{self.port}//"
 
     def app(self, role: str) -> Celery:
-        """Return a bare app of the kit's, logged in as ``role``."""
+        """Return an app without tasks, configured by clusterkit and logged in as ``role``."""
         app = join(configure(Celery(f"as-{role}", set_as_current=False)), self.cluster_file(role))
         app.conf.finalize()
         app.conf.result_backend = self.results
@@ -165,11 +165,11 @@ class Broker:
 
     @property
     def results(self) -> str:
-        """Where results are kept: the broker's rights are tried here, without a result store."""
+        """The URL of a file result backend: these tests run without a result store."""
         return f"file://{self.home / 'results'}"
 
     def cluster_file(self, role: str) -> ClusterFile:
-        """Return what tells a process of ``role`` about the cluster."""
+        """Return the cluster file for ``role``."""
         return ClusterFile(
             cluster="test",
             role=role,
@@ -243,7 +243,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
 
 
 def prepare(home: Path) -> Broker:
-    """Lay down everything a node needs in ``home``."""
+    """Write the node's configuration, definitions and Erlang cookie to ``home``."""
     inventory = home / "clusters" / "test"
     (inventory / "group_vars").mkdir(parents=True)
     (inventory / "hosts.yml").write_text(HOSTS)
@@ -251,7 +251,7 @@ def prepare(home: Path) -> Broker:
     cluster = load(inventory, home)
     secrets = of(cluster)
     amqp_port, distribution, management, epmd = free_ports(4)
-    wanted = fitted(definitions(cluster, secrets), "3.10")  # what each version takes
+    wanted = fitted(definitions(cluster, secrets), "3.10")  # definitions that every version accepts
     (home / "definitions.json").write_text(json.dumps(wanted))
     (home / "plugins").write_text("[rabbitmq_management].\n")
     (home / "rabbitmq.conf").write_text(
@@ -280,7 +280,7 @@ def prepare(home: Path) -> Broker:
 
 
 def serves(broker: Broker, server: subprocess.Popen[bytes]) -> bool:
-    """Whether the node takes logins and answers HTTP."""
+    """Return whether the node accepts AMQP logins and HTTP requests."""
     if server.poll() is not None:
         pytest.fail(f"rabbitmq-server ended with {server.returncode}")
     try:
@@ -293,7 +293,7 @@ def serves(broker: Broker, server: subprocess.Popen[bytes]) -> bool:
 
 @pytest.fixture(scope="module")
 def worker(broker: Broker) -> Iterator[Path]:
-    """A prefork worker of the kit's, logged in as `worker`; its log."""
+    """Run a prefork worker, logged in as `worker`; yield the path of its log."""
     log = broker.home / "worker.log"
     arguments = (
         "worker",
@@ -343,20 +343,20 @@ def test_policies_apply_to_task_queues_and_dead_letters_and_to_no_delay_queue(br
 
 
 def take(channel: amqp.Channel, queue: str) -> amqp.Message:
-    """Return the next message of ``queue``, when it is there."""
+    """Wait for the next message in ``queue`` and return it."""
     message: amqp.Message = wait_until(f"a message in {queue}", lambda: channel.basic_get(queue))
     return message
 
 
 def death_of(channel: amqp.Channel) -> tuple[str, str, str]:
-    """Take the next dead letter: queue, reason, body."""
+    """Consume the next dead-lettered message; return its original queue, reason and body."""
     message = take(channel, "celery.dead")
     channel.basic_ack(message.delivery_tag)
     death = message.headers["x-death"][0]
     return death["queue"], death["reason"], message.body
 
 
-def test_a_rejected_message_goes_to_the_dead_letters(broker: Broker) -> None:
+def test_rejected_message_is_dead_lettered(broker: Broker) -> None:
     with broker.connection("operator") as connection:
         channel = connection.channel()
         publish("celery", "idle", "rejected")(channel)
@@ -364,16 +364,16 @@ def test_a_rejected_message_goes_to_the_dead_letters(broker: Broker) -> None:
         assert death_of(channel) == ("idle", "rejected", "rejected")
 
 
-def test_a_message_delivered_too_often_goes_to_the_dead_letters(broker: Broker) -> None:
+def test_message_over_the_delivery_limit_is_dead_lettered(broker: Broker) -> None:
     with broker.connection("operator") as connection:
         channel = connection.channel()
         publish("celery", "idle", "poison")(channel)
-        for _ in range(4):  # the first time, and three times again
+        for _ in range(4):  # the first delivery and three redeliveries
             channel.basic_reject(take(channel, "idle").delivery_tag, requeue=True)
         assert death_of(channel) == ("idle", "delivery_limit", "poison")
 
 
-def test_looking_at_a_dead_letter_never_uses_it_up(broker: Broker) -> None:
+def test_dead_letter_queue_has_no_delivery_limit(broker: Broker) -> None:
     with broker.connection("operator") as connection:
         channel = connection.channel()
         publish("celery.dead", "idle", "looked at")(channel)
@@ -383,7 +383,7 @@ def test_looking_at_a_dead_letter_never_uses_it_up(broker: Broker) -> None:
         channel.queue_purge("celery.dead")
 
 
-def test_a_worker_runs_tasks_of_a_producer_now_and_delayed(broker: Broker, worker: Path) -> None:
+def test_worker_runs_immediate_and_delayed_tasks(broker: Broker, worker: Path) -> None:
     producer = broker.app("producer")
     now = producer.send_task("app.add", (1, 2))
     started = time.monotonic()
@@ -409,7 +409,7 @@ def test_a_worker_publishes_retries_and_chords(broker: Broker, worker: Path) -> 
     assert result_of(broker, from_a_client.id, worker) == 6
 
 
-def test_a_scheduler_publishes_what_is_due(broker: Broker, worker: Path) -> None:
+def test_scheduler_publishes_due_tasks(broker: Broker, worker: Path) -> None:
     (broker.home / "beat_app.py").write_text(
         "from app import app\n"
         "app.conf.beat_schedule = {'sum': {'task': 'app.add', 'schedule': 1.0, 'args': (20, 22)}}\n"
@@ -421,7 +421,7 @@ def test_a_scheduler_publishes_what_is_due(broker: Broker, worker: Path) -> None
         wait_until("a scheduled task ran", lambda: worker.read_text().count(": 42") > ran, log=log)
 
 
-def test_flower_sees_nodes_events_and_queue_figures(broker: Broker, worker: Path) -> None:
+def test_flower_reads_nodes_events_and_queue_metrics(broker: Broker, worker: Path) -> None:
     flower = broker.app("flower")
     inspect = flower.control.inspect(timeout=WAIT_TIMEOUT, limit=1)
     assert inspect.ping() == {"all@here": {"ok": "pong"}}
@@ -432,9 +432,9 @@ def test_flower_sees_nodes_events_and_queue_figures(broker: Broker, worker: Path
     with receiver.consumer_context() as (connection, _, _):
         sent = broker.app("producer").send_task("app.add", (5, 6))
         wait_until("the event of the task", lambda: seen(connection, events, sent.id), log=worker)
-    status, figures = broker.api("flower", "queues/%2F")
+    status, metrics = broker.api("flower", "queues/%2F")
     assert status == 200
-    assert "cpu" in {queue["name"] for queue in figures}
+    assert "cpu" in {queue["name"] for queue in metrics}
 
 
 def seen(connection: Any, events: list[dict[str, Any]], task_id: str) -> bool:
@@ -443,9 +443,9 @@ def seen(connection: Any, events: list[dict[str, Any]], task_id: str) -> bool:
     return any(event["type"] == "task-succeeded" and event["uuid"] == task_id for event in events)
 
 
-def test_the_worker_met_no_refusal_and_no_differing_declaration(worker: Path) -> None:
+def test_worker_log_has_no_permission_or_declaration_errors(worker: Path) -> None:
     lines = worker.read_text().splitlines()
-    text = "\n".join(line for line in lines if "result store" not in line)  # there is none
+    text = "\n".join(line for line in lines if "result store" not in line)  # these tests run no result store
     for word in ("ACCESS_REFUSED", "PRECONDITION_FAILED", "NOT_FOUND", "CRITICAL", "Traceback", "WARNING"):
         assert word not in text, text
 
@@ -454,7 +454,7 @@ def test_the_worker_met_no_refusal_and_no_differing_declaration(worker: Path) ->
     ("role", "act"), [(role, act) for role, works in WORKS.items() for act in ACTS if act not in works]
 )
 def test_acl_denies_commands_outside_the_role(broker: Broker, worker: Path, role: str, act: str) -> None:
-    del worker  # its control queue has to be there
+    del worker  # needed only for its control queue
     with broker.connection(role) as connection:
         channel = connection.channel()
         with pytest.raises(amqp.AccessRefused):
@@ -466,7 +466,7 @@ def test_acl_denies_commands_outside_the_role(broker: Broker, worker: Path, role
     [({}, "default"), ({"countdown": 9}, "default"), ({"queue": "cqu"}, "cqu")],
     ids=["now", "delayed", "misspelt"],
 )
-def test_a_producer_is_told_which_queue_it_may_not_send_to(
+def test_producer_error_names_the_forbidden_queue(
     broker: Broker, options: dict[str, Any], queue: str
 ) -> None:
     app = broker.app("producer-web")
@@ -476,7 +476,7 @@ def test_a_producer_is_told_which_queue_it_may_not_send_to(
     assert app.send_task("app.add", (1, 1)).id, "the connection serves on"
 
 
-def test_a_producer_with_old_passwords_is_told_how_to_get_new_ones(broker: Broker) -> None:
+def test_outdated_password_error_suggests_a_new_export(broker: Broker) -> None:
     old = replace(
         broker.cluster_file("producer-web"), broker_url=f"amqp://producer-web:old@127.0.0.1:{broker.port}//"
     )
@@ -493,7 +493,7 @@ def test_a_publishing_role_can_publish(broker: Broker, worker: Path, role: str) 
     assert [result_of(broker, one.id, worker) for one in sent] == [2, 2]
 
 
-def test_a_monitor_reads_figures_and_health_and_touches_nothing(broker: Broker) -> None:
+def test_monitor_user_has_read_only_access(broker: Broker) -> None:
     assert broker.api("monitor", "queues/%2F")[0] == 200
     assert broker.api("monitor", "health/checks/alarms")[0] == 200
     assert broker.api("monitor", "queues/%2F/cpu/contents", method="DELETE")[0] in (401, 403)
@@ -505,14 +505,15 @@ def test_the_http_api_is_closed_to_roles_that_do_not_need_it(broker: Broker, rol
     assert broker.api(role, "overview")[0] == 401
 
 
-def test_the_user_guest_is_not_there(broker: Broker) -> None:
+def test_guest_user_cannot_log_in(broker: Broker) -> None:
     with pytest.raises(amqp.AccessRefused), login(broker.port, "guest", "guest"):
         pass
 
 
-def test_the_broker_has_the_rights_of_the_matrix(broker: Broker) -> None:
+def test_broker_permissions_match_the_matrix(broker: Broker) -> None:
     exported = broker.exported()
     stored = {one["user"]: (one["configure"], one["write"], one["read"]) for one in exported["permissions"]}
     assert stored == {
-        rights.role: (rights.configure, rights.write, rights.read) for rights in matrix(broker.cluster)
+        permissions.role: (permissions.configure, permissions.write, permissions.read)
+        for permissions in matrix(broker.cluster)
     }

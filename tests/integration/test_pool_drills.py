@@ -1,4 +1,4 @@
-"""Drills on a cluster with a worker node for each pool: tasks that exit, and very many that are revoked."""
+"""Drills on every pool: tasks that exit their process, and large numbers of revoked tasks."""
 
 from __future__ import annotations
 

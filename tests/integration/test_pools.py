@@ -1,4 +1,4 @@
-"""The pool is a word in the inventory, and changing it touches that node alone."""
+"""Changing a node's `pool` in the inventory restarts only that node."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from celery import Celery, group
 from harness import WAIT_TIMEOUT, LocalCluster
 
 pytestmark = pytest.mark.long
-#: Pool -> what the inventory says of the concurrency, and how many slots the node then has. The cluster of
-#: `everypool` has the others.
+#: Pool -> the configured concurrency and the expected number of slots. The `everypool` cluster covers the
+#: other pools.
 SLOTS: dict[str, tuple[int, int]] = {"gevent": (50, 50), "threads": (8, 8)}
 CHANGED = {"io": "gevent", "cpu": "threads"}
 
@@ -28,7 +28,7 @@ def nodes(pools: dict[str, str]) -> list[dict[str, Any]]:
 SETTINGS = {"worker_nodes": nodes({}), "log_format": "json"}
 
 
-def test_a_node_changes_its_pool_by_one_word_and_only_it_restarts(cluster: LocalCluster, app: Celery) -> None:
+def test_changing_a_pool_restarts_only_that_node(cluster: LocalCluster, app: Celery) -> None:
     before = cluster.pids()
     cluster.settings(**{**SETTINGS, "worker_nodes": nodes(CHANGED)})
     cluster.up()
@@ -44,7 +44,7 @@ def test_a_node_changes_its_pool_by_one_word_and_only_it_restarts(cluster: Local
         assert len(tasks.apply_async().get(timeout=WAIT_TIMEOUT)) == 10
 
 
-def test_every_pool_logs_json_lines_that_know_their_task(cluster: LocalCluster, app: Celery) -> None:
+def test_every_pool_logs_json_lines_with_the_task_id(cluster: LocalCluster, app: Celery) -> None:
     for name in (*CHANGED, "default"):
         sent = app.send_task("tasks.probes.echo", [name], queue=name)
         assert sent.get(timeout=WAIT_TIMEOUT) == name

@@ -1,4 +1,4 @@
-"""A program on another machine installs what was exported, and nothing else of the kit, and submits tasks."""
+"""A program on another machine submits tasks using only the files from `make producer-export`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster
 
-#: What a web application does with Celery, and at last something that no producer may.
+#: Typical Celery calls of a web application, followed by one that a producer is not permitted to make.
 WORK = """
 from celery import chord, group
 from clusterkit.runtime import client
@@ -30,7 +30,7 @@ try:
 except NotAllowedError as error:
     print(error, error.next_step, sep="; ")
 """
-SAID = """\
+EXPECTED_OUTPUT = """\
 1
 [2, 3]
 [4, 5]
@@ -42,12 +42,12 @@ producer 'web' may not send to queue 'nowhere'. Queues: default, cpu, io; to cre
 
 @dataclass
 class Machine:
-    """The other machine: a virtual environment of its own, and a folder of exported files."""
+    """Simulates another machine: a separate virtual environment and a folder of exported files."""
 
     cluster: LocalCluster
     home: Path
 
-    def take(self, folder: str) -> Path:
+    def export(self, folder: str) -> Path:
         """Export the files of `web` to a new folder."""
         self.cluster.make("producer-export", "NAME=web", f"OUT={self.home / folder}")
         return self.home / folder
@@ -79,23 +79,23 @@ def elsewhere(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -
     return Machine(cluster, tmp_path_factory.mktemp("elsewhere"))
 
 
-def test_a_program_elsewhere_works_with_its_rights_until_its_passwords_are_replaced(
+def test_exported_producer_works_until_its_passwords_are_rotated(
     elsewhere: Machine, cluster: LocalCluster, app: Celery
 ) -> None:
-    first = elsewhere.take("first")
+    first = elsewhere.export("first")
     assert (first / "cluster.json").stat().st_mode & 0o777 == 0o600
     elsewhere.install(next(first.glob("*.whl")))
     examples = re.findall("```python\n(.+?)```", (first / "README.md").read_text(), re.DOTALL)
     tried = elsewhere.run(examples[0], first)
     assert tried.stdout.splitlines()[-1:] == ["832040"], tried.stderr
     worked = elsewhere.run(WORK, first)
-    assert worked.stdout == SAID, worked.stderr
+    assert worked.stdout == EXPECTED_OUTPUT, worked.stderr
 
     before = cluster.pids()
     cluster.make("producer-rotate", "NAME=web")
     refused = elsewhere.run(examples[0], first)
     assert "clusterkit producer export web" in refused.stderr
-    again = elsewhere.run(examples[0], elsewhere.take("second"))
+    again = elsewhere.run(examples[0], elsewhere.export("second"))
     assert again.stdout.splitlines()[-1:] == ["832040"], again.stderr
     assert app.send_task("tasks.probes.echo", ["others go on"]).get(timeout=WAIT_TIMEOUT) == "others go on"
     assert cluster.pids() == before

@@ -1,4 +1,4 @@
-"""Tasks in batches: nothing is lost, little runs twice, and none waits behind a task that turns out long."""
+"""Queue profiles and batching: no task is lost, few run twice, and none waits behind a long task."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime._config.profiles import PROFILES
 
-#: Tasks of a test, of 2 ms each: enough to be in the middle of when something is killed.
+#: The number of 2 ms tasks per test: enough that some are still running when a process is killed.
 MANY = 1_500
 PROCESSES = 2
-#: Milliseconds.
+#: One hour in milliseconds.
 HOUR = 3_600_000
-#: Tasks that may have begun and not be acknowledged when a worker node is killed: a batch in each process.
+#: The most tasks that can be started but unacknowledged when a node is killed: one batch per process.
 IN_BATCHES = PROCESSES * PROFILES["throughput"].batch
 
 
@@ -39,7 +39,7 @@ SETTINGS: dict[str, Any] = {
 
 
 class Run:
-    """Numbered tasks, and the notes that their executions left apart from Celery."""
+    """Sends numbered tasks and reads the execution records that they write, independently of Celery."""
 
     def __init__(self, cluster: LocalCluster, app: Celery) -> None:
         self.cluster = cluster
@@ -49,26 +49,26 @@ class Run:
         for number in range(MANY):
             self.results.append(app.send_task(DRILL, [self.id, number, 2], queue="cpu"))
 
-    def ended(self) -> Counter[int]:
-        """How often each task ended."""
-        notes = [json.loads(line) for line in self._store.lrange(key(self.id), 0, -1)]
-        runs = {note["run"]: note["number"] for note in notes if note["what"] == "end"}
+    def finished(self) -> Counter[int]:
+        """Return how many times each task finished."""
+        records = [json.loads(line) for line in self._store.lrange(key(self.id), 0, -1)]
+        runs = {record["run"]: record["number"] for record in records if record["what"] == "end"}
         return Counter(runs.values())
 
-    def is_half_way(self) -> None:
-        eventually(lambda: len(self.ended()) > MANY // 4, what="tasks run", cluster=self.cluster)
+    def wait_until_under_way(self) -> None:
+        eventually(lambda: len(self.finished()) > MANY // 4, what="tasks run", cluster=self.cluster)
 
-    def twice(self) -> int:
-        """Wait until all have ended, and the queue is empty; return how many executions were too many."""
+    def duplicate_runs(self) -> int:
+        """Wait until all tasks have finished and the queue is empty; return the number of duplicate runs."""
         eventually(
-            lambda: len(self.ended()) == MANY,
+            lambda: len(self.finished()) == MANY,
             what="all tasks ended",
             cluster=self.cluster,
             every=1,
         )
         assert sorted(result.get(timeout=WAIT_TIMEOUT) for result in self.results) == list(range(MANY))
         eventually(lambda: self._left() == 0, what="all are acknowledged", cluster=self.cluster)
-        return self.ended().total() - MANY
+        return self.finished().total() - MANY
 
     def _left(self) -> int:
         with self.cluster.broker() as broker:
@@ -79,7 +79,7 @@ class Run:
 @pytest.fixture
 def run(cluster: LocalCluster, app: Celery) -> Run:
     made = Run(cluster, app)
-    made.is_half_way()
+    made.wait_until_under_way()
     return made
 
 
@@ -88,64 +88,62 @@ def worker(cluster: LocalCluster) -> psutil.Process:
 
 
 def test_without_a_fault_each_task_runs_once(run: Run) -> None:
-    assert run.twice() == 0
+    assert run.duplicate_runs() == 0
 
 
-def test_killed_pool_processes_cost_no_more_than_what_they_had_begun(cluster: LocalCluster, run: Run) -> None:
+def test_killed_pool_processes_rerun_at_most_one_task_each(cluster: LocalCluster, run: Run) -> None:
     killed = worker(cluster).children()
     for process in killed:
         os.kill(process.pid, signal.SIGKILL)
-    assert run.twice() <= PROCESSES
+    assert run.duplicate_runs() <= PROCESSES
 
 
-def test_a_killed_worker_node_costs_no_more_than_what_its_processes_had_begun(
-    cluster: LocalCluster, run: Run
-) -> None:
+def test_killed_node_reruns_at_most_one_batch_per_process(cluster: LocalCluster, run: Run) -> None:
     main = worker(cluster)
     for process in [main, *main.children(recursive=True)]:
         process.kill()
-    assert run.twice() <= IN_BATCHES
+    assert run.duplicate_runs() <= IN_BATCHES
 
 
 @pytest.mark.long
-def test_a_broker_that_restarts_loses_nothing(cluster: LocalCluster, run: Run) -> None:
+def test_broker_restart_loses_no_task(cluster: LocalCluster, run: Run) -> None:
     cluster.make("cluster-restart", "SERVICE=rabbitmq")
-    assert run.twice() <= IN_BATCHES
+    assert run.duplicate_runs() <= IN_BATCHES
 
 
-def test_a_warm_stop_gives_back_what_has_not_begun_and_nothing_runs_twice(
-    cluster: LocalCluster, run: Run
-) -> None:
+def test_warm_shutdown_requeues_unstarted_tasks_and_runs_none_twice(cluster: LocalCluster, run: Run) -> None:
     before = worker(cluster).pid
     cluster.make("cluster-restart", "SERVICE=worker-cpu")
     assert worker(cluster).pid != before
-    assert run.twice() == 0
+    assert run.duplicate_runs() == 0
 
 
-def test_a_node_is_resized_while_it_runs_batches(cluster: LocalCluster, run: Run) -> None:
+def test_resizing_during_batches_runs_no_task_twice(cluster: LocalCluster, run: Run) -> None:
     cluster.make("cluster-scale", "NODE=cpu", "N=1")
-    assert run.twice() == 0
+    assert run.duplicate_runs() == 0
     assert len(worker(cluster).children()) == 1
     cluster.make("cluster-scale", "NODE=cpu", f"N={PROCESSES}")
 
 
-def test_a_task_that_kills_its_process_takes_no_other_with_it(cluster: LocalCluster, app: Celery) -> None:
+def test_task_that_kills_its_process_reruns_no_other_task(cluster: LocalCluster, app: Celery) -> None:
     run = Run(cluster, app)
     crash = app.send_task("tasks.probes.crash", queue="cpu")
     assert "delivered again" in crash.get(timeout=WAIT_TIMEOUT)
-    assert run.twice() == 0
+    assert run.duplicate_runs() == 0
 
 
 @pytest.fixture
 def _no_schedule(cluster: LocalCluster) -> Iterator[None]:
-    """Nothing comes to a queue but what the test sends."""
+    """Stop the scheduler, so that the queues receive only the test's tasks."""
     with cluster.without("scheduler"):
         yield
 
 
 @pytest.mark.usefixtures("_no_schedule")
-def test_nothing_waits_on_a_node_behind_tasks_that_turn_out_long(cluster: LocalCluster, app: Celery) -> None:
-    """Whoever sends short tasks for a while, and long ones of the same name among them."""
+def test_prefetched_tasks_do_not_wait_behind_unexpectedly_long_tasks(
+    cluster: LocalCluster, app: Celery
+) -> None:
+    """Sends many short tasks, then long ones with the same task name among them."""
     run, operator = uuid.uuid4().hex, operator_app(cluster.model)
 
     def send(number: int, milliseconds: int) -> Any:
@@ -165,9 +163,9 @@ def test_nothing_waits_on_a_node_behind_tasks_that_turn_out_long(cluster: LocalC
         eventually(lambda: is_left(1, 0), what="only the long one is left", cluster=cluster)
         long += [send(0, HOUR) for _ in range(PROCESSES)]
         others = [send(number, 1) for number in range(100)]
-        # The queue has no other consumer, so the node requeues only after `ahead.MAX_HOLD`.
+        # The queue has no other consumer, so the node requeues only after `adaptive_prefetch.MAX_HOLD`.
         eventually(lambda: is_left(PROCESSES, 101), what="others could have what waits", cluster=cluster)
-    finally:  # or they would have the slots in all tests that follow
+    finally:  # otherwise the tasks would occupy the slots in all later tests
         operator.control.revoke([result.id for result in long], terminate=True)
     assert [result.get(timeout=WAIT_TIMEOUT) for result in others] == list(range(100))
     eventually(lambda: is_left(0, 0), what="nothing is left", cluster=cluster)

@@ -1,6 +1,6 @@
-"""What docs/promises.md says, on every pool that it can concern.
+"""Tests the guarantees in docs/promises.md on every pool to which they apply.
 
-A test here is one promise, in its words. All share the cluster of `everypool`.
+Each test covers one guarantee. All tests share the `everypool` cluster.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from clusterkit.runtime.errors import NotAllowedError
 
 SETTINGS = everypool.SETTINGS
 
-#: What is no `Exception` in Python, and would end a program, a thread or a greenlet.
+#: Exceptions that do not inherit from `Exception`, and normally terminate a process, thread or greenlet.
 EXITS = (
     "builtins:SystemExit",
     "builtins:KeyboardInterrupt",
@@ -47,21 +47,21 @@ EXITS = (
     "greenlet:GreenletExit",
     "promises.app:UnprintableError",
 )
-#: Pools that end a task for its hard time limit, or when its connection is lost.
-CAN_END_TASKS = ("default", "batches", "gevent")
-#: Revoked tasks: more than a node lists, and more than one command has.
+#: Nodes whose pools can terminate a task at its hard time limit or when the broker connection is lost.
+CAN_TERMINATE_TASKS = ("default", "batches", "gevent")
+#: The number of unrelated revoked ids: more than a node lists, and more than fit in one control command.
 OTHERS = 6_000
 
 
 @pytest.fixture(scope="module")
 def store(cluster: LocalCluster) -> Any:
-    """The result store, with all rights."""
+    """A result store client with the operator's permissions."""
     return operator_app(cluster.model).backend.client
 
 
 @pytest.fixture
 def gate(store: Any) -> Iterator[str]:
-    """What tasks of `hold` wait for; or they would have the slots in all tests after one that fails."""
+    """The key that `hold` tasks wait for. Teardown sets it, so that a failed test leaves no slot occupied."""
     name = str(uuid.uuid4())
     yield name
     open_gate(store, name)
@@ -72,17 +72,17 @@ def open_gate(store: Any, gate: str) -> None:
 
 
 def runs(store: Any, result: AsyncResult) -> list[int]:
-    """The process of each run that a task noted."""
+    """Return the pid of each recorded run of a task."""
     return [int(pid) for pid in store.lrange(f"clusterkit:executions:{result.id}", 0, -1)]
 
 
-def says(log: Path, what: str) -> bool:
-    """Whether a node has logged something; of a task it may do so when the result is long there."""
+def log_contains(log: Path, what: str) -> bool:
+    """Return whether a log contains ``what``. A node may log a task well after storing its result."""
     return what in log.read_text(errors="replace")
 
 
-def nothing_is_held(cluster: LocalCluster) -> None:
-    """Wait until no queue has a message, nor any node one that it has not acknowledged."""
+def wait_until_settled(cluster: LocalCluster) -> None:
+    """Wait until no queue has ready or unacknowledged messages."""
 
     def held() -> int:
         with cluster.broker() as broker:
@@ -92,16 +92,16 @@ def nothing_is_held(cluster: LocalCluster) -> None:
     eventually(lambda: not held(), what="every message is settled", cluster=cluster, every=2)
 
 
-def ran_again(cluster: LocalCluster, sent: list[AsyncResult]) -> None:
-    """Wait until each task of `sleep_once` has succeeded, by a run that came after one that was ended."""
+def wait_for_redelivery(cluster: LocalCluster, sent: list[AsyncResult]) -> None:
+    """Wait until each `sleep_once` task has succeeded on redelivery, after its first run was terminated."""
 
     def outcomes() -> set[Any]:
-        # Asked anew: a result that was a failure once remembers that.
+        # Use new objects: an AsyncResult caches a failure once it has seen one.
         results = [AsyncResult(result.id, app=result.app) for result in sent]
         return {result.result if result.state == "SUCCESS" else "" for result in results}
 
     eventually(lambda: outcomes() == {"delivered again"}, what="each ran again", cluster=cluster)
-    nothing_is_held(cluster)
+    wait_until_settled(cluster)
 
 
 def assert_results(cluster: LocalCluster, app: Celery, expected: dict[str, Any]) -> None:
@@ -149,7 +149,7 @@ def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_dis
     def refused() -> int:
         return int(store.info("errorstats").get("errorstat_MISCONF", {"count": 0})["count"])
 
-    # A chord needs the store to be sent, so it is sent first and waits in the stopped nodes' queues.
+    # Sending a chord writes to the store, so send it first; it waits while the nodes are suspended.
     with contextlib.ExitStack() as fault:
         with suspended(psutil.Process(cluster.pid_of(f"worker-{name}")) for name in POOLS):
             chords = {name: chord([echo(name, 1), echo(name, 2)], echo(name), app=app)() for name in POOLS}
@@ -158,32 +158,34 @@ def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_dis
         before = refused()
         eventually(lambda: refused() > before + len(sent), what="writes are refused", cluster=cluster)
     assert_results(cluster, app, {**sent, **{whole.id: [1, 2] for whole in chords.values()}})
-    nothing_is_held(cluster)
+    wait_until_settled(cluster)
 
 
 @pytest.mark.core
-def test_a_pool_process_that_is_replaced_is_named_with_the_reason_and_counted(
+def test_replaced_pool_process_is_logged_with_the_reason_and_counted(
     cluster: LocalCluster, app: Celery
 ) -> None:
     names = [name for name, pool in POOLS.items() if pool == "prefork"]
 
     def replaced() -> Counter[str]:
-        """How many processes were, by reason; of all nodes together."""
+        """Return the number of replaced pool processes by reason, summed over the prefork nodes."""
         stats = (
             operator_app(cluster.model).control.inspect(timeout=WAIT_TIMEOUT, limit=len(POOLS)).stats() or {}
         )
-        by_name = {logical(node): said for node, said in stats.items()}  # one that was handed over is `.b`
+        by_name = {
+            logical(node): node_stats for node, node_stats in stats.items()
+        }  # strips a slot suffix such as `.b`
         return sum((Counter(by_name[f"{name}@localhost"][STATS]) for name in names), Counter())
 
     def is_logged(name: str, text: str) -> bool:
-        return any(says(log, text) for log in (cluster.home / "log").glob(f"worker-{name}.*log"))
+        return any(log_contains(log, text) for log in (cluster.home / "log").glob(f"worker-{name}.*log"))
 
     before = replaced()
     for name in names:
         pid = app.send_task("promises.app.grow", [600], queue=name).get(timeout=WAIT_TIMEOUT)
         next(process for process in cluster.pool(name) if process.pid != pid).kill()
-        told = f"pool process {pid} is replaced after"
-        eventually(functools.partial(is_logged, name, told), what=told, cluster=cluster)
+        message = f"pool process {pid} is replaced after"
+        eventually(functools.partial(is_logged, name, message), what=message, cluster=cluster)
     eventually(
         lambda: replaced() - before == {"memory": len(names), "died": len(names)},
         what="they are counted",
@@ -191,14 +193,14 @@ def test_a_pool_process_that_is_replaced_is_named_with_the_reason_and_counted(
     )
 
 
-def test_tasks_that_wait_for_their_rate_hold_up_no_other_and_each_runs_once(
+def test_rate_limited_tasks_do_not_block_others_and_each_runs_once(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
     limited, operator = "promises.app.limited", operator_app(cluster.model)
-    sets = functools.partial(
+    set_rate_limit = functools.partial(
         operator.control.rate_limit, limited, reply=True, timeout=WAIT_TIMEOUT, limit=len(POOLS)
     )
-    assert len(sets("1/h")) == len(POOLS)
+    assert len(set_rate_limit("1/h")) == len(POOLS)
     marks = {name: str(uuid.uuid4()) for name in POOLS}
     sent = {
         name: chord(app.signature(limited, [mark], queue=name, compression="zlib") for _ in range(10))(
@@ -212,28 +214,28 @@ def test_tasks_that_wait_for_their_rate_hold_up_no_other_and_each_runs_once(
         )
     assert all(store.llen(f"clusterkit:executions:{mark}") <= 1 for mark in marks.values())
     changed_at = time.time()
-    sets("60/m")
+    set_rate_limit("60/m")
     for name, mark in marks.items():
         assert len(sent[name].get(timeout=WAIT_TIMEOUT)) == 10, name
-        _, *began = sorted(float(at) for at in store.lrange(f"clusterkit:executions:{mark}", 0, -1))
-        assert len(began) == 9, name
-        assert all(at > changed_at + number - 0.1 for number, at in enumerate(began)), name
-    nothing_is_held(cluster)
+        _, *start_times = sorted(float(at) for at in store.lrange(f"clusterkit:executions:{mark}", 0, -1))
+        assert len(start_times) == 9, name
+        assert all(at > changed_at + number - 0.1 for number, at in enumerate(start_times)), name
+    wait_until_settled(cluster)
 
 
 @pytest.mark.core
-def test_a_rate_of_the_cluster_is_kept_by_all_nodes_together(app: Celery, store: Any) -> None:
+def test_cluster_rate_limit_applies_across_all_nodes(app: Celery, store: Any) -> None:
     mark, sent_at = str(uuid.uuid4()), time.time()
     sent = group(app.signature("promises.app.limited_together", [mark], queue=name) for name in POOLS)
     sent.apply_async().get(timeout=WAIT_TIMEOUT)
-    began = sorted(float(at) for at in store.lrange(f"clusterkit:executions:{mark}", 0, -1))
-    assert len(began) == len(POOLS)
-    assert all(at > sent_at + number - 0.1 for number, at in enumerate(began))
+    start_times = sorted(float(at) for at in store.lrange(f"clusterkit:executions:{mark}", 0, -1))
+    assert len(start_times) == len(POOLS)
+    assert all(at > sent_at + number - 0.1 for number, at in enumerate(start_times))
 
 
 @pytest.mark.parametrize("task", ["fail", "fail_in_own_class"])
 @pytest.mark.core
-def test_whatever_a_task_raises_is_its_result_after_one_run_and_ends_no_process(
+def test_any_exception_fails_the_task_once_and_kills_no_process(
     task: str, cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
     mains = {name: cluster.pid_of(f"worker-{name}") for name in POOLS}
@@ -247,7 +249,7 @@ def test_whatever_a_task_raises_is_its_result_after_one_run_and_ends_no_process(
         expected = "MemoryError" if "MemoryError" in what else "TaskExitedError"
         assert (result.state, type(error).__name__) == ("FAILURE", expected), (name, what)
         assert what.partition(":")[2] in result.traceback, (name, what)
-    nothing_is_held(cluster)
+    wait_until_settled(cluster)
     for (name, what), result in sent.items():
         (pid,) = runs(store, result)
         assert psutil.pid_exists(pid), (name, what)
@@ -255,35 +257,35 @@ def test_whatever_a_task_raises_is_its_result_after_one_run_and_ends_no_process(
 
 
 @pytest.mark.core
-def test_a_hard_time_limit_acts_also_when_the_soft_one_is_longer(cluster: LocalCluster, app: Celery) -> None:
-    """A node's soft limit is 300 s where the pool knows one; the task's own hard limit is below it."""
+def test_hard_time_limit_applies_when_the_soft_limit_is_longer(cluster: LocalCluster, app: Celery) -> None:
+    """The soft limit is 300 s on pools that support one; the task's hard limit is shorter."""
     sent = [
         app.send_task("promises.app.sleep_once", [60], queue=name, time_limit=3, **soft)
-        for name in CAN_END_TASKS
+        for name in CAN_TERMINATE_TASKS
         for soft in ({}, {"soft_time_limit": 300})
     ]
-    ran_again(cluster, sent)
+    wait_for_redelivery(cluster, sent)
 
 
 @pytest.mark.core
-def test_a_task_whose_node_loses_its_connection_is_ended_and_runs_again(
+def test_connection_loss_terminates_and_redelivers_running_tasks(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
-    names = (*CAN_END_TASKS, "eventlet")
+    names = (*CAN_TERMINATE_TASKS, "eventlet")
     sent = [app.send_task("promises.app.sleep_once", [WAIT_TIMEOUT], queue=name) for name in names]
     eventually(lambda: all(runs(store, result) for result in sent), what="the tasks run", cluster=cluster)
     command = [str(cluster.home / "bin" / "rabbitmqctl"), "-q", "close_all_connections", "--global", "a test"]
     subprocess.run(command, check=True, capture_output=True)
-    ran_again(cluster, sent)
+    wait_for_redelivery(cluster, sent)
     cluster.healthy()
 
 
 @pytest.mark.core
-def test_a_running_task_that_is_terminated_is_revoked_and_its_slot_is_free(
+def test_terminated_task_is_revoked_and_frees_its_slot(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
-    names = (*CAN_END_TASKS, "eventlet")
-    # As many as there are slots.
+    names = (*CAN_TERMINATE_TASKS, "eventlet")
+    # One task per slot.
     sent = [
         app.send_task("promises.app.sleep_once", [WAIT_TIMEOUT], queue=name) for name in names for _ in "ab"
     ]
@@ -294,15 +296,15 @@ def test_a_running_task_that_is_terminated_is_revoked_and_its_slot_is_free(
     )
     for name in names:
         assert app.send_task("promises.app.echo", [name], queue=name).get(timeout=WAIT_TIMEOUT) == name
-    nothing_is_held(cluster)
+    wait_until_settled(cluster)
     assert [len(runs(store, result)) for result in sent] == [1] * len(sent)
 
 
 @pytest.mark.core
-def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
+def test_revoke_stops_queued_tasks_and_lets_running_tasks_finish(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
-    """The slots of all nodes are taken, so that the other tasks wait until the gate is open."""
+    """All slots are occupied, so the other tasks stay queued until the gate opens."""
     operator = operator_app(cluster.model)
     slots = [name for name, pool in POOLS.items() for _ in range(1 if pool == "solo" else 2)]
     hold = app.signature("promises.app.hold", [gate])
@@ -325,20 +327,23 @@ def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
     with pytest.raises(NotAllowedError, match="producer"):
         whole.revoke()
     revoker = client.connect(path=cluster.home / "revoker.json", timeout=WAIT_TIMEOUT)
-    with pytest.raises(NotAllowedError, match="revoker"):  # who may revoke may still do so afterwards
+    with pytest.raises(NotAllowedError, match="revoker"):  # must not break the revokes below
         revoker.control.inspect().ping()
     for (_, kind), one in waiting.items():
         if kind != "stamped":
             AsyncResult(one.id, app=revoker).revoke()
     revoker.control.revoke_by_stamped_headers({"order": [gate]})
     operator.control.revoke([str(uuid.uuid4()) for _ in range(OTHERS)])
-    # The pool `solo` hears of nothing while its task runs; the others have heard all of it when they answer.
-    hear = len(POOLS) - 1
-    told = operator.control.revoke([one.id for one in parts], reply=True, timeout=WAIT_TIMEOUT, limit=hear)
-    assert len(told) == hear
+    # The `solo` node handles no commands while its task runs. A reply from another node means that it has
+    # handled all earlier commands.
+    responsive = len(POOLS) - 1
+    replies = operator.control.revoke(
+        [one.id for one in parts], reply=True, timeout=WAIT_TIMEOUT, limit=responsive
+    )
+    assert len(replies) == responsive
     assert {AsyncResult(one.id, app=app).state for one in parts} == {"PENDING", "STARTED"}
     assert all(store.zscore(revokes.KEY, revokes.RUNS + one.id) for one in parts if one.state == "PENDING")
-    # Whoever takes its place has heard of nothing.
+    # The restarted node has received none of the revoke commands.
     psutil.Process(cluster.pid_of("worker-default")).kill()
 
     open_gate(store, gate)
@@ -350,12 +355,13 @@ def test_a_revoked_task_never_runs_and_one_that_runs_ends_as_it_would(
 
 
 @pytest.mark.core
-def test_a_chord_ends_whenever_the_process_of_its_last_part_is_lost(app: Celery, store: Any) -> None:
+def test_chord_finishes_when_the_process_of_its_last_part_dies(app: Celery, store: Any) -> None:
     def sent(queue: str, step: str, *, fails: bool = False) -> AsyncResult:
         part = app.signature("promises.app.lost_before", [step], {"fails": fails}, queue=queue)
         return chord([part], app.signature("promises.app.echo", queue=queue), app=app).apply_async()
 
-    # Before it is counted; when it is, and has claimed the call of the body. With gevent the node ends.
+    # Kill the process before the part is counted, and after it has claimed the call of the chord body. With
+    # gevent, the whole node exits.
     steps = [
         ("default", "on_chord_part_return"),
         ("batches", "_chord_claim_extend_script"),

@@ -1,4 +1,4 @@
-"""docs/quickstart.md does what it says, line by line, in a fresh checkout."""
+"""Runs every command of docs/quickstart.md in a fresh clone, and checks the output shown there."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import checkout
 import pytest
 from harness import PORT_BASE, ROOT
 
-#: Each block of commands, and what it should print, if that is shown.
+#: Matches a block of commands, and the block of expected output if one follows.
 BLOCKS = re.compile(r"^```sh\n(.*?)^```\n(?:\n```\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
-#: What differs from run to run, beside the `...` of the page.
+#: Matches durations and ports, which vary between runs. The page marks other variable text with `...`.
 VARIES = re.compile(r"\d+(?=\\ m?s\b)|(?<=127\\\.0\\\.0\\\.1:)\d+")
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """A clone without anything that was made in this one."""
+    """A fresh clone of the repository."""
     folder = tmp_path / "kit"
     checkout.clone(folder)
     checkout.set_port_base(folder, PORT_BASE + 1000)
@@ -27,7 +27,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 
 
 def shown(line: str) -> str:
-    """Return the pattern of a line that the page shows."""
+    """Return a regular expression for a line of expected output."""
     return VARIES.sub(r"\\d+", re.escape(line.rstrip())).replace(re.escape("..."), ".*")
 
 
@@ -35,8 +35,8 @@ def test_every_command_works_and_prints_what_is_shown(folder: Path) -> None:
     blocks = BLOCKS.findall((ROOT / "docs/quickstart.md").read_text(encoding="utf-8"))
     assert blocks
     for commands, expected in blocks:
-        said = ""
+        output = ""
         for line in commands.splitlines():
-            said += checkout.succeed(folder, line)
+            output += checkout.succeed(folder, line)
         for line in expected.splitlines():
-            assert re.search(shown(line), said), f"after {commands}no line {line!r} in:\n{said}"
+            assert re.search(shown(line), output), f"after {commands}no line {line!r} in:\n{output}"

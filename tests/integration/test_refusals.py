@@ -1,4 +1,4 @@
-"""What is wrong in an inventory is said with file, line and the likely meaning, before any change."""
+"""Inventory errors are reported with the file, line and a suggestion, before anything is changed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CPU = {"name": "cpu", "queues": ["cpu", "io", "default"]}
     ],
     ids=["misspelt key", "misspelt nested key", "negative concurrency", "unknown queue", "unknown pool"],
 )
-def test_a_mistake_is_refused_with_its_place(
+def test_inventory_error_is_reported_with_file_and_line(
     settings: dict[str, Any], said: list[str], tmp_path: Path
 ) -> None:
     cluster = new_cluster("itest-wrong", tmp_path, **settings)
@@ -43,7 +43,7 @@ def test_a_mistake_is_refused_with_its_place(
     assert not cluster.home.exists()
 
 
-def test_an_unknown_cluster_is_told_with_those_there_are(tmp_path: Path) -> None:
+def test_unknown_cluster_is_refused_with_a_suggestion(tmp_path: Path) -> None:
     cluster = new_cluster("locl", tmp_path)
     cluster.directory = Path("locl")
     assert "Did you mean 'local'?" in cluster.make("cluster-up", code=13).stderr

@@ -1,4 +1,4 @@
-"""Releases under load: nothing lost, nothing twice; what is broken never gets past the first host."""
+"""Releases under load lose and repeat no task, and a broken release never replaces the running one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ APP: dict[str, Any] = {
     "queues": {"default": {}},
     "worker_nodes": [{"name": "work", "pool": "prefork", "queues": ["default"], "concurrency": 4}],
 }
-#: Seconds of the long task: longer than a roll-out takes to hand over.
+#: Duration of the long task in seconds: longer than the handover to a new release.
 LONG = 20
 
 
@@ -38,12 +38,12 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def cluster(shared: LocalCluster, source: Path) -> Iterator[LocalCluster]:
     shared.ensure_deployed(app_source=str(source), **APP)
     yield shared
-    (shared.home / "releases.json").unlink()  # or the next up would keep what was gone back to
+    (shared.home / "releases.json").unlink()  # otherwise the next `up` would keep the rolled-back release
     shared.deployed = ""
 
 
-def runs_as(cluster: LocalCluster, before: dict[str, int]) -> None:
-    """Wait until only `before` is left: a node that is taken back may take its whole stop time-out to end."""
+def wait_for_processes(cluster: LocalCluster, before: dict[str, int]) -> None:
+    """Wait until only the processes in `before` run. A failed new node may take `stop_timeout` to exit."""
     eventually(lambda: cluster.running() == before, what=f"only {before} run", cluster=cluster, every=1)
 
 
@@ -88,7 +88,7 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
 
 
 @pytest.mark.long
-def test_a_retry_that_waits_outlives_a_restart_of_the_broker(cluster: LocalCluster, source: Path) -> None:
+def test_pending_retry_survives_a_broker_restart(cluster: LocalCluster, source: Path) -> None:
     load = Load(cluster)
     load.send(10, task="ledger.app.again")
     eventually(lambda: has_started(load, 1), what="it begins", cluster=cluster)
@@ -103,7 +103,7 @@ def test_a_retry_that_waits_outlives_a_restart_of_the_broker(cluster: LocalClust
         (("import no_such_module",), "no_such_module"),
         (('app.tasks.unregister("ledger.app.spare")',), "ledger.app.spare: queue default holds"),
         (('app.tasks["ledger.app.spare"].queue = "gone"',), "ledger.app.spare: queue gone"),
-        # Later than a service has to stay up to count as started.
+        # Exits late enough that the supervisor already counts the service as started.
         (
             ("import sys", 'if "worker" in sys.argv: time.sleep(6); raise RuntimeError("no licence")'),
             "exited during start-up; no running node was stopped",
@@ -111,7 +111,7 @@ def test_a_retry_that_waits_outlives_a_restart_of_the_broker(cluster: LocalClust
     ],
     ids=["cannot be imported", "lacks a task", "has a task without a queue", "has workers that end"],
 )
-def test_a_release_is_refused_and_the_old_one_goes_on_if_it(
+def test_broken_release_is_refused_and_the_old_one_keeps_running(
     cluster: LocalCluster, source: Path, lines: tuple[str, ...], said: str
 ) -> None:
     before, deployed = cluster.running(), current(cluster)["entry"]["id"]
@@ -121,18 +121,18 @@ def test_a_release_is_refused_and_the_old_one_goes_on_if_it(
     tracebacks = refused.stderr.count("Traceback (most recent call last):")
     assert tracebacks == any(word in lines[-1] for word in ("import", "raise")), "whole, and once"
     assert "succeeded in" not in refused.stderr, "that is the old node's"
-    runs_as(cluster, before)
+    wait_for_processes(cluster, before)
     assert current(cluster)["entry"]["id"] == deployed
 
 
-def test_a_release_to_a_queue_that_was_never_declared_is_refused(cluster: LocalCluster, source: Path) -> None:
+def test_refuses_a_release_that_needs_an_undeclared_queue(cluster: LocalCluster, source: Path) -> None:
     before = cluster.running()
     settings = {**APP, "app_source": str(source)}
     nodes = [{**APP["worker_nodes"][0], "queues": ["default", "later"]}]
     cluster.settings(**{**settings, "queues": {"default": {}, "later": {}}, "worker_nodes": nodes})
     try:
         assert "later" in cluster.make("cluster-release", code=8).stderr
-        runs_as(cluster, before)
+        wait_for_processes(cluster, before)
     finally:
         cluster.settings(**settings)
 
@@ -143,7 +143,7 @@ def running_version(cluster: LocalCluster) -> str:
 
 @pytest.fixture
 def settings(cluster: LocalCluster, source: Path) -> Iterator[dict[str, Any]]:
-    """The settings of the running cluster, with the source of its release; a test may write others."""
+    """The running cluster's settings, with the source reset to its release. Restored after the test."""
     new_version(source, running_version(cluster))
     settings = {**APP, "app_source": str(source)}
     yield settings
@@ -188,18 +188,18 @@ def test_up_keeps_a_removed_node_until_its_replacement_serves(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:
     before = cluster.running()
-    # Later than a service has to stay up to count as started, and before it consumes.
+    # Exits after the supervisor counts the service as started, but before it consumes.
     exits = 'if "worker" in sys.argv: time.sleep(6); raise RuntimeError("no licence")'
     new_version(source, "broken", "import sys", exits)
     nodes = [{"name": "other", "queues": ["default"], "concurrency": 1}]
     cluster.settings(**{**settings, "worker_nodes": nodes})
     refused = cluster.make("cluster-up", code=5).stderr
     assert "no licence" in refused
-    runs_as(cluster, before)
+    wait_for_processes(cluster, before)
     assert running_version(cluster) != "broken"
 
 
-def test_an_inventory_with_the_same_name_in_another_folder_is_refused_until_it_is_declared_moved(
+def test_refuses_a_same_named_inventory_in_another_folder_until_declared_moved(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     before = cluster.running()
@@ -217,7 +217,7 @@ def test_an_inventory_with_the_same_name_in_another_folder_is_refused_until_it_i
         record.write_text(content)
 
 
-def test_a_rollback_undoes_a_change_of_dependencies_and_an_up_leaves_it_there(
+def test_rollback_restores_dependencies_and_survives_the_next_up(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:
     project = source / "pyproject.toml"
@@ -236,16 +236,14 @@ def test_a_rollback_undoes_a_change_of_dependencies_and_an_up_leaves_it_there(
     rolled = json.loads(cluster.make("cluster-rollback", "JSON=1").stdout)
     assert (rolled["before"], rolled["release"]) == (changed["release"], changed["before"])
     assert psutil.Process(monitoring(cluster)[0]).cmdline()[0].startswith(f"{old}/")
-    again = cluster.make("cluster-up", "JSON=1")  # clears away what the hand-over left
+    again = cluster.make("cluster-up", "JSON=1")  # removes the leftovers of the handover
     assert json.loads(again.stdout)["release"] == rolled["release"]
     assert "the release stays" in again.stderr
     assert cluster.up()["changes"] == 0
 
 
 @pytest.mark.long
-def test_a_release_that_was_killed_half_way_is_finished_by_the_next(
-    cluster: LocalCluster, source: Path
-) -> None:
+def test_next_release_completes_an_interrupted_one(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "three")
     before = set(cluster.running())
     killed = subprocess.Popen(

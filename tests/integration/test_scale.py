@@ -1,4 +1,4 @@
-"""Resizing under load, warm stops and long waits: nothing is lost, nothing runs twice at once."""
+"""Resizing under load, warm shutdowns and timeouts: no task is lost or runs twice concurrently."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NODES = [
         "queues": ["default"],
         "concurrency": 2,
         "prefetch_multiplier": 4,
-        # With 4 x 900 s the broker's patience stays what it is with 1 x 3600 s: no restart.
+        # 4 x 900 s gives the same `consumer_timeout` as 1 x 3600 s, so the broker is not restarted.
         "time_limit": 900,
     },
 ]
@@ -45,7 +45,7 @@ SETTINGS: dict[str, Any] = {"worker_nodes": NODES, "stop_timeout": 60}
 
 @dataclass
 class Load:
-    """Numbered tasks that note down, apart from Celery, when they began and ended."""
+    """Numbered tasks that record their start and end times, independently of Celery."""
 
     cluster: LocalCluster
     app: Celery
@@ -61,9 +61,9 @@ class Load:
     def store(self) -> Any:
         return operator_app(self.cluster.model).backend.client
 
-    def notes(self, what: str) -> list[dict[str, Any]]:
+    def records(self, what: str) -> list[dict[str, Any]]:
         found = [json.loads(line) for line in self.store.lrange(key(self.id), 0, -1)]
-        return [note for note in found if note["what"] == what]
+        return [record for record in found if record["what"] == what]
 
     def wait(self, within: float = WAIT_TIMEOUT) -> None:
         assert [result.get(timeout=within) for result in self.results] == list(range(len(self.results)))
@@ -71,12 +71,12 @@ class Load:
     def ran_once(self) -> None:
         self.wait()
         for what in ("begin", "end"):
-            counts = Counter(note["number"] for note in self.notes(what))
+            counts = Counter(record["number"] for record in self.records(what))
             assert counts == dict.fromkeys(range(len(self.results)), 1)
 
     def most_at_once(self) -> int:
-        steps = [(note["at"], 1) for note in self.notes("begin")]
-        steps += [(note["at"], -1) for note in self.notes("end")]
+        steps = [(record["at"], 1) for record in self.records("begin")]
+        steps += [(record["at"], -1) for record in self.records("end")]
         most = now = 0
         for _, step in sorted(steps):
             now += step
@@ -97,8 +97,8 @@ def supervisorctl(cluster: LocalCluster, *arguments: str, code: int | None = 0) 
 
 
 def service(cluster: LocalCluster, node: str) -> str:
-    """The service of a worker node, in whichever slot it runs."""
-    lines = supervisorctl(cluster, "status", code=None).splitlines()  # 3: not all of them run
+    """Return the supervisor's name for the running slot of a worker node."""
+    lines = supervisorctl(cluster, "status", code=None).splitlines()  # exits with 3 if any is stopped
     found = [line.split()[0] for line in lines if line.split()[1] == "RUNNING"]
     return next(name for name in found if name.partition(".")[0] == f"worker-{node}")
 
@@ -109,7 +109,7 @@ def pid(cluster: LocalCluster, node: str) -> int:
 
 @contextlib.contextmanager
 def stopping(cluster: LocalCluster, name: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Begin to stop a service; whatever fails meanwhile, it runs again in the tests that follow."""
+    """Start stopping a service in the background; start it again on exit, even if the test fails."""
     stop = subprocess.Popen([cluster.home / "bin" / "supervisorctl", "stop", name], stdout=subprocess.DEVNULL)
     try:
         yield stop
@@ -128,38 +128,38 @@ def children(cluster: LocalCluster, node: str) -> int:
 
 
 def waiting(cluster: LocalCluster, queue: str) -> tuple[int, int]:
-    """Messages ready and unacknowledged: what the queue itself says, not statistics."""
-    said = rabbitmqctl(
+    """Return a queue's ready and unacknowledged counts from rabbitmqctl; the HTTP API's counts lag."""
+    output = rabbitmqctl(
         cluster, "list_queues", "--no-table-headers", "name", "messages_ready", "messages_unacknowledged"
     )
-    found = {line.split()[0]: line.split()[1:] for line in said.splitlines() if line.strip()}
+    found = {line.split()[0]: line.split()[1:] for line in output.splitlines() if line.strip()}
     return int(found[queue][0]), int(found[queue][1])
 
 
-def begun(load: Load, number: int) -> None:
+def wait_until_started(load: Load, number: int) -> None:
     eventually(
-        lambda: len(load.notes("begin")) >= number,
+        lambda: len(load.records("begin")) >= number,
         what=f"{number} tasks have begun",
         cluster=load.cluster,
     )
 
 
 def scale(cluster: LocalCluster, node: str, size: int) -> dict[str, Any]:
-    said = json.loads(cluster.make("cluster-scale", f"NODE={node}", f"N={size}", "JSON=1").stdout)
-    (found,) = said["nodes"]
-    assert said["complete"]
+    report = json.loads(cluster.make("cluster-scale", f"NODE={node}", f"N={size}", "JSON=1").stdout)
+    (found,) = report["nodes"]
+    assert report["complete"]
     result: dict[str, Any] = found
     return result
 
 
-def test_two_processes_become_eight_become_one_under_load(cluster: LocalCluster, load: Load) -> None:
+def test_scales_from_two_processes_to_eight_to_one_under_load(cluster: LocalCluster, load: Load) -> None:
     main = pid(cluster, "cpu")
     load.send(260, 0.4, "cpu")
     cluster.variables.write_text("# Kept.\n" + cluster.variables.read_text())
     up = scale(cluster, "cpu", 8)
     assert (up["before"], up["after"], up["processes"]) == (2, 8, 8)
     assert children(cluster, "cpu") == 8
-    # What is left keeps all of them at work while seven are to go.
+    # Keep all eight processes busy while seven are removed.
     load.send(30, 0.4, "cpu")
     down = scale(cluster, "cpu", 1)
     assert (down["before"], down["after"], down["processes"]) == (8, 1, 1)
@@ -170,56 +170,56 @@ def test_two_processes_become_eight_become_one_under_load(cluster: LocalCluster,
     assert cluster.variables.read_text().startswith("# Kept.\n")
 
 
-def test_greenlets_and_their_prefetch_follow_as_well(cluster: LocalCluster, load: Load) -> None:
+def test_scales_greenlets_and_their_prefetch(cluster: LocalCluster, load: Load) -> None:
     assert scale(cluster, "io", 6)["after"] == 6
-    load.send(8, 6, "io")  # long enough for the sixth to begin before the first ends
+    load.send(8, 6, "io")  # long enough for the sixth to start before the first finishes
     load.ran_once()
     assert load.most_at_once() == 6
     more = Load(cluster, load.app)
     more.send(6, 6, "io")
-    begun(more, 6)
+    wait_until_started(more, 6)
     scale(cluster, "io", 1)
     more.send(3, 0.2, "io")
     more.ran_once()
-    ends = sorted(note["at"] for note in more.notes("end") if note["number"] < 6)
-    assert min(note["at"] for note in more.notes("begin") if note["number"] >= 6) >= ends[-1] - 0.5
+    end_times = sorted(record["at"] for record in more.records("end") if record["number"] < 6)
+    assert (
+        min(record["at"] for record in more.records("begin") if record["number"] >= 6) >= end_times[-1] - 0.5
+    )
 
 
-def test_what_cannot_be_scaled_is_refused_with_the_way_out(cluster: LocalCluster) -> None:
+def test_scale_rejects_an_unknown_node_or_an_invalid_size(cluster: LocalCluster) -> None:
     assert "Did you mean 'cpu'?" in cluster.make("cluster-scale", "NODE=cpuu", "N=2", code=2).stderr
     assert "Invalid value" in cluster.make("cluster-scale", "NODE=cpu", "N=0", code=2).stderr
 
 
-def test_a_stopping_worker_gives_back_at_once_what_it_has_not_begun(
-    cluster: LocalCluster, load: Load
-) -> None:
-    def given_back() -> bool:
+def test_requeues_prefetched_messages_at_the_start_of_shutdown(cluster: LocalCluster, load: Load) -> None:
+    def requeued() -> bool:
         ready, held = waiting(cluster, "default")
-        return ready >= 2 and held == 2  # each minute the schedule sends one more there
+        return ready >= 2 and held == 2  # the schedule adds one message per minute
 
     name, pool = service(cluster, "default"), cluster.pool("default")
-    load.send(2, 15, "default")  # a busy machine may take seconds until their processes are held still
+    load.send(2, 15, "default")  # a busy machine may take seconds to suspend their processes
     load.send(2, 0.1, "default")
-    begun(load, 2)
+    wait_until_started(load, 2)
     with stopping(cluster, name) as stop:
         with suspended(pool):
             eventually(
-                given_back,
+                requeued,
                 what="two messages are back in the queue",
                 cluster=cluster,
             )
             assert stop.poll() is None, "two tasks run still"
         stop.wait(timeout=WAIT_TIMEOUT)
-        assert len(load.notes("end")) == 2
+        assert len(load.records("end")) == 2
     load.ran_once()
 
 
 @pytest.mark.parametrize("node", ["cpu", "io"])
-def test_a_stopping_worker_that_loses_its_connection_ends_its_task_which_runs_again(
+def test_connection_loss_during_shutdown_terminates_and_redelivers_the_task(
     node: str, cluster: LocalCluster, load: Load
 ) -> None:
     load.send(1, 35, node)
-    begun(load, 1)
+    wait_until_started(load, 1)
     name = service(cluster, node)
     log = cluster.home / "log" / f"{name}.log"
     before = log.read_text().count("1 tasks run")
@@ -230,36 +230,32 @@ def test_a_stopping_worker_that_loses_its_connection_ends_its_task_which_runs_ag
         )
         rabbitmqctl(cluster, "close_all_connections", "--global", "a test")
         stop.wait(timeout=WAIT_TIMEOUT)
-        assert load.notes("end") == [], "it did not wait for the rest of the task"
+        assert load.records("end") == [], "it did not wait for the rest of the task"
     load.wait()
-    assert len(load.notes("begin")) == 2
-    assert len(load.notes("end")) == 1
+    assert len(load.records("begin")) == 2
+    assert len(load.records("end")) == 1
 
 
-def test_a_worker_whose_connection_is_cut_runs_its_tasks_again(cluster: LocalCluster, load: Load) -> None:
+def test_connection_loss_redelivers_running_tasks(cluster: LocalCluster, load: Load) -> None:
     load.send(2, 8, "io")
-    begun(load, 1)
+    wait_until_started(load, 1)
     rabbitmqctl(cluster, "close_all_connections", "--global", "a test")
     load.wait()
-    assert Counter(note["number"] for note in load.notes("end")) == {0: 1, 1: 1}
+    assert Counter(record["number"] for record in load.records("end")) == {0: 1, 1: 1}
 
 
-def test_delayed_tasks_outlive_a_broker_restart_before_any_worker_is_there(
-    cluster: LocalCluster, load: Load
-) -> None:
+def test_delayed_tasks_survive_a_broker_restart_without_workers(cluster: LocalCluster, load: Load) -> None:
     with cluster.without(*(service(cluster, str(node["name"])) for node in NODES)):
         sent = time.time()
         load.send(10, 0.01, "cpu", countdown=9)
         load.send(10, 0.01, "io", countdown=12)
         supervisorctl(cluster, "restart", "rabbitmq")
     load.ran_once()
-    assert min(note["at"] for note in load.notes("begin")) >= sent + 8
+    assert min(record["at"] for record in load.records("begin")) >= sent + 8
 
 
-def test_delayed_tasks_whose_queue_was_away_when_they_were_due_come_soon_after(
-    cluster: LocalCluster, load: Load
-) -> None:
-    """RabbitMQ's own patience with a queue that has no leader makes them 3 to 6 minutes late."""
+def test_delayed_tasks_arrive_soon_after_their_queue_recovers(cluster: LocalCluster, load: Load) -> None:
+    """With RabbitMQ's default retry interval, a queue without a leader makes them 3 to 6 minutes late."""
 
     def queue_io(step: str) -> None:
         queue = (
@@ -267,7 +263,7 @@ def test_delayed_tasks_whose_queue_was_away_when_they_were_due_come_soon_after(
         )
         rabbitmqctl(cluster, "eval", f"ok = ra:{step}(quorum_queues, {queue}).")
 
-    supervisorctl(cluster, "restart", "rabbitmq")  # the queue of delays then asks for the other anew
+    supervisorctl(cluster, "restart", "rabbitmq")  # makes the delay queue look up its target again
     eventually(cluster.serves, what="the broker and its worker nodes are back", cluster=cluster, every=1)
     queue_io("stop_server")
     try:
@@ -276,19 +272,17 @@ def test_delayed_tasks_whose_queue_was_away_when_they_were_due_come_soon_after(
     finally:
         queue_io("restart_server")
     load.wait(within=150)
-    assert Counter(note["number"] for note in load.notes("begin")) == dict.fromkeys(range(5), 1)
+    assert Counter(record["number"] for record in load.records("begin")) == dict.fromkeys(range(5), 1)
 
 
-def test_a_task_that_outlasts_the_brokers_patience_ends_in_the_dead_letters(
-    cluster: LocalCluster, load: Load
-) -> None:
-    """The kit's consumer_timeout follows from time_limit, so that it takes a hand to get there."""
+def test_task_exceeding_the_consumer_timeout_is_dead_lettered(cluster: LocalCluster, load: Load) -> None:
+    """`consumer_timeout` is derived from `time_limit`, so the test has to lower it by hand."""
     with cluster.broker() as broker:
         (policy,) = (one for one in broker.declared()["policies"] if one["name"] == "io")
 
-    def set_patience(milliseconds: int, tick: int) -> None:
+    def set_consumer_timeout(milliseconds: int, tick: int) -> None:
         own = policy["definition"].get("consumer-timeout")
-        if own:  # from RabbitMQ 4.3; that of the broker is the longest of all queues
+        if own:  # RabbitMQ 4.3 and later; the broker-wide value is the longest of all queues
             definition = {**policy["definition"], "consumer-timeout": min(milliseconds, own)}
             rabbitmqctl(
                 cluster,
@@ -299,7 +293,7 @@ def test_a_task_that_outlasts_the_brokers_patience_ends_in_the_dead_letters(
 
     before = cluster.waiting(DEAD_LETTERS)
     normal = int(rabbitmqctl(cluster, "eval", "element(2, application:get_env(rabbit, consumer_timeout))."))
-    set_patience(500, 250)  # it is delivered 21 times before it is dead
+    set_consumer_timeout(500, 250)  # the task is delivered 21 times before it is dead-lettered
     try:
         supervisorctl(cluster, "restart", service(cluster, "io"))  # a new channel has the new interval
         main = pid(cluster, "io")
@@ -312,16 +306,14 @@ def test_a_task_that_outlasts_the_brokers_patience_ends_in_the_dead_letters(
         )
         assert pid(cluster, "io") == main
     finally:
-        set_patience(normal, 60_000)
+        set_consumer_timeout(normal, 60_000)
         supervisorctl(cluster, "restart", service(cluster, "io"))
     after = Load(cluster, load.app)
     after.send(1, 3, "io")
     after.ran_once()
 
 
-def test_a_node_gets_bounds_while_it_runs_and_sizes_itself_between_them(
-    cluster: LocalCluster, load: Load
-) -> None:
+def test_autosizing_starts_without_a_restart_and_follows_the_load(cluster: LocalCluster, load: Load) -> None:
     main = pid(cluster, "cpu")
     nodes = [{**NODES[0], "concurrency": {"min": 1, "max": 8, "target_wait": 1}}, *NODES[1:]]
     cluster.settings(**{**SETTINGS, "worker_nodes": nodes})
@@ -339,14 +331,16 @@ def test_a_node_gets_bounds_while_it_runs_and_sizes_itself_between_them(
     assert pid(cluster, "cpu") == main, "it was not restarted"
 
 
-def test_in_a_dry_run_a_node_says_which_size_it_would_take_and_keeps_its_largest(
+def test_autosizing_dry_run_reports_the_size_and_keeps_the_maximum(
     cluster: LocalCluster,
 ) -> None:
     nodes = [{**NODES[0], "concurrency": {"max": 3, "target_wait": 1, "dry_run": True}}, *NODES[1:]]
     cluster.ensure_deployed(**{**SETTINGS, "worker_nodes": nodes})
 
-    def said() -> str:
+    def sizing_text() -> str:
         return " ".join(views.sizing_lines(status.nodes(cluster.model, operator_app(cluster.model))))
 
-    eventually(lambda: "concurrency would be 1 (dry run)" in said(), what="it says so", cluster=cluster)
+    eventually(
+        lambda: "concurrency would be 1 (dry run)" in sizing_text(), what="it says so", cluster=cluster
+    )
     eventually(lambda: children(cluster, "cpu") == 3, what="it has its largest size", cluster=cluster)

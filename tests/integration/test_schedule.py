@@ -1,4 +1,4 @@
-"""The status of a schedule that is not sent, and its recovery."""
+"""The status reports a stalled schedule, and the scheduler recovers it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nobody waits for ever: whoever waits for a task that will not run is told so, and why, on every pool."""
+"""On every pool, a caller waiting for a task that will never run gets an error with the reason."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from clusterkit.runtime.errors import DeadLetterError, MessageTooLargeError, Res
 SETTINGS = everypool.SETTINGS
 ECHO = "promises.app.echo"
 UNKNOWN = "tasks.nobody.knows"
-#: Arguments in which a worker finds a date that is none.
-NO_DATE = b'[[{"__type__": "datetime", "__value__": "never"}], {}, '
-NOTHING_FOLLOWS = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
-#: Bodies that no worker can read, and the rest of their messages.
+#: The start of a message body whose arguments contain an invalid date.
+INVALID_DATE = b'[[{"__type__": "datetime", "__value__": "never"}], {}, '
+EMPTY_EMBED = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
+#: Name -> a body that no worker can decode, and extra message properties.
 UNREADABLE: dict[str, tuple[bytes, dict[str, Any]]] = {
-    "a value that only looks like a date": (NO_DATE + NOTHING_FOLLOWS, {}),
-    "nested too deep": (b"[[" + b"[" * 50_000 + b"]" * 50_000 + b"], {}, " + NOTHING_FOLLOWS, {}),
+    "a value that only looks like a date": (INVALID_DATE + EMPTY_EMBED, {}),
+    "nested too deep": (b"[[" + b"[" * 50_000 + b"]" * 50_000 + b"], {}, " + EMPTY_EMBED, {}),
     "another serializer": (b"- []\n- {}\n- {}\n", {"content_type": "application/x-yaml"}),
     "a megabyte that breaks off": (b'[["' + b"x" * 2**20, {}),
 }
 
 
 def put(cluster: LocalCluster, queue: str, body: bytes, **properties: Any) -> str:
-    """Publish a message of a task as it is; return the task's id."""
+    """Publish a task message with a raw body; return the task id."""
     task_id = str(uuid.uuid4())
     kept = {"content_type": "application/json", "content_encoding": "utf-8", "delivery_mode": 2, **properties}
     with transport.connected(cluster.model) as connection:
@@ -49,46 +49,46 @@ def put(cluster: LocalCluster, queue: str, body: bytes, **properties: Any) -> st
     return task_id
 
 
-def fate(result: AsyncResult) -> BaseException:
-    """What who waits for a result is told."""
+def error_of(result: AsyncResult) -> BaseException:
+    """Return the exception that `result.get()` raises."""
     with pytest.raises(Exception) as caught:
         result.get(timeout=WAIT_TIMEOUT)
     return caught.value
 
 
 def errback(app: Celery) -> tuple[Any, AsyncResult]:
-    """An error callback that returns what it is called with, and its result."""
+    """Return an error callback that echoes its argument, and the callback's result."""
     signature = app.signature(ECHO, queue="default")
     return signature, signature.freeze()
 
 
-def test_who_waits_for_a_task_that_nobody_knows_is_told(app: Celery) -> None:
+def test_unknown_task_raises_dead_letter_error_in_the_caller(app: Celery) -> None:
     for queue in POOLS:
-        began = time.monotonic()
+        started = time.monotonic()
         result = app.send_task(UNKNOWN, queue=queue)
-        error = fate(result)
+        error = error_of(result)
         MEASUREMENTS.append(
-            f"told of a dead letter, {queue}: {time.monotonic() - began:.2f} s after it was sent"
+            f"told of a dead letter, {queue}: {time.monotonic() - started:.2f} s after it was sent"
         )
         assert isinstance(error, DeadLetterError)
         assert f"rejected by the worker {queue}@localhost: NotRegistered" in str(error)
         assert result.state == "FAILURE"
 
 
-def test_who_sends_by_name_can_wait_for_a_task_that_ignores_its_result(app: Celery) -> None:
+def test_send_task_gets_the_result_of_a_task_that_ignores_results(app: Celery) -> None:
     sent = {queue: app.send_task("promises.app.ignored", [queue], queue=queue) for queue in POOLS}
     assert {queue: result.get(timeout=WAIT_TIMEOUT) for queue, result in sent.items()} == {
         queue: queue for queue in POOLS
     }
 
 
-def test_flower_shows_the_end_of_a_dead_letter(cluster: LocalCluster, app: Celery) -> None:
+def test_flower_shows_a_dead_lettered_task_as_failed(cluster: LocalCluster, app: Celery) -> None:
     sent = app.send_task(UNKNOWN, queue="default")
     assert shown_as_failed(cluster, sent)["name"] == UNKNOWN
 
 
 def shown_as_failed(cluster: LocalCluster, sent: AsyncResult) -> dict[str, Any]:
-    """What Flower knows of a task, as soon as that is its failure."""
+    """Wait until Flower shows a task as failed; return Flower's record of it."""
     password = yaml.safe_load((cluster.home / "secrets.yml").read_text())["flower"]["admin"]
     url = f"http://127.0.0.1:{cluster.model.ports.flower}/api/task/info/{sent.id}"
 
@@ -103,15 +103,13 @@ def shown_as_failed(cluster: LocalCluster, sent: AsyncResult) -> dict[str, Any]:
     return failed
 
 
-def test_of_a_long_error_begin_and_end_are_kept_and_what_is_left_out_is_said(
-    cluster: LocalCluster, app: Celery
-) -> None:
+def test_long_exception_is_truncated_with_a_marker(cluster: LocalCluster, app: Celery) -> None:
     length = 5_000_000
     sent = {
         queue: app.send_task("promises.app.many", [length], {"raised": True}, queue=queue) for queue in POOLS
     }
     for result in sent.values():
-        error = fate(result)
+        error = error_of(result)
         assert isinstance(error, ValueError)
         flower = shown_as_failed(cluster, result)
         for text in (str(error), result.traceback, flower["exception"], flower["traceback"]):
@@ -119,35 +117,33 @@ def test_of_a_long_error_begin_and_end_are_kept_and_what_is_left_out_is_said(
             assert len(text) < length / 100
 
 
-def test_a_result_that_is_too_large_is_a_failure_by_itself_and_in_a_chain(app: Celery) -> None:
+def test_oversized_result_fails_alone_and_in_a_chain(app: Celery) -> None:
     for queue in POOLS:
         first = app.signature("promises.app.many", [LARGEST_MESSAGE], queue=queue)
-        assert isinstance(fate(first.apply_async()), ResultTooLargeError)
-        error = fate((first | app.signature(ECHO, queue=queue)).apply_async())
+        assert isinstance(error_of(first.apply_async()), ResultTooLargeError)
+        error = error_of((first | app.signature(ECHO, queue=queue)).apply_async())
         assert isinstance(error, MessageTooLargeError)
         assert f"the message for {ECHO} has 16,777," in str(error)
 
 
 @pytest.mark.parametrize("what", UNREADABLE)
-def test_who_waits_for_a_task_that_nobody_can_read_is_told(
+def test_undecodable_task_raises_dead_letter_error_in_the_caller(
     cluster: LocalCluster, app: Celery, what: str
 ) -> None:
     body, properties = UNREADABLE[what]
     sent = {queue: put(cluster, queue, body, **properties) for queue in POOLS}
     for queue, task_id in sent.items():
-        error = fate(app.AsyncResult(task_id))
+        error = error_of(app.AsyncResult(task_id))
         assert isinstance(error, DeadLetterError)
         assert f"rejected by the worker {queue}@localhost" in str(error)
 
 
-def test_what_expired_in_its_queue_is_revoked_and_waits_again_when_it_is_replayed(
-    cluster: LocalCluster, app: Celery
-) -> None:
-    """The pool `solo` takes one message at a time; its process may stand still for as long as it likes."""
+def test_expired_task_is_revoked_and_pending_again_after_replay(cluster: LocalCluster, app: Celery) -> None:
+    """The `solo` pool prefetches one message and has no watchdog, so it can be suspended for long."""
     with suspended([psutil.Process(cluster.pid_of("worker-solo"))]):
         first = app.send_task(ECHO, ["first"], queue="solo")
         late = app.send_task(ECHO, ["late"], queue="solo", expires=1)
-        error = fate(late)
+        error = error_of(late)
         assert isinstance(error, TaskRevokedError)
         assert "expired while it waited in the queue" in str(error)
         assert late.state == "REVOKED"
@@ -167,14 +163,14 @@ def test_each_dead_letter_of_a_reused_id_is_reported(app: Celery) -> None:
         assert name in str(app.backend.get_result(task_id))
 
 
-def test_the_result_of_a_dead_letter_has_no_hidden_arguments(app: Celery) -> None:
+def test_dead_letter_result_does_not_reveal_hidden_arguments(app: Celery) -> None:
     result = app.send_task(UNKNOWN, ["4111-secret"], argsrepr="(hidden)", queue="default")
-    assert isinstance(fate(result), DeadLetterError)
+    assert isinstance(error_of(result), DeadLetterError)
     assert app.backend.get_task_meta(result.id)["args"] == "(hidden)"
 
 
-def test_error_callbacks_and_a_chord_hear_of_a_dead_part(app: Celery) -> None:
-    """For an errback and a chord's body whose part died; it names the part."""
+def test_dead_lettered_part_fails_the_chord_and_calls_error_callbacks(app: Celery) -> None:
+    """The part's and the body's error callbacks run, and the ChordError names the part."""
     for queue in POOLS:
         called, call = errback(app)
         part = app.signature(UNKNOWN, queue=queue, link_error=[called])
@@ -182,7 +178,7 @@ def test_error_callbacks_and_a_chord_hear_of_a_dead_part(app: Celery) -> None:
         body_called, body_call = errback(app)
         body = app.signature(ECHO, queue="default").on_error(body_called)
         sent = chord([app.signature(ECHO, [1], queue=queue), part], body, app=app).apply_async()
-        error = fate(app.AsyncResult(sent.id))
+        error = error_of(app.AsyncResult(sent.id))
         assert isinstance(error, ChordError)
         assert frozen.id in str(error)
         assert "NotRegistered" in str(error)
@@ -190,44 +186,46 @@ def test_error_callbacks_and_a_chord_hear_of_a_dead_part(app: Celery) -> None:
         assert body_call.get(timeout=WAIT_TIMEOUT) == sent.id
 
 
-def test_a_chord_hears_of_a_part_whose_arguments_nobody_can_read(cluster: LocalCluster, app: Celery) -> None:
-    """What is to be told stands behind the arguments, and can be read all the same."""
+def test_error_callback_runs_for_a_task_with_undecodable_arguments(
+    cluster: LocalCluster, app: Celery
+) -> None:
+    """The callbacks follow the arguments in the body, and must be readable even if those are not."""
     called, call = errback(app)
-    follows = {"callbacks": None, "errbacks": [dict(called)], "chain": None, "chord": None}
+    embed = {"callbacks": None, "errbacks": [dict(called)], "chain": None, "chord": None}
     put(
         cluster,
         "gevent",
-        UNREADABLE["nested too deep"][0][: -len(NOTHING_FOLLOWS)] + json.dumps([follows])[1:].encode(),
+        UNREADABLE["nested too deep"][0][: -len(EMPTY_EMBED)] + json.dumps([embed])[1:].encode(),
     )
     assert call.get(timeout=WAIT_TIMEOUT)
 
 
-def test_who_waits_for_the_end_of_a_chain_is_told(app: Celery) -> None:
+def test_dead_lettered_step_fails_the_last_result_of_a_chain(app: Celery) -> None:
     steps = [app.signature(UNKNOWN, queue="threads"), app.signature(ECHO, queue="default")]
     last = chain(*steps, app=app).apply_async()
-    assert isinstance(fate(app.AsyncResult(last.id)), DeadLetterError)
+    assert isinstance(error_of(app.AsyncResult(last.id)), DeadLetterError)
 
 
-def test_another_tells_when_the_process_that_did_is_gone(cluster: LocalCluster, app: Celery) -> None:
-    telling = [
+def test_callers_are_notified_after_the_notifier_is_killed(cluster: LocalCluster, app: Celery) -> None:
+    notifiers = [
         one
         for one in cluster.processes()
         if "clusterkit.runtime.services.deadletter_notifier" in one.cmdline()
     ]
-    assert len(telling) == 1
-    telling[0].kill()
+    assert len(notifiers) == 1
+    notifiers[0].kill()
     result = group([app.signature(UNKNOWN, queue=queue) for queue in POOLS], app=app).apply_async()
     for one in result.results:
-        assert isinstance(fate(one), DeadLetterError)
+        assert isinstance(error_of(one), DeadLetterError)
 
 
-def test_a_letter_waits_for_the_queue_of_dead_letters_when_that_is_gone(
+def test_message_is_kept_until_a_deleted_dead_letter_queue_is_recreated(
     cluster: LocalCluster, app: Celery
 ) -> None:
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         channel.queue_delete(DEAD_LETTERS)
         result = app.send_task(UNKNOWN, queue="default")
-        assert isinstance(fate(result), DeadLetterError)
+        assert isinstance(error_of(result), DeadLetterError)
         eventually(
             lambda: not channel.queue_declare(NOTIFICATIONS, passive=True).message_count,
             what="the notice was taken",

@@ -1,4 +1,4 @@
-"""What a task is sent by, its runs and what it sends are one trace, on every pool."""
+"""On every pool, a task's caller, its runs and the tasks that it sends form one trace."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from otlp import Collector, collecting, set_up
 
 SETTINGS = everypool.SETTINGS
-#: From the first span to the last, each the parent of the next.
+#: The expected span names. Each span is the parent of the next.
 EXPECTED = [
     "a web request",
     "apply_async/promises.app.again",
@@ -29,7 +29,7 @@ EXPECTED = [
 
 @pytest.fixture(scope="module")
 def collector(cluster: LocalCluster) -> Iterator[Collector]:
-    """The collector of the cluster and of this process, which is a program that submits tasks."""
+    """A collector that receives spans from the cluster and from this process, which acts as the producer."""
     with (
         collecting(everypool.COLLECTOR) as (collector, url),
         set_up(BatchSpanProcessor(OTLPSpanExporter(f"{url}/v1/traces"))),

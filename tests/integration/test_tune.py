@@ -34,12 +34,12 @@ def test_measures_sample_tasks_and_writes_the_proposal_to_the_inventory(cluster:
     assert node.prefetch_multiplier == found["better_prefetch"]
 
 
-def test_without_tasks_nothing_is_said(cluster: LocalCluster) -> None:
+def test_proposes_nothing_without_tasks(cluster: LocalCluster) -> None:
     idle = cluster.make("cluster-tune", "SECONDS=1").stdout
     assert "are too few" in idle
 
 
-def test_a_task_that_there_is_not_and_arguments_that_are_none_are_refused(cluster: LocalCluster) -> None:
+def test_refuses_an_unknown_task_and_invalid_arguments(cluster: LocalCluster) -> None:
     refused = cluster.make("cluster-tune", "TASK=tasks.probes.slep", "ARGS=[1]", code=10)
     assert "did you mean tasks.probes.sleep" in refused.stderr
     refused = cluster.make("cluster-tune", "TASK=tasks.probes.sleep", "ARGS=1", code=2)

@@ -1,4 +1,4 @@
-"""docs/howto/upgrade.md leads a running cluster from the version before to this one, and back."""
+"""Follows docs/howto/upgrade.md to upgrade a running cluster from the previous version, and to roll back."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OLD_NOTIFIER, NEW_NOTIFIER = "clusterkit.runtime.notices", "clusterkit.runtime.s
 PAGE = ROOT / "docs/howto/upgrade.md"
 SECTION = re.compile(r"^## (.+?)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-#: Seconds after which a task is due that is sent before the upgrade: then it is over, or well under way.
+#: Countdown in seconds of a task sent before the upgrade, so that it is due during or after the upgrade.
 DELAY = 180
 
 
@@ -40,7 +40,7 @@ def old_commit(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def kit(tmp_path: Path, old_commit: str) -> Iterator[Path]:
-    """The checkout of an operator who has the version before, and whose `git pull` brings this one."""
+    """An operator's checkout of the previous version, in which `git pull` fetches the current one."""
     folder = tmp_path / "kit"
     checkout.clone(folder)
     if checkout.run(folder, f"git cat-file -e {old_commit}").returncode:
@@ -53,7 +53,7 @@ def kit(tmp_path: Path, old_commit: str) -> Iterator[Path]:
         f"git branch published && git checkout --quiet -b ours {old_commit} && git branch -u published",
     )
     checkout.set_port_base(folder, PORT_BASE + 1000)
-    # Wheels that were fetched once need not be fetched for three more environments.
+    # Share the wheel cache, so that three more environments do not download everything again.
     (folder / ".venv").mkdir()
     (folder / ".venv/cache").symlink_to(ROOT / ".venv/cache")
     yield folder
@@ -62,7 +62,7 @@ def kit(tmp_path: Path, old_commit: str) -> Iterator[Path]:
 
 @pytest.fixture
 def old_client(kit: Path, tmp_path: Path, old_commit: str) -> dict[str, str]:
-    """The environment of a client on another machine, which keeps the code of the version before."""
+    """The environment of a client on another machine that keeps running the previous version."""
     checkout.succeed(
         kit, f"git archive --prefix=client/ {old_commit} deploy/clusterkit/runtime | tar -x -C {tmp_path}"
     )
@@ -70,7 +70,7 @@ def old_client(kit: Path, tmp_path: Path, old_commit: str) -> dict[str, str]:
 
 
 def follow(folder: Path, title: str) -> None:
-    """Type the commands of a section of the page."""
+    """Run the shell commands in a section of the upgrade page."""
     sections = dict(SECTION.findall(PAGE.read_text(encoding="utf-8")))
     lines = [line for block in BLOCK.findall(sections[title]) for line in block.splitlines()]
     assert lines
@@ -80,7 +80,7 @@ def follow(folder: Path, title: str) -> None:
 
 def dead_letters(folder: Path) -> set[str]:
     listed = json.loads(checkout.succeed(folder, "make dlq-list JSON=1"))
-    return {letter["id"] for letter in listed["letters"]}
+    return {dead_letter["id"] for dead_letter in listed["letters"]}
 
 
 def running_releases(folder: Path) -> set[str]:
@@ -92,9 +92,7 @@ def running_releases(folder: Path) -> set[str]:
     }
 
 
-def test_an_upgrade_and_the_way_back_lose_no_task(
-    kit: Path, old_client: dict[str, str], tmp_path: Path
-) -> None:
+def test_upgrade_and_rollback_lose_no_task(kit: Path, old_client: dict[str, str], tmp_path: Path) -> None:
     checkout.succeed(kit, "make cluster-up")
     old_releases = running_releases(kit)
     file = tmp_path / "client.json"
@@ -126,11 +124,11 @@ def test_an_upgrade_and_the_way_back_lose_no_task(
         settings.write_text(before)
         follow(kit, "Downgrade clusterkit")
         assert dead_letters(kit) == {unknown}
-        said = json.loads(process.communicate()[0])
+        report = json.loads(process.communicate()[0])
 
-    assert said["kit"].startswith(str(tmp_path / "client"))
-    assert said["lost"] == []
-    MEASUREMENTS.append(f"upgrade from {BEFORE[:7]} and back: {said['confirmed']} tasks confirmed, 0 lost")
+    assert report["kit"].startswith(str(tmp_path / "client"))
+    assert report["lost"] == []
+    MEASUREMENTS.append(f"upgrade from {BEFORE[:7]} and back: {report['confirmed']} tasks confirmed, 0 lost")
 
 
 def running_notifiers(folder: Path) -> set[str]:

@@ -1,4 +1,4 @@
-"""A stand-in for RabbitMQ's HTTP API at one node of a cluster, for the modules that ask it."""
+"""A fake of RabbitMQ's HTTP API on one cluster node, for testing the modules that query it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def quorum(
 
 
 class Broker(http.server.ThreadingHTTPServer):
-    """Answers as the node h1 of a cluster would."""
+    """An HTTP server that responds like node h1 of a RabbitMQ cluster."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -41,12 +41,12 @@ class Broker(http.server.ThreadingHTTPServer):
         self.failing: dict[str, str] = {}
         self.critical: list[str] = []
         self.stuck: dict[str, str] = {}
-        """Queue -> the node whose member runs but does not catch up."""
+        """Queue name -> the node whose replica is running but does not catch up."""
         self.refuses_logins = False
         self.requests: list[str] = []
 
     def answer(self, path: str) -> Any:
-        """Return what the API has at `path`."""
+        """Return the API's response body for `path`."""
         if path == "nodes":
             return [
                 {
@@ -69,7 +69,7 @@ class Broker(http.server.ThreadingHTTPServer):
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
-    """Answers one request."""
+    """Handles one API request."""
 
     server: Broker
 
@@ -113,7 +113,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 
 def write_grow(directory: Path, broker: Broker, code: int = 0, refuses: str = "", times: int = 1_000) -> Path:
-    """Write a command that notes its arguments; a queue ``refuses`` it so many times, with this error."""
+    """Write a fake `rabbitmq-queues` that logs its arguments; return the path of the log.
+
+    If ``refuses`` is set, the first ``times`` calls report that error for a queue.
+    """
     command, grown = directory / "rabbitmq-queues", directory / "grown"
     refusal = f"[ $(wc -l <{grown}) -gt {times} ] || echo '/ q0 2 error: {refuses}'" if refuses else ""
     command.write_text(f'#!/bin/sh\necho "$@" >>{grown}\n{refusal}\necho no >&2\nexit {code}\n')

@@ -1,4 +1,4 @@
-"""What somebody may try at the broker, and which user may do what of it."""
+"""Broker operations, and which RabbitMQ user is permitted to perform each."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from clusterkit.runtime._config.queues import REVOKES
 
 
 def publish(exchange: str, routing_key: str, body: str = "{}") -> Callable[[amqp.Channel], Any]:
-    """Return what publishes a message on a channel, and waits for the confirm."""
+    """Return a function that publishes a message on a channel and waits for the publisher confirm."""
 
     def act(channel: amqp.Channel) -> None:
         message = amqp.Message(body, content_type="application/json")
@@ -46,7 +46,7 @@ ACTS: dict[str, Callable[[amqp.Channel], Any]] = {
     "look at dead letters": lambda channel: channel.basic_get("celery.dead"),
     "delete the dead letters": lambda channel: channel.queue_delete("celery.dead"),
 }
-#: What each role may do of ``ACTS``; some of it is answered by something else than a refusal.
+#: The operations of ``ACTS`` that each role is permitted. Some still fail, but not with ACCESS_REFUSED.
 WORKS: dict[str, set[str]] = {
     "producer": {"publish a task", "publish a delayed task", "publish to another queue"},
     "producer-web": {"publish a task", "publish a delayed task"},
@@ -54,7 +54,8 @@ WORKS: dict[str, set[str]] = {
     "scheduler": {"publish a task", "publish a delayed task", "publish to another queue"},
     "flower": {"command all workers"},
     "monitor": set(),
-    # What a worker does itself, or cannot be told apart from it: who declares a queue may delete it.
+    # What a worker needs, plus what RabbitMQ cannot separate from that: the permission to declare a queue
+    # also allows deleting it.
     "worker": {
         *("take a task", "consume a task queue", "consume a control queue", "bind a queue"),
         *("publish a task", "publish to another queue", "publish under an unknown key", "revoke a task"),

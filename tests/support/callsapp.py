@@ -1,4 +1,4 @@
-"""A worker's app that calls what CPython's own tests of concurrent.futures call."""
+"""A Celery app that allows remote calls to the functions used by CPython's concurrent.futures tests."""
 
 from __future__ import annotations
 

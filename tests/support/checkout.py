@@ -1,4 +1,4 @@
-"""A checkout of its own, in which a test types what a page of the docs says."""
+"""Helpers for running the commands of a documentation page in a temporary clone of the repository."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT
 
 
 def clone(folder: Path) -> None:
-    """Clone what is committed here, without anything that was made here."""
+    """Clone the repository into ``folder``; uncommitted and generated files are not copied."""
     subprocess.run(["git", "clone", "--quiet", str(ROOT), str(folder)], check=True)
 
 
 def set_port_base(folder: Path, port_base: int) -> None:
-    """Give the checkout's cluster `local` other ports than that of this one."""
+    """Set `port_base` of the clone's `local` cluster, to avoid port conflicts with this checkout."""
     settings = folder / "deploy/clusters/local/group_vars/all.yml"
     text, found = re.subn(
         r"^port_base: \d+$", f"port_base: {port_base}", settings.read_text(), flags=re.MULTILINE
@@ -25,7 +25,7 @@ def set_port_base(folder: Path, port_base: int) -> None:
 
 
 def run(folder: Path, line: str) -> subprocess.CompletedProcess[str]:
-    """Run a line as a person would type it."""
+    """Run a shell command line in ``folder``."""
     return subprocess.run(
         ["bash", "-c", line],
         cwd=folder,
@@ -38,7 +38,7 @@ def run(folder: Path, line: str) -> subprocess.CompletedProcess[str]:
 
 
 def succeed(folder: Path, line: str) -> str:
-    """Run a line that has to end well; return what it printed."""
+    """Run a shell command line, assert that it exits with 0, and return its standard output."""
     done = run(folder, line)
     assert done.returncode == 0, f"{line}\n{done.stdout}\n{done.stderr}"
     return done.stdout

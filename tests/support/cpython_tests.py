@@ -1,4 +1,4 @@
-"""CPython's own tests of concurrent.futures, from the interpreter or from the distribution."""
+"""Loads CPython's concurrent.futures tests, from the interpreter or from the distribution's package."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import sysconfig
 from pathlib import Path
 from types import ModuleType
 
-import test  # type: ignore[import-not-found] # mypy knows no tests
+import test  # type: ignore[import-not-found] # mypy has no stubs for this package
 
 _PARTS = ("wait", "as_completed", "shutdown", "process_pool")
 _HELPERS = ("executor", "util")
 
 
 def find() -> None:
-    """Let ``test`` have what the distribution installs apart, for the same Python."""
+    """Add the distribution's separately packaged tests for this Python version to ``test.__path__``."""
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
     for library in (sysconfig.get_path("stdlib"), f"/usr/lib/{version}"):
         if (folder := Path(library) / "test").is_dir() and str(folder) not in test.__path__:
@@ -23,7 +23,7 @@ def find() -> None:
 
 
 def modules() -> dict[str, ModuleType]:
-    """Return what holds each of the classes needed; a package since Python 3.12, a module before.
+    """Return the module of each test group. Before Python 3.12, all groups are in one module.
 
     Raises:
         ModuleNotFoundError: the tests are not installed.

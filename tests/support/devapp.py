@@ -1,4 +1,4 @@
-"""A developer's app that is not on a cluster. As a script it runs a worker and prints the outcome."""
+"""A Celery app without a cluster, as in development. As a script, it runs tasks and prints the outcome."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from clusterkit.runtime.bulk import submit_many
 
 TIMEOUT: Final = 240
 QUEUES: Final = "celery,mail,video"
-#: What `run` returns if everything works as in Celery without the kit.
+#: What `run` returns if everything behaves as in plain Celery.
 EXPECTED: Final = {
     "default": "celery",
     "routed": "mail",
@@ -49,7 +49,7 @@ def routing_key(task: Any) -> str:
 
 @contextlib.contextmanager
 def worker(app: Celery) -> Iterator[None]:
-    """Run a worker: in a thread for the in-memory broker, otherwise in a process with the pool prefork."""
+    """Run a worker: in a thread for the in-memory broker, otherwise as a prefork subprocess."""
     if app.conf.broker_url == "memory://":
         with start_worker(app, queues=QUEUES, perform_ping_check=False, shutdown_timeout=TIMEOUT):
             yield
@@ -85,7 +85,7 @@ def main() -> None:
             "default": plain.delay(),
             "routed": routed.delay(),
             "own exchange": plain.apply_async(queue="video", routing_key="video.encode"),
-            # Longer than the kit's timers on a cluster (5 s), so that an error in one of them is logged.
+            # Longer than clusterkit's periodic timers (5 s), so that an error in one of them is logged.
             "delayed": plain.apply_async(countdown=7),
             "many": submit_many(routed, [(), ()])[1],
         }

@@ -1,7 +1,7 @@
-"""The settings of a cluster that has a node, with a queue, for each way to run tasks.
+"""Settings for a cluster with one worker node and one queue per execution pool.
 
-Files with these settings run one after the other, so that the cluster changes once for all of them.
-Its app is `tests/apps/promises`.
+Test files with these settings run consecutively, so the cluster is redeployed only once for them. The app is
+`tests/apps/promises`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from harness import PORT_BASE
 
-#: Node and queue -> its pool. `batches` runs several tasks in one job.
+#: Node and queue name -> pool. `batches` sends several tasks to a pool process at a time.
 POOLS: Final = {
     "default": "prefork",
     "batches": "prefork",
@@ -19,11 +19,11 @@ POOLS: Final = {
     "eventlet": "eventlet",
     "solo": "solo",
 }
-#: Seconds that a node may take at the end of a stop: long enough that a test sees who waits for it.
+#: Seconds allowed for a warm shutdown: long enough for a test to detect a stop that waits for the timeout.
 STOP_TIMEOUT: Final = 900
-#: Above what any task of the tests takes, but those that shall.
+#: Memory limit per pool process. Only tasks that are meant to exceed it do so.
 MEMORY: Final = "500M"
-#: Port of the collector that gets the traces of all tasks. Only `test_traces` has one there: else it is down.
+#: Port of the OpenTelemetry collector. Only `test_traces` starts one; in other tests it is unreachable.
 COLLECTOR: Final = PORT_BASE + 1_900
 
 SETTINGS: Final[dict[str, Any]] = {

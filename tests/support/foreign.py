@@ -1,7 +1,8 @@
-"""Task messages as clients in other languages send them; a stock Celery worker runs each of them.
+"""Task messages as sent by clients in other languages. A stock Celery worker runs all of them.
 
-The named clients' shapes come from their sources. The others are what JSON and AMQP libraries produce: PHP
-and Lua cannot tell an empty list from an empty object, Go has zero values, and .NET sends text as bytes.
+The formats of the named clients come from their source code. The others are what JSON and AMQP libraries
+produce: PHP and Lua do not distinguish an empty list from an empty object, Go has zero values, and .NET sends
+text as bytes.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Final
 from fuzz import Fuzzed
 
 _EMBED: Final = ("callbacks", "errbacks", "chain", "chord")
-#: Name -> headers and body, without the task's name and id. A body that is an object is of protocol 1.
+#: Name -> headers and body, without the task name and id. A dict body means message protocol 1.
 SHAPES: Final[dict[str, tuple[dict[str, Any], Any]]] = {
     "gocelery": ({}, {"args": [1], "kwargs": {}, "retries": 0, "eta": None, "expires": None}),
     "gopher-celery": ({}, {"args": [1], "kwargs": {}, "eta": "2020-01-01T00:00:00+01:00", "utc": True}),

@@ -1,7 +1,7 @@
-"""Messages of every shape, made by hypothesis: what anybody who may publish can send.
+"""Hypothesis strategies for malformed task messages, which any publisher could send.
 
-Each begins as a right message of some protocol, and has a few of its parts replaced: most are malformed in
-one place, as those are that a foreign client or a faulty release sends, and get furthest.
+Each message starts as a valid one and has up to three parts replaced. Such nearly valid messages resemble
+those of a third-party client or a faulty release, and reach the most worker code.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Fuzzed:
-    """A message as it is published; ``name`` finds it among dead letters."""
+    """The headers, body and properties of a message to publish."""
 
     headers: dict[str, Any]
     body: bytes
@@ -47,11 +47,11 @@ def _nested(leaves: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     )
 
 
-#: What JSON can hold, as Python writes it.
+#: Any value that Python's `json` module can write, including NaN and infinity.
 VALUES: Final = _nested(_FINITE | st.floats())
-#: What a table of AMQP can: RabbitMQ closes the connection for a number that is none.
+#: Any value of an AMQP table. RabbitMQ closes the connection on NaN or infinity.
 _HEADER_VALUES: Final = _nested(_FINITE | st.binary(max_size=8) | st.just(datetime(2026, 1, 1, tzinfo=UTC)))
-#: Values near the right ones: of the right type and out of range, or right.
+#: Valid and nearly valid values, such as the correct type but out of range.
 _NEAR: Final[st.SearchStrategy[Any]] = st.sampled_from(
     [
         *("", "x", "0", "2026-01-01T00:00:00", "2026-01-01T00:00:00+00:00"),
@@ -61,18 +61,18 @@ _NEAR: Final[st.SearchStrategy[Any]] = st.sampled_from(
         [{"task": "tasks.probes.echo", "args": [1], "kwargs": {}, "options": {}}],
     ]
 )
-#: Not those that the broker writes itself: what it cannot read of them harms the broker, not a worker.
+#: Header names, except those that the broker sets: invalid values there break the broker, not a worker.
 _NAMES: Final = st.sampled_from(
     sorted({*FIELDS, *METHODS, *SET_BY_WORKER, "own"} - {"x-delivery-count", "x-acquired-count"})
 )
-#: The names that Celery's own messages have; drawn more often.
+#: The headers of an ordinary Celery message; drawn more often than the others.
 _USUAL: Final = st.sampled_from(
     ["id", "timelimit", "eta", "expires", "retries", "root_id", "shadow", "stamps"]
 )
 
 
-def _right(task: str) -> Fuzzed:
-    """Return a message of protocol 2, as Celery makes it."""
+def _valid_message(task: str) -> Fuzzed:
+    """Return a message with valid protocol 2 headers and an empty body."""
     headers: dict[str, Any] = {
         "lang": "py",
         "task": task,
@@ -99,8 +99,8 @@ def _right(task: str) -> Fuzzed:
 
 @st.composite
 def messages(draw: Callable[[Any], Any], task: str) -> Fuzzed:
-    """Return a strategy for messages that mostly mean ``task``."""
-    message = _right(task)
+    """Return a strategy for malformed messages that call ``task``, unless its name is the altered part."""
+    message = _valid_message(task)
     protocol = draw(st.sampled_from([2, 2, 2, 2, 1, "hybrid", "raw"]))
     embed: dict[str, Any] = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
     body: Any = [[1], {}, embed]
@@ -127,7 +127,7 @@ def messages(draw: Callable[[Any], Any], task: str) -> Fuzzed:
     raw = draw(st.binary(max_size=20)) if protocol == "raw" else json.dumps(body).encode()
     content_type = draw(st.sampled_from(["application/json"] * 8 + ["application/data", "text/plain", ""]))
     encoding = draw(st.sampled_from(["utf-8"] * 8 + ["binary", "latin-1", ""]))
-    # Finds the message again, wherever it is; no worker reads it.
+    # Identifies the message in any queue; workers do not read this property.
     properties = {"message_id": str(uuid.uuid4())}
     return replace(
         message, body=raw, content_type=content_type, content_encoding=encoding, properties=properties

@@ -1,4 +1,4 @@
-"""Drives a real cluster through `make`, on ports and in a directory of its own."""
+"""Runs a real cluster through `make`, with its own ports and directory."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = ROOT / ".venv" / "bin"
-#: What `make test` leaves in the environment must not steer the makes that the tests start.
+#: The environment without the variables set by `make test`, which would affect nested `make` calls.
 ENVIRONMENT = {
     name: value
     for name, value in os.environ.items()
     if name not in {"MAKEFLAGS", "MAKELEVEL", "MFLAGS", "MAKEOVERRIDES", "CLUSTER", "YES", "TEST_TIER"}
 }
-#: How the name of a worker node's control queue ends.
+#: Suffix of the name of a worker node's control queue.
 PIDBOX = ".celery.pidbox"
-#: Seconds for whatever has to come. They cost nothing when it comes early, and others may use all cores.
+#: Default timeout in seconds. It is generous because the machine may be busy; a passing test returns early.
 WAIT_TIMEOUT = 300
-#: Seconds for a make target, the slowest of which makes a cluster of seven hosts.
+#: Timeout in seconds for a make target. The slowest one deploys a cluster of seven hosts.
 MAKE_TIMEOUT = 1_800
-#: The number of this test process; each has its own cluster. `test-hosts` runs beside `test-integration`,
-#: whose processes are 0 and 1.
+#: The number of this test process; each has its own cluster. `test-hosts` runs in parallel with
+#: `test-integration`, whose processes are 0 and 1.
 PROCESS = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) + 2 * (TIER == "test-hosts")
-#: Below the ports of a cluster `local` (24000) that may run from this checkout; each process has its own.
-#: TEST_PORT_BASE moves it for a second checkout; a process uses up to 2,000 ports from there.
+#: First port of this process, which uses up to 2,000. They stay below the ports of the `local` cluster
+#: (24000). Set TEST_PORT_BASE to run tests in a second checkout.
 PORT_BASE = int(os.environ.get("TEST_PORT_BASE", "10000")) + 3_000 * PROCESS
 
 
@@ -59,7 +59,7 @@ class LocalCluster:
 
     name: str
     directory: Path
-    #: The settings of the last `up`, as they were written; empty when what runs may differ from them.
+    #: The group_vars text of the last `up`; empty if the running cluster may differ from it.
     deployed: str = ""
 
     @property
@@ -77,9 +77,9 @@ class LocalCluster:
     def make(
         self, target: str, *variables: str, code: int = 0, timeout: int = MAKE_TIMEOUT
     ) -> subprocess.CompletedProcess[str]:
-        """Run a make target on this cluster; fail with all it printed unless it ends with ``code``.
+        """Run a make target on this cluster; fail with its output unless the command exits with ``code``.
 
-        make itself ends with 2 whatever failed, and names the command's code in its last line.
+        make itself exits with 2 on any failure, and prints the command's exit code in its last line.
         """
         command = ["make", target, f"CLUSTER={self.directory}", *variables]
         done = subprocess.run(
@@ -91,8 +91,8 @@ class LocalCluster:
             timeout=timeout,
             check=False,
         )
-        said = f"Error {code}" if code else ""
-        if bool(done.returncode) != bool(code) or said not in done.stderr:
+        expected_error = f"Error {code}" if code else ""
+        if bool(done.returncode) != bool(code) or expected_error not in done.stderr:
             pytest.fail(
                 f"{' '.join(command)} ended with {done.returncode}\n"
                 f"{done.stdout}\n{done.stderr}\n{self.logs()}"
@@ -100,21 +100,22 @@ class LocalCluster:
         return done
 
     def up(self) -> dict[str, Any]:
-        """Deploy the inventory; its app may be another one than the running app."""
+        """Deploy the inventory, even if its app lacks tasks of the running app."""
         result: dict[str, Any] = json.loads(self.make("cluster-up", "JSON=1", "ALLOW_MISSING=1").stdout)
         self.deployed = self.variables.read_text()
         return result
 
     def ensure_deployed(self, **changes: Any) -> None:
-        """Have a healthy cluster with these settings; an `up` takes a minute, so only if it has others."""
+        """Deploy these settings, unless the cluster is already healthy with them: a deploy takes a minute."""
         self.settings(**changes)
         if self.variables.read_text() != self.deployed or not (self.serves() and self.status()["healthy"]):
             self.up()
 
     def serves(self, *, nodes: bool = False) -> bool:
-        """Whether the brokers run, and each queue has a consumer; with ``nodes`` each worker node's own, too.
+        """Return whether all brokers run without alarms and every queue has a consumer.
 
-        A status asks hosts, too, and waits for who is silent: whoever waits asks for this first.
+        With ``nodes``, each worker node's control queue must have a consumer too. Poll this before `status`,
+        which also queries the hosts and waits for unresponsive ones.
         """
         model = drain_marks.without(self.model)
         try:
@@ -122,24 +123,24 @@ class LocalCluster:
                 brokers, queues = broker.nodes(), broker.queues()
         except ClusterUnreachableError:
             return False
-        well = [node.running and not node.memory_alarm and not node.disk_alarm for node in brokers]
+        healthy = [node.running and not node.memory_alarm and not node.disk_alarm for node in brokers]
         consumed = {name for name, queue in queues.items() if queue.consumers}
-        there = {logical(name.removesuffix(PIDBOX)) for name in consumed if name.endswith(PIDBOX)}
-        missing = {name for name, _ in model.expected_nodes()} - there if nodes else set()
+        connected = {logical(name.removesuffix(PIDBOX)) for name in consumed if name.endswith(PIDBOX)}
+        missing = {name for name, _ in model.expected_nodes()} - connected if nodes else set()
         return (
             len(brokers) == len(model.group("brokers"))
-            and all(well)
+            and all(healthy)
             and consumed.issuperset(model.queues)
             and not missing
         )
 
     def has_memory_alarm(self) -> bool:
-        """Whether a broker holds publishers back for want of memory."""
+        """Return whether a broker blocks publishers because of a memory alarm."""
         with self.broker() as broker:
             return any(node.memory_alarm for node in broker.nodes())
 
     def healthy(self) -> dict[str, Any]:
-        """Wait until nothing is wrong, and return the status."""
+        """Wait until the cluster is healthy, and return its status."""
         problems = ["a broker, a worker node or another consumer is missing"]
         deadline = time.monotonic() + WAIT_TIMEOUT
         while time.monotonic() < deadline:
@@ -152,38 +153,38 @@ class LocalCluster:
         pytest.fail(f"not healthy within {WAIT_TIMEOUT:g} s: {problems}\n{self.logs()}")
 
     def status(self) -> dict[str, Any]:
-        """What `make cluster-status JSON=1` prints; starting that takes ten times the processor's time."""
+        """Return the output of `make cluster-status JSON=1`, in-process: a tenth of the CPU time."""
         try:
             found = session.status_of(drain_marks.without(self.model)).to_json()
-        except ClusterkitError as error:  # such as: it was never brought up
+        except ClusterkitError as error:  # for example, the cluster was never deployed
             found = {"healthy": False, "problems": [str(error)], "nodes": [], "services": []}
         result: dict[str, Any] = json.loads(json.dumps(found))
         return result
 
     def apply_advice(self, wrong: str) -> None:
-        """Wait until the status has a problem of these words, and type the last command that it names."""
+        """Wait for a status problem that contains ``wrong``, then run the last make command it suggests."""
 
-        def told() -> str:
+        def find_problem() -> str:
             return next((problem for problem in self.status()["problems"] if wrong in problem), "")
 
-        problem = eventually(told, what=f"a problem: {wrong}", cluster=self, every=0.5)
+        problem = eventually(find_problem, what=f"a problem: {wrong}", cluster=self, every=0.5)
         target, variables = re.findall(r"make ([\w-]+) CLUSTER=\S+((?: [A-Z]+=[\w.-]+)*)", problem)[-1]
         self.make(target, *variables.split())
 
     def running(self, states: str = "RUNNING|STARTING|STOPPING") -> dict[str, int]:
-        """The process of each service that has not ended, asked of the supervisor; 0: it is being stopped."""
+        """Return service name -> pid for the supervisor's services in ``states``; 0 if it lists no pid."""
         supervisorctl = str(self.home / "bin" / "supervisorctl")
         listed = subprocess.run([supervisorctl, "status"], capture_output=True, text=True, check=False).stdout
         lines = re.findall(rf"^(\S+) +(?:{states})(?: +pid (\d+))?", listed, re.MULTILINE)
         return {name: int(pid or 0) for name, pid in lines}
 
     def pids(self) -> dict[str, int]:
-        """The processes that serve, by service; a worker node's by its name without the slot."""
+        """Return service name -> pid for the running services, without the slot suffix of worker nodes."""
         return {name.partition(".")[0]: pid for name, pid in self.running("RUNNING").items()}
 
     @contextlib.contextmanager
     def without(self, *services: str) -> Iterator[None]:
-        """Have services stopped meanwhile; whatever fails, they run again in the tests that follow."""
+        """Stop ``services`` for the duration of the block, and start them again even if the test fails."""
         supervisorctl = str(self.home / "bin" / "supervisorctl")
         subprocess.run([supervisorctl, "stop", *services], check=True, capture_output=True)
         try:
@@ -192,12 +193,12 @@ class LocalCluster:
             subprocess.run([supervisorctl, "start", *services], check=True, capture_output=True)
 
     def pid_of(self, service: str) -> int:
-        """The process of a service, asked of the supervisor itself: a status of the kit takes seconds.
+        """Return the pid of a service; for a worker node, that of its active slot.
 
-        Of a worker node, that of the slot that serves.
+        Queries the supervisor directly, because a cluster status takes seconds.
         """
         supervisorctl = str(self.home / "bin" / "supervisorctl")
-        # It ends with 3 when one of the services does not run.
+        # supervisorctl exits with 3 if any service is not running.
         listed = subprocess.run([supervisorctl, "status"], capture_output=True, text=True, check=False).stdout
         found = re.search(rf"^({service}(\.[b-z])?) +(RUNNING|STARTING)", listed, re.MULTILINE)
         assert found, f"{service} does not run:\n{listed}"
@@ -205,7 +206,7 @@ class LocalCluster:
         return int(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
 
     def running_slot(self, service: str) -> str:
-        """The supervisor's name of the one slot of a worker node that runs, after a hand-over if need be."""
+        """Return the supervisor's name for a worker node's active slot, waiting for a handover to finish."""
         supervisorctl = str(self.home / "bin" / "supervisorctl")
 
         def running() -> list[str]:
@@ -218,28 +219,28 @@ class LocalCluster:
         return str(eventually(running, what=f"one {service} runs", cluster=self)[0])
 
     def pool(self, node: str) -> list[psutil.Process]:
-        """The processes in which a worker node with the pool prefork runs its tasks."""
+        """Return the pool processes of a prefork worker node."""
         return psutil.Process(self.pid_of(f"worker-{node}")).children()
 
     def producer(self) -> Celery:
-        """A producer of the cluster; it waits for a broker that restarts however long that takes."""
+        """Return a producer app whose timeouts are long enough to outlast a broker restart."""
         app = client.connect(path=self.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
         app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT
         return app
 
     def broker(self) -> Broker:
-        """RabbitMQ's HTTP API as the user monitor; it may take its time to answer."""
+        """Return a client of RabbitMQ's HTTP API for the user `monitor`, with a 60 s timeout."""
         broker = session.monitor(self.model)
         broker._client.timeout = httpx.Timeout(60, connect=5)
         return broker
 
     def waiting(self, queue: str) -> int:
-        """How many messages wait in a queue, as it says itself: what the API counts is up to 5 s old."""
+        """Return the number of ready messages in a queue. Uses AMQP: the HTTP API lags by up to 5 s."""
         with transport.connected(self.model) as connection, connection.channel() as channel:
             return int(channel.queue_declare(queue, passive=True).message_count)
 
     def kill_broker(self) -> None:
-        """Kill RabbitMQ; a rabbitmqctl is such a process, too, and younger."""
+        """Kill RabbitMQ, which is the oldest Erlang process; a newer one may be a rabbitmqctl."""
         beams = []
         for process in self.processes():
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -248,7 +249,7 @@ class LocalCluster:
         min(beams, key=psutil.Process.create_time).kill()
 
     def log_of_schedule(self, entry: str = "") -> str:
-        """Return the scheduler's log when it has sent a task, that of ``entry`` if that is given."""
+        """Wait until the scheduler has sent a task (that of ``entry``, if given), and return its log."""
         log = self.home / "log" / "scheduler.log"
         eventually(
             lambda: f"Sending due task {entry}" in log.read_text(errors="replace"),
@@ -259,14 +260,14 @@ class LocalCluster:
         return log.read_text(errors="replace")
 
     def logs(self, lines: int = 15) -> str:
-        """The last lines of every service's log, for a failing test's message."""
+        """Return the last lines of every service's log, for a failure message."""
         parts = []
         for path in sorted((self.home / "log").glob("*.log")):
             parts += [f"--- {path.name}", *path.read_text(errors="replace").splitlines()[-lines:]]
         return "\n".join(parts)
 
     def processes(self) -> list[psutil.Process]:
-        """Every process that belongs to this cluster, by the mark in its environment."""
+        """Return all processes of this cluster, identified by CLUSTERKIT_HOME in their environment."""
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
@@ -275,7 +276,7 @@ class LocalCluster:
         return found
 
     def settings(self, **changes: Any) -> None:
-        """Write the inventory's group_vars: what the `local` cluster has, with ``changes``."""
+        """Write the inventory's group_vars: the settings of the `local` cluster, updated with ``changes``."""
         base = yaml.safe_load((ROOT / "deploy/clusters/local/group_vars/all.yml").read_text())
         merged = {
             **base,
@@ -283,7 +284,7 @@ class LocalCluster:
             "port_base": PORT_BASE,
             "stop_timeout": 20,
             "drills": True,
-            # Each delivery of a task that kills its process costs a new process: 20 would take long.
+            # A task that kills its process costs a new process per delivery; the default of 20 is too slow.
             "queues": {"default": {}, "cpu": {}, "io": {"delivery_limit": 3}},
             "producers": [{"name": "web", "revoke": True}],
             **changes,
@@ -323,7 +324,7 @@ def new_cluster(name: str, directory: Path, **settings: Any) -> LocalCluster:
 
 @contextlib.contextmanager
 def suspended(processes: Iterable[psutil.Process]) -> Iterator[None]:
-    """Have the tasks of a pool's processes last until a test has seen what it wants, however late."""
+    """Suspend ``processes`` for the duration of the block, so that their tasks cannot finish early."""
     held = list(processes)
     for process in held:
         process.suspend()
@@ -343,14 +344,14 @@ def eventually(
     cluster: LocalCluster | None = None,
     every: float = 0.1,
 ) -> Any:
-    """Return ``condition()`` as soon as it is true; fail with the services' logs when it is not in time.
+    """Poll ``condition`` and return its first true value; on timeout, fail with the services' logs.
 
-    It is asked for at most half of the time: what it waits for needs the processor, too.
+    Polling takes at most half of the elapsed time, which leaves CPU time for the cluster.
     """
     deadline = time.monotonic() + within
-    while (began := time.monotonic()) < deadline:
+    while (started := time.monotonic()) < deadline:
         if value := condition():
             return value
-        time.sleep(max(every, time.monotonic() - began))
+        time.sleep(max(every, time.monotonic() - started))
     logs = cluster.logs() if cluster else ""
     pytest.fail(f"not within {within:g} s: {what}\n{logs}")

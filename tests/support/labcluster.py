@@ -1,4 +1,4 @@
-"""A cluster on real hosts: the lab's containers, each with its own systemd, sshd and network address."""
+"""A multi-host cluster on lab containers, each with its own systemd, sshd and IP address."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ from clusterkit.ops.build import images
 from clusterkit.ops.config import addresses
 from clusterkit.ops.state import pki
 
-#: The lab of these tests, and how the names of their other labs begin. Of this checkout alone, for all share
-#: one Docker engine; the same each time, so that what an interrupted run left is found again.
+#: Name of the tests' lab, and prefix of their other labs. It is unique per checkout, because checkouts share
+#: one Docker engine, and stable, so that the leftovers of an interrupted run can be removed.
 LAB = f"test-{zlib.crc32(str(ROOT).encode()) & 0xFFFF:04x}"
-#: Names a lab with a cluster on it that is there already: the tests then run on that one, and leave it.
+#: Name of an existing lab with a deployed cluster. If set, the tests use that lab and do not remove it.
 KEPT_LAB = os.environ.get("TEST_LAB", "")
-#: 3 brokers and result stores, 3 workers, 1 monitor; 2 of them schedulers.
+#: 3 hosts with a broker and result store, 3 workers and 1 monitor; 2 of them also run a scheduler.
 HOSTS = 7
 
 
-#: What the tests measured, one line each, for the end of the run: times are shown, never asserted.
+#: Lines for the report at the end of the run. Timings are reported, never asserted.
 MEASUREMENTS: list[str] = []
 
 
 @dataclass
 class LabCluster(LocalCluster):
-    """The cluster of a lab."""
+    """A cluster that is deployed on a lab."""
 
     def lab(self, target: str, *variables: str) -> str:
-        """Run a lab target of make; return what it printed."""
+        """Run a lab make target and return its standard output."""
         done = subprocess.run(
             ["make", target, f"LAB={self.name}", *variables],
             cwd=ROOT,
@@ -55,7 +55,7 @@ class LabCluster(LocalCluster):
         return done.stdout
 
     def on(self, host: str, command: str, *, code: int | None = 0) -> str:
-        """Run a shell command on a host as root; fail unless it ends with ``code`` (None: whatever)."""
+        """Run a shell command on a host as root; fail unless it exits with ``code`` (None: any code)."""
         done = subprocess.run(
             ["docker", "exec", self.container(host), "sh", "-c", command],
             capture_output=True,
@@ -68,7 +68,7 @@ class LabCluster(LocalCluster):
         return done.stdout + done.stderr
 
     def drill(self, fault: str) -> dict[str, Any]:
-        """Run a drill, and fail if a task or a result was lost; return what became of its tasks."""
+        """Run a drill, fail if a task or result was lost, and return the drill's task counts."""
         done = self.make("drill", f"DRILL={fault}", "JSON=1", "TASKS=200", "RATE=20", "SEED=1")
         ledger: dict[str, Any] = json.loads(done.stdout)["outcomes"][0]["ledger"]
         MEASUREMENTS.append(
@@ -82,11 +82,11 @@ class LabCluster(LocalCluster):
 
     @property
     def gateway(self) -> str:
-        """This machine, which is at the first address of the lab's network."""
+        """The address of this machine in the lab's network."""
         return str(ipaddress.ip_network(f"{self.model.hosts['h1'].address}/24", strict=False)[1])
 
     def install_expiring_certificate(self, host: str, directory: Path, left: timedelta) -> None:
-        """Have a host's broker show a certificate that the control machine knows nothing of."""
+        """Give a host's broker a certificate that expires after ``left``, unknown to the control machine."""
         shutil.copytree(self.model.state_dir / "pki", directory / "pki")
         made = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME + left
         issued = pki.rotate(directory / "pki", addresses.identities(self.model), now=made).hosts[host]
@@ -96,7 +96,7 @@ class LabCluster(LocalCluster):
         self.on(host, f"{self.model.home}/bin/rabbitmqctl --quiet eval 'ssl:clear_pem_cache().'")
 
     def container(self, host: str) -> str:
-        """The container of a host."""
+        """Return the name of a host's container."""
         found = subprocess.run(
             [
                 *("docker", "ps", "--all", "--format", "{{.Names}}"),
@@ -125,7 +125,7 @@ class LabCluster(LocalCluster):
 
     @contextlib.contextmanager
     def stopped(self, host: str) -> Iterator[None]:
-        """Take a host away without a goodbye, and give it back."""
+        """Kill a host's container, and start it again after the block."""
         name = self.container(host)
         subprocess.run(["docker", "kill", name], check=True, capture_output=True)
         try:
@@ -136,10 +136,10 @@ class LabCluster(LocalCluster):
 
 @contextlib.contextmanager
 def new_lab(name: str, *variables: str) -> Iterator[LabCluster]:
-    """Have a lab of blank hosts meanwhile; ``variables`` are those of `make lab-up`."""
+    """Create a lab of blank hosts, and remove it afterwards; ``variables`` are passed to `make lab-up`."""
     needs_docker()
     lab = LabCluster(name, ROOT / "deploy" / "clusters" / name)
-    lab.lab("lab-down")  # what an interrupted run may have left
+    lab.lab("lab-down")  # remove the leftovers of an interrupted run
     try:
         lab.lab("lab-up", *variables)
         yield lab
@@ -148,12 +148,12 @@ def new_lab(name: str, *variables: str) -> Iterator[LabCluster]:
 
 
 def needs_docker() -> None:
-    """Skip on a machine without a Docker engine; in CI that is a failure."""
+    """Skip the test if there is no Docker engine, except in CI, where the test must fail."""
     if not os.environ.get("CI") and images.engine_problem():
         pytest.skip("there is no Docker engine here")
 
 
 def up_result(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
-    """What `make cluster-up JSON=1` printed."""
+    """Parse the output of `make cluster-up JSON=1`."""
     result: dict[str, Any] = json.loads(done.stdout)
     return result

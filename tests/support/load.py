@@ -1,4 +1,4 @@
-"""Numbered tasks of the app `ledger` at a steady rate, and the note that each execution left of itself."""
+"""Sends numbered tasks of the `ledger` app at a steady rate, and reads their execution records."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ SOURCE = ROOT / "tests" / "apps" / "ledger"
 
 
 def new_version(source: Path, version: str, *more: str) -> None:
-    """Write the app anew as ``version``, with lines added at its end."""
+    """Rewrite the app in ``source`` with a new ``version``, and append the lines ``more``."""
     text = (SOURCE / "ledger" / "app.py").read_text().replace('VERSION = "one"', f'VERSION = "{version}"')
     (source / "ledger" / "app.py").write_text("\n".join([text, *more, ""]))
 
 
 @dataclass(frozen=True)
 class Execution:
-    """A line of the ledger: task ``number`` began or ended on ``node`` at ``at``, in seconds of the clock."""
+    """One record: task ``number`` started or finished (``what``) on ``node`` at Unix time ``at``."""
 
     number: int
     what: str
@@ -40,9 +40,9 @@ class Execution:
 
 
 class Load:
-    """Sends tasks of ``seconds`` each, ``rate`` a second, until it is left; use it as a context manager.
+    """A context manager that sends ``rate`` short tasks per second until it exits.
 
-    Those in ``long`` are sent first, as many tasks of so many seconds as it has.
+    It first sends one long task for each duration in ``long``, in seconds.
     """
 
     def __init__(
@@ -78,15 +78,15 @@ class Load:
             self.send(0.01)
 
     def send(self, seconds: float, task: str = "ledger.app.work") -> None:
-        """Send one task of so many ``seconds``."""
-        with self._lock:  # a number is one task's
+        """Send one task that runs for ``seconds``."""
+        with self._lock:  # keeps task numbers unique
             self._app.send_task(task, [self.run, self.sent, seconds], queue=self._queue, ignore_result=True)
             self.sent += 1
 
     def executions(self) -> list[Execution]:
-        """Every note that an execution left, in the order in which they came.
+        """Return all execution records, oldest first.
 
-        Only new ones are fetched: tests ask often, and a long load leaves tens of thousands.
+        Only new records are fetched: tests poll this, and a long run produces tens of thousands.
         """
         file = ClusterFile.load(self._cluster.model.state_dir / "operator.json")
         with store_client(file, retry_for=WAIT_TIMEOUT) as store:
@@ -95,27 +95,27 @@ class Load:
         return self._known
 
     def count(self, what: str) -> Counter[int]:
-        """How often each task did ``what``, begin or end."""
+        """Count the records of kind ``what`` ("begin" or "end") by task number."""
         return Counter(execution.number for execution in self.executions() if execution.what == what)
 
     def done(self) -> bool:
-        """Whether every task that was sent has ended."""
+        """Return whether every task that was sent has finished."""
         return len(self.count("end")) == self.sent
 
     def lost(self) -> list[int]:
-        """The tasks that never ended."""
+        """Return the numbers of the tasks that have not finished."""
         return sorted(set(range(self.sent)) - self.count("end").keys())
 
     def twice(self) -> list[int]:
-        """The tasks that began more than once."""
+        """Return the numbers of the tasks that started more than once."""
         return sorted(number for number, times in self.count("begin").items() if times > 1)
 
 
 def has_started(load: Load, count: int) -> bool:
-    """Whether ``count`` tasks began."""
+    """Return whether at least ``count`` tasks have started."""
     return len(load.count("begin")) >= count
 
 
 def now() -> float:
-    """The clock that executions are noted by."""
+    """Return the current time on the clock that execution records use."""
     return time.time()

@@ -1,4 +1,4 @@
-"""Keeps tests/long-runs.md: the date, result and duration of each long test's last run."""
+"""Maintains tests/long-runs.md: the date, result and duration of each long test's last run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Values of environment variables that files and shells read otherwise than they were written."""
+"""Environment variable values that shells and configuration file parsers tend to corrupt."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _LETTERS: Final = "ab01 \t\n\r\"'`\\#;%$=&|<>(){}[]*?!~^-_.,:/@é日😀"
 
 
 def values() -> dict[str, str]:
-    """Return some hundred values, the same ones each time, by the names of their variables."""
-    chance = random.Random(13)  # noqa: S311 - no secrets
+    """Return variable name -> value for several hundred values; the result is deterministic."""
+    chance = random.Random(13)  # noqa: S311 - not used for secrets
     mixed = ["".join(chance.choices(_LETTERS, k=chance.randint(1, 40))) for _ in range(300)]
     return {f"NASTY_{number}": value for number, value in enumerate([*_CHOSEN, *mixed])}

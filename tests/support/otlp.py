@@ -1,4 +1,4 @@
-"""OpenTelemetry in tests: a program that has set it up, and a collector on loopback."""
+"""OpenTelemetry test helpers: a tracer provider for this process, and a local OTLP collector."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 
 
 class Collector:
-    """Keeps the spans and log entries that it gets, and the headers of the last request."""
+    """Stores the spans and log entries that it receives, and the headers of the last request."""
 
     def __init__(self) -> None:
         self.spans: list[Span] = []
         self.logs: list[dict[str, str | int]] = []
-        """Each with its attributes and its resource's; `body` is what was logged."""
+        """Each entry has its own and its resource's attributes; `body` is the log message."""
         self.headers: dict[str, str] = {}
         self.answer = 200
-        """Status with which it answers; with another one it keeps nothing."""
+        """The HTTP status of responses. Requests are stored only if it is 200."""
 
     def of(self, trace_id: int) -> dict[bytes, Span]:
         """Return the spans of a trace, by their ids."""
@@ -41,17 +41,17 @@ class Collector:
         assert path == "/v1/logs"
         for source in ParseDict(json.loads(body), ExportLogsServiceRequest()).resource_logs:
             for record in source.scope_logs[0].log_records:
-                said = {
+                attributes = {
                     one.key: one.value.string_value
                     for one in (*source.resource.attributes, *record.attributes)
                 }
                 number = record.severity_number
-                self.logs.append({**said, "body": record.body.string_value, "severity": number})
+                self.logs.append({**attributes, "body": record.body.string_value, "severity": number})
 
 
 @contextmanager
 def collecting(port: int = 0, address: str = "127.0.0.1") -> Iterator[tuple[Collector, str]]:
-    """Take OTLP over HTTP on ``port``, or on a free one; yield the collector and its URL."""
+    """Run an OTLP/HTTP collector on ``port`` (0: any free port); yield the collector and its URL."""
     collector = Collector()
 
     class Handler(BaseHTTPRequestHandler):
@@ -66,7 +66,7 @@ def collecting(port: int = 0, address: str = "127.0.0.1") -> Iterator[tuple[Coll
             self.end_headers()
 
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the standard library's name
-            """Say nothing."""
+            """Disable request logging."""
 
     with ThreadingHTTPServer((address, port), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -76,11 +76,11 @@ def collecting(port: int = 0, address: str = "127.0.0.1") -> Iterator[tuple[Coll
 
 @contextmanager
 def set_up(processor: SpanProcessor) -> Iterator[None]:
-    """Have this process traced meanwhile, as a program that has set up OpenTelemetry."""
+    """Install a global tracer provider for the duration of the block, as an instrumented program does."""
     provider = TracerProvider()
     provider.add_span_processor(processor)
     with pytest.MonkeyPatch.context() as patch:
-        # OpenTelemetry's own way cannot be taken back, and other tests compare messages.
+        # `set_tracer_provider` cannot be undone, and trace headers would break tests that compare messages.
         patch.setattr(trace, "_TRACER_PROVIDER", provider)
         yield
     provider.shutdown()

@@ -1,7 +1,7 @@
-"""Parallel Python put to the test, each experiment a process of its own: ``parallelpython.py NAME``.
+"""Experiments with Parallel Python, each run in its own process: ``parallelpython.py NAME``.
 
-It prints what was seen as lines of JSON. Whoever starts it ends it when it takes too long: that an experiment
-does not end is one of the things that are seen.
+An experiment prints its observations as JSON lines. The caller kills it after a deadline, because a hang is
+one of the possible outcomes.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ import ppft
 import psutil
 
 SECRET = secrets.token_hex()
-#: Seconds for something to be listening, or gone.
+#: Seconds to wait for a server to listen or to be discovered.
 WAIT_TIMEOUT = 30.0
-#: Where a broadcast goes to all of this machine and no other.
+#: Broadcast address that reaches only this machine.
 LOOPBACK = "127.255.255.255"
 
 
 def observe(name: str, deadline: float, cores: set[int] | None = None) -> dict[str, Any]:
-    """Run an experiment; return what it saw until it ended, or hung for ``deadline`` seconds (``hung``)."""
+    """Run an experiment and return its observations; `hung` is true if it exceeded ``deadline`` seconds."""
     process = subprocess.Popen(
         [
             *(("taskset", "--cpu-list", ",".join(map(str, cores))) if cores else ()),
@@ -51,21 +51,21 @@ def observe(name: str, deadline: float, cores: set[int] | None = None) -> dict[s
         hung = True
     finally:
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # its servers and workers, too
-    said = process.communicate()[0].splitlines()
+            os.killpg(process.pid, signal.SIGKILL)  # including its servers and workers
+    output = process.communicate()[0].splitlines()
     seen: dict[str, Any] = {"hung": hung}
-    for line in said:
+    for line in output:
         seen |= json.loads(line) if line.startswith("{") else {}
     return seen
 
 
-def see(**values: Any) -> None:
+def report(**values: Any) -> None:
     sys.stdout.write(f"{json.dumps(values)}\n")
     sys.stdout.flush()
 
 
 def pause(seconds: float) -> int:
-    import os  # noqa: PLC0415 - Parallel Python sends this source alone
+    import os  # noqa: PLC0415 - Parallel Python sends only this function's source
     import time  # noqa: PLC0415
 
     time.sleep(seconds)
@@ -73,12 +73,12 @@ def pause(seconds: float) -> int:
 
 
 def workers() -> list[int]:
-    """The processes that Parallel Python has started here."""
+    """Return the pids of the local Parallel Python workers."""
     return [process.pid for process in psutil.Process().children()]
 
 
 def configuration() -> None:
-    see(workers=ppft.Server(ncpus="autodetect", ppservers=()).get_ncpus())
+    report(workers=ppft.Server(ncpus="autodetect", ppservers=()).get_ncpus())
 
 
 def fewer() -> None:
@@ -86,7 +86,7 @@ def fewer() -> None:
     before = workers()
     server.set_ncpus(1)
     until(lambda: len(workers()) == 1, 5.0)
-    see(before=len(before), after=len(workers()), said=server.get_ncpus())
+    report(before=len(before), after=len(workers()), said=server.get_ncpus())
 
 
 def balance() -> None:
@@ -96,14 +96,14 @@ def balance() -> None:
         for job in [server.submit(pause, (0.25,)) for _ in range(40)]:
             job()
         stats = server.get_stats()
-        see(large=stats[large].njobs, small=stats[small].njobs)
+        report(large=stats[large].njobs, small=stats[small].njobs)
 
 
 def killed() -> None:
     server = ppft.Server(ncpus=2, ppservers=())
     jobs = [server.submit(pause, (2.0,)) for _ in range(6)]
     until(lambda: len(workers()) == 2, WAIT_TIMEOUT)
-    time.sleep(0.5)  # into the first jobs
+    time.sleep(0.5)  # let the first jobs start
     os.kill(workers()[0], signal.SIGKILL)
     _wait_for(jobs)
 
@@ -114,21 +114,21 @@ def restarted_listed() -> None:
 
 
 def restarted_discovered() -> None:
-    # A broadcast reaches those alone who listen on all addresses; it stays on this machine.
+    # Only a server that listens on all addresses receives broadcasts. This one stays on the machine.
     _restarted(free_port(), (), "-i", "0.0.0.0", "-a", "-b", LOOPBACK)  # noqa: S104
 
 
 def _restarted(port: int, listed: tuple[str, ...], *options: str) -> None:
-    """A server is killed at work, comes back on its port, and is asked to work."""
+    """Kill a busy server, restart it on the same port, and submit more jobs."""
     with ppserver(2, port, *options):
         server = ppft.Server(ncpus=0, ppservers=listed, secret=SECRET)
         if not listed:
             everywhere, broadcast = ("0.0.0.0", port), (LOOPBACK, port)  # noqa: S104
             threading.Thread(target=server.discover.run, args=(everywhere, broadcast), daemon=True).start()
         until(lambda: len(server.get_active_nodes()) > 1, WAIT_TIMEOUT)
-        see(before=bool(server.submit(pause, (0.1,))()))
+        report(before=bool(server.submit(pause, (0.1,))()))
         jobs = [server.submit(pause, (3.0,)) for _ in range(2)]
-        time.sleep(0.5)  # into the jobs
+        time.sleep(0.5)  # let the jobs start
     with ppserver(2, port, *options):
         jobs += [server.submit(pause, (0.1,)) for _ in range(4)]
         _wait_for(jobs)
@@ -136,14 +136,14 @@ def _restarted(port: int, listed: tuple[str, ...], *options: str) -> None:
 
 def _wait_for(jobs: list[Any]) -> None:
     while not all(job.finished for job in jobs):
-        see(done=sum(1 for job in jobs if job.finished), jobs=len(jobs))
+        report(done=sum(1 for job in jobs if job.finished), jobs=len(jobs))
         time.sleep(0.5)
-    see(done=len(jobs), jobs=len(jobs))
+    report(done=len(jobs), jobs=len(jobs))
 
 
 @contextlib.contextmanager
 def ppserver(number: int, port: int = 0, *options: str) -> Iterator[str]:
-    """A server of Parallel Python with ``number`` workers; its end is a kill -9 of all its processes."""
+    """Run a Parallel Python server with ``number`` workers; on exit, SIGKILL all of its processes."""
     port = port or free_port()
     command = [sys.executable, str(Path(sys.executable).with_name("ppserver")), "-i", "127.0.0.1"]
     process = subprocess.Popen([*command, "-p", str(port), "-w", str(number), "-s", SECRET, *options])

@@ -1,16 +1,16 @@
-"""Free ports of 127.0.0.1 for servers that bind them a while later."""
+"""Finds free ports on 127.0.0.1 for servers that bind them later."""
 
 from __future__ import annotations
 
 import random
 import socket
 
-#: Below those of outgoing connections, which could take one meanwhile, and above those of the clusters.
+#: Above the clusters' ports, and below the ephemeral ports, which an outgoing connection could take.
 _RANGE = range(30_000, 32_700)
 
 
 def free_ports(count: int) -> list[int]:
-    """Return so many different ports on which nobody listens."""
+    """Return ``count`` distinct ports that are currently free."""
     found: list[int] = []
     for port in random.sample(_RANGE, len(_RANGE)):
         with socket.socket() as probe:

@@ -1,4 +1,4 @@
-"""A PostgreSQL server of Debian's package, private to a test."""
+"""Runs a temporary PostgreSQL server from the Debian package."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from ports import free_ports
 
-#: Where Debian has the programs of each version.
+#: Debian installs the programs of each version below this directory.
 _VERSIONS = Path("/usr/lib/postgresql")
 
 
 class Postgres:
-    """A server with one database, for whoever on this machine knows its port."""
+    """A server with one database, on loopback and without authentication."""
 
     def __init__(self, data: Path) -> None:
         self._data = data
@@ -27,16 +27,16 @@ class Postgres:
         self._run("initdb", "--auth=trust", "--username=postgres", "--no-sync")
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the server and wait until it accepts connections."""
         options = f"-p {self._port} -h 127.0.0.1 -k '' -F"
         self._run("pg_ctl", "start", "--wait", f"--log={self._data}/log", f"--options={options}")
 
     def stop(self) -> None:
-        """Stop it, and end the connections of its clients."""
+        """Stop the server, disconnecting its clients."""
         self._run("pg_ctl", "stop", "--wait", "--mode=fast")
 
     def _run(self, program: str, *arguments: str) -> None:
-        # It refuses to run as root.
+        # PostgreSQL refuses to run as root.
         become = ["runuser", "-u", "postgres", "--"] if os.geteuid() == 0 else []
         path = str(max(_VERSIONS.glob(f"*/bin/{program}")))
         command = [*become, path, f"--pgdata={self._data}", *arguments]
@@ -45,11 +45,11 @@ class Postgres:
 
 @contextmanager
 def postgres() -> Iterator[Postgres]:
-    """Run a server."""
+    """Run a server for the duration of the block; skip the test (fail in CI) if none is installed."""
     if not _VERSIONS.exists():
         reason = "PostgreSQL is not installed: apt-get install postgresql"
         pytest.fail(reason) if os.environ.get("CI") else pytest.skip(reason)
-    # Its user may go into no directory of pytest's.
+    # The user `postgres` cannot access pytest's temporary directories.
     place = Path(tempfile.mkdtemp(prefix="postgres-"))
     if os.geteuid() == 0:
         shutil.chown(place, "postgres")

@@ -1,6 +1,6 @@
-"""Tells how a whole run goes: a line for each file that is done, and at once why a test failed.
+"""Reports the progress of a test run: one line per finished file, and each failure immediately.
 
-A run that is cut short would otherwise say nothing of its failures, nor where its time went.
+Without this, an interrupted run would show neither its failures nor its timings.
 """
 
 from __future__ import annotations
@@ -10,28 +10,28 @@ from collections import Counter, defaultdict
 
 import pytest
 
-#: Seconds from which a test, or what it needs before and after, has a line of its own.
+#: A setup, call or teardown that takes at least this many seconds is reported on its own line.
 SLOW = 15
 
 
 class Progress:
-    """A plugin of pytest: the lines take the place of the dots."""
+    """A pytest plugin that prints progress lines instead of dots."""
 
     def __init__(self, reporter: pytest.TerminalReporter) -> None:
         reporter.showfspath = False
         self.write = reporter.write_line
-        self.began = time.monotonic()
+        self.started = time.monotonic()
         self.seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
         self.tests: Counter[tuple[str, str]] = Counter()
         self.current: dict[str, str] = {}
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self, report: pytest.TestReport) -> tuple[str, str, str] | None:
-        """Count a test that passed without a dot."""
+        """Count a passed test without printing a dot."""
         return ("passed" if report.when == "call" else "", "", "") if report.passed else None
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Add a phase of a test to its file; say that the file before it is done."""
+        """Add a test phase to its file's totals, and report the previous file if this is a new one."""
         node = getattr(report, "node", None)
         process, file = (node.gateway.id if node else ""), report.location[0]
         before = self.current.get(process)
@@ -48,16 +48,16 @@ class Progress:
             self.write(f"\nFAILED {report.nodeid} ({report.when})\n{report.longreprtext}\n")
 
     def pytest_sessionfinish(self) -> None:
-        """Say it of the last files."""
+        """Report the last file of each process."""
         for process in sorted(self.current):
             self.done(process)
 
     def done(self, process: str) -> None:
-        """Write the line of the file that a process was at."""
+        """Print the totals of the file that ``process`` was running."""
         file = self.current.pop(process)
         seconds, tests = self.seconds[process, file], self.tests[process, file]
         self.write(f"{self.minutes()} {process:>4} {seconds:6.1f} s {tests:4} tests  {file}")
 
     def minutes(self) -> str:
-        """Since the run began, as a line begins."""
-        return f"{(time.monotonic() - self.began) / 60:5.1f} min"
+        """Return the time since the run started, formatted as a line prefix."""
+        return f"{(time.monotonic() - self.started) / 60:5.1f} min"

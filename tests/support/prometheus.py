@@ -1,4 +1,4 @@
-"""Prometheus and promtool, out of the distribution's package, which `tests/run.py` unpacks."""
+"""Runs Prometheus and promtool from the distribution's package, which `tests/run.py` unpacks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _PLACE = Path(__file__).resolve().parents[2] / ".cluster" / ".prometheus"
 
 
 def program(name: str) -> str:
-    """Return the path of `prometheus` or `promtool`; a test that lacks it is skipped, and fails in CI."""
+    """Return the path of `prometheus` or `promtool`; if it is missing, skip the test (fail in CI)."""
     found = shutil.which(name, path=f"{_PLACE}/usr/bin:{os.environ['PATH']}")
     if found:
         return found
@@ -32,7 +32,7 @@ def program(name: str) -> str:
 
 
 def problems(rules: Path, tests: list[dict[str, Any]]) -> str:
-    """Put rules to tests as promtool has them, and return what it says is wrong."""
+    """Run promtool unit ``tests`` against ``rules``; return the output if they fail, otherwise ""."""
     file = rules.parent / "tests.yml"
     file.write_text(yaml.safe_dump({"rule_files": [rules.name], "tests": tests}))
     command = [program("promtool"), "test", "rules", str(file)]
@@ -41,11 +41,11 @@ def problems(rules: Path, tests: list[dict[str, Any]]) -> str:
 
 
 def extrapolate(recorded: list[dict[str, Any]], hours: int, *, grows: bool) -> list[dict[str, str]]:
-    """Return recorded metrics as promtool takes them, as if all had gone on for so many ``hours``.
+    """Extend recorded metrics by ``hours``, and return them as promtool input series.
 
-    ``recorded`` is what Prometheus answers for a span of time, with a value each 30 s. All stays as it was
-    last, or ``grows`` on at the mean rate. Then it is over: counters stand still, and the others are as they
-    were at first. promtool's clock begins at 0, and so does the recording.
+    ``recorded`` is the result of a range query with a 30 s step. Each series keeps its last value or, with
+    ``grows``, continues at its mean rate. A recovery of the same length follows, in which counters stay
+    constant and gauges have their first value. Times are shifted to start at 0, like promtool's clock.
     """
     times = sorted({when for one in recorded for when, _ in one["values"]})
     more = 120 * hours
@@ -56,46 +56,46 @@ def extrapolate(recorded: list[dict[str, Any]], hours: int, *, grows: bool) -> l
         zero = times[0] if name.endswith("_timestamp_seconds") else 0
         values = {when: float(value) - zero for when, value in one["values"]}
         if times[-1] not in values:
-            continue  # it ended meanwhile
+            continue  # the series disappeared during the recording
         first, last = values[min(values)], values[times[-1]]
         rise = (last - first) / max(len(values) - 1, 1) if grows else 0.0
         end = last + more * rise if name.endswith(("_total", "_bucket")) else first
         matchers = ",".join(f'{label}="{value}"' for label, value in labels.items())
-        said = " ".join(f"{values[when]:f}" if when in values else "_" for when in times)
+        samples = " ".join(f"{values[when]:f}" if when in values else "_" for when in times)
         series.append(
             {
                 "series": f"{name}{{{matchers}}}",
-                "values": f"{said} {last + rise:f}{rise:+f}x{more - 1} {end:f}x{more}",
+                "values": f"{samples} {last + rise:f}{rise:+f}x{more - 1} {end:f}x{more}",
             }
         )
     return series
 
 
 class Server:
-    """A Prometheus that runs."""
+    """A client of a running Prometheus server."""
 
     def __init__(self, address: str) -> None:
         self._client = httpx.Client(base_url=f"http://{address}/api/v1/", trust_env=False)
 
     def get(self, what: str) -> Any:
-        """Return the data of an answer of its HTTP API; None: it is just starting."""
+        """Return the `data` of an HTTP API response, or None if the request fails, as during start-up."""
         try:
             return self._client.get(what).raise_for_status().json()["data"]
         except httpx.HTTPError:
             return None
 
     def find(self, query: str, **span: float) -> list[dict[str, Any]]:
-        """Return what a query finds now, or in a ``span`` from `start` to `end`, with a value each 30 s."""
-        if span:  # the last value is that of the end
+        """Run an instant query or, given `start` and `end` in ``span``, a range query with a 30 s step."""
+        if span:  # align the steps so that the last sample is at `end`
             span["start"] = span["end"] - 30 * math.ceil((span["end"] - span["start"]) / 30)
-        asked = urlencode({"query": query, "step": 30, **span})
-        answer = self.get(f"{'query_range' if span else 'query'}?{asked}")
+        parameters = urlencode({"query": query, "step": 30, **span})
+        answer = self.get(f"{'query_range' if span else 'query'}?{parameters}")
         return answer["result"] if answer else []
 
 
 @contextmanager
 def serving(configuration: Path) -> Iterator[Server]:
-    """Run a Prometheus on loopback, which has its data beside its configuration."""
+    """Run Prometheus on loopback, with its data directory next to ``configuration``."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     options = {
         "config.file": configuration,

@@ -1,4 +1,4 @@
-"""Real servers of the result store for unit tests, with the users and rights of the kit."""
+"""Runs real result store servers for unit tests, with clusterkit's users and ACLs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from clusterkit.runtime._store import backend
 
 ROOT = Path(__file__).parents[2]
 PASSWORD = "a-password-for-all"
-#: As the role writes it.
+#: The ACL line of the default user, from the Ansible role's template.
 DEFAULT_USER = (ROOT / "ansible/roles/valkey/templates/users.acl.j2").read_text().splitlines()[0]
 ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 
@@ -57,7 +57,7 @@ def wait_until(what: str, condition: Callable[[], Any], timeout: float = 120.0) 
 
 @dataclass
 class Store:
-    """Servers, and their Sentinels when there are several, with the kit's users and one password for all."""
+    """One server, or three with Sentinels. All of clusterkit's users share one password."""
 
     home: Path
     replicated: bool
@@ -161,7 +161,7 @@ class Store:
         )
 
     def app(self, role: str) -> Celery:
-        """A Celery app of ``role``; those of one test share a broker in memory."""
+        """Return a Celery app for ``role``. The apps of one test share an in-memory broker."""
         app = Celery("unit", broker="memory://", set_as_current=False)
         app.conf.update(
             broker_transport_options={"polling_interval": 0.02},  # by default each task waits up to 1 s
@@ -201,7 +201,7 @@ def cluster_file(role: str = "producer", **more: Any) -> ClusterFile:
 
 @contextlib.contextmanager
 def running(home: Path, *, replicated: bool) -> Iterator[Store]:
-    """Have one server meanwhile, or three with three Sentinels."""
+    """Run one server, or three servers with three Sentinels, for the duration of the block."""
     store = Store(home, replicated)
     try:
         store.start()

@@ -1,4 +1,4 @@
-"""What a person sees of a Textual app."""
+"""Reads the rendered screen of a Textual app."""
 
 from __future__ import annotations
 

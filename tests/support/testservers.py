@@ -1,4 +1,4 @@
-"""The RabbitMQ and Valkey that a new local cluster runs, for tests that start a server themselves."""
+"""Locates the RabbitMQ and Valkey of a new local cluster, for tests that start a server themselves."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @dataclass(frozen=True)
 class Programs:
-    """Where the servers are."""
+    """The paths of the server programs."""
 
     valkey: str
     rabbitmq: Path
     """The directory of `rabbitmq-server` and `rabbitmqctl`."""
     path: str
-    """The PATH that RabbitMQ's scripts need; it has `epmd`, too."""
+    """The PATH that RabbitMQ's scripts need, which includes `epmd`."""
 
 
 @functools.cache

@@ -1,8 +1,8 @@
-"""Breaks one of two TLS connections, and prints what a read of the other one raises. Nothing is sent on it.
+"""Breaks one of two TLS connections, and prints the error from reading the other, idle one.
 
     python two_connections.py POOL
 
-For the Python of a host: that of the tests may have an OpenSSL with which nothing goes wrong.
+Run it with the Python of a cluster host: the OpenSSL of the test environment may not show the problem.
 """
 
 import sys
@@ -24,18 +24,21 @@ from clusterkit.runtime._setup import protect
 
 def connected() -> tuple[ssl.SSLSocket, ssl.SSLSocket]:
     """Return both ends of a new connection."""
-    serving, asking = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    asking.check_hostname, asking.verify_mode = False, ssl.CERT_NONE
-    for context in (serving, asking):  # so that it takes no certificate
+    server_context, client_context = (
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+    )
+    client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE
+    for context in (server_context, client_context):  # anonymous ciphers need no certificate
         context.maximum_version = ssl.TLSVersion.TLSv1_2
         context.set_ciphers("AECDH:@SECLEVEL=0")
     far = []
     with socket.create_server(("127.0.0.1", 0)) as server:
         thread = threading.Thread(
-            target=lambda: far.append(serving.wrap_socket(server.accept()[0], server_side=True))
+            target=lambda: far.append(server_context.wrap_socket(server.accept()[0], server_side=True))
         )
         thread.start()
-        near = asking.wrap_socket(socket.create_connection(server.getsockname()))
+        near = client_context.wrap_socket(socket.create_connection(server.getsockname()))
         thread.join()
     return near, far[0]
 

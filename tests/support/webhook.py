@@ -1,4 +1,4 @@
-"""A web hook on this machine that a lab's Alertmanager tells of alerts."""
+"""A webhook receiver on this machine for the notifications of a lab's Alertmanager."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 
 class Hook:
-    """Keeps the alerts that it gets, each with the time at which it came.
+    """Records the alerts that it receives, with their arrival times.
 
-    ``expected`` are those that count: name -> labels that one of its alerts has.
+    ``expected`` maps each alert name to wait for to the labels that the alert must have.
     """
 
     def __init__(self, lab: LabCluster, expected: Mapping[str, Mapping[str, str]]) -> None:
@@ -34,14 +34,14 @@ class Hook:
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
-                """Say nothing."""
+                """Disable request logging."""
 
         self.server = ThreadingHTTPServer((lab.gateway, 0), Handler)
         self.url = f"http://{lab.gateway}:{self.server.server_port}"
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def assert_notifies(self, cause: Callable[[], object], mend: Callable[[], object], within: float) -> None:
-        """Cause the faults and mend them; fail unless each time all alerts follow ``within`` seconds."""
+        """Call ``cause``, then ``mend``; all expected alerts must fire, then resolve, ``within`` seconds."""
         fired, over = self._after(cause, "firing", within), self._after(mend, "resolved", within)
         MEASUREMENTS.extend(
             f"{name}: told of {fired[name]:.0f} s after the fault, over {over[name]:.0f} s after the mend"
@@ -49,20 +49,20 @@ class Hook:
         )
 
     def _after(self, act: Callable[[], object], status: str, within: float) -> dict[str, float]:
-        began = time.time()
+        started = time.time()
         act()
         for name in self._expected:
             eventually(
-                lambda name=name: name in self._told(status, began),  # type: ignore[misc]
+                lambda name=name: name in self._received(status, started),  # type: ignore[misc]
                 what=f"a message that {name} is {status}",
-                within=max(began + within - time.time(), 1),
+                within=max(started + within - time.time(), 1),
                 cluster=self._lab,
                 every=2,
             )
-        return self._told(status, began)
+        return self._received(status, started)
 
-    def _told(self, status: str, since: float) -> dict[str, float]:
-        """Return the expected alerts that were told of as ``status``, with the seconds it took."""
+    def _received(self, status: str, since: float) -> dict[str, float]:
+        """Return name -> seconds after ``since`` for the expected alerts received with ``status``."""
         found: dict[str, float] = {}
         for when, alert in self._alerts:
             name = alert["labels"]["alertname"]

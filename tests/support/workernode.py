@@ -1,4 +1,4 @@
-"""A worker node without a broker: the consumer of Celery or of the kit, real requests, a real pool."""
+"""A worker node without a broker: Celery's or clusterkit's consumer, with real requests and a real pool."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kombu.serialization import prepare_accept_content
 
 
 class Channel:
-    """Notes what becomes of its messages."""
+    """A fake channel that records how each message is settled: acknowledged, requeued or dead-lettered."""
 
     def __init__(self) -> None:
         self.no_ack_consumers: set[str] = set()
@@ -37,7 +37,7 @@ class Channel:
 
 
 class Node:
-    """A node of ``app``, whose tasks are all there, with a ``pool`` and a ``consumer`` of these classes."""
+    """A worker node of the given ``pool`` and ``consumer`` classes. Register the tasks of ``app`` first."""
 
     def __init__(self, app: Celery, pool: type, consumer: type) -> None:
         self.app = app
@@ -65,7 +65,7 @@ class Node:
 
     @contextmanager
     def activated(self) -> Iterator[None]:
-        """Have its app be the current one, as in a worker's process, and end its pool afterwards."""
+        """Make the node's app the current app, as in a worker process; stop the pool on exit."""
         before, default = _state.get_current_app(), _state.default_app
         self.app.set_current()
         self.app.set_default()
@@ -81,7 +81,7 @@ class Node:
         request.execute_using_pool(self.pool)
 
     def message(self, fuzzed: Fuzzed) -> Message:
-        """Return what the broker would deliver."""
+        """Return ``fuzzed`` as a message delivered by the broker."""
         self.number += 1
         return Message(
             fuzzed.body,
@@ -96,16 +96,16 @@ class Node:
         )
 
     def receive(self, fuzzed: Fuzzed, *, again: bool = False) -> Message:
-        """Take a message as it arrives, or as it comes ``again`` after a node was lost."""
+        """Pass a message to the consumer; ``again`` marks it as redelivered."""
         message = self.message(fuzzed)
         message.delivery_info["redelivered"] = again
         self.consumer.create_task_handler()(message)
         return message
 
     def outcome(self, number: int, within: float = 120) -> str:
-        """Return what became of a message, however many turns of the loop it takes."""
-        give_up_at = time.monotonic() + within
-        while number not in self.channel.settled and time.monotonic() < give_up_at:
+        """Run the event loop until message ``number`` is settled; return how, or "nothing" on timeout."""
+        deadline = time.monotonic() + within
+        while number not in self.channel.settled and time.monotonic() < deadline:
             for callback in self.hub._pop_ready():
                 callback()
             time.sleep(0.001)

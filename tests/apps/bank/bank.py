@@ -1,4 +1,4 @@
-"""A bank: a Celery app, SQLAlchemy's engine, and Django's settings for the same database."""
+"""The outbox test app: a Celery app, plus a SQLAlchemy engine and Django settings for one database."""
 
 from __future__ import annotations
 
@@ -30,4 +30,4 @@ DATABASES = {
 
 @app.task
 def nothing() -> None:
-    """Be a task of the app's own, without which there is no release."""
+    """Do nothing. A release needs at least one task."""

@@ -1,6 +1,6 @@
-"""Makes payments until it is killed: each is a row and a task in the outbox, in one transaction.
+"""Makes payments until it is killed. Each inserts a row and an outbox task in one transaction.
 
-    python payments.py sqlalchemy RUN 1000        # the number of the first one
+    python payments.py sqlalchemy RUN 1000        # 1000 is the first payment number
     python payments.py django RUN 2000
 
 Every third transaction is rolled back.

@@ -1,4 +1,4 @@
-"""In place of the fixtures in the suite's conftest.py: the cluster's app, and a worker that runs already."""
+"""Overrides for the fixtures in Celery's conftest.py, so that its tests use the cluster's worker."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from clusterkit.runtime._store import backend
 
 @pytest.fixture(scope="session")
 def celery_session_app() -> Celery:
-    """The app of the worker node, as its operator."""
+    """The worker's app, connected as the operator."""
     app = client.connect(suite_app, path=Path(os.environ["CLUSTERKIT_SUITE"]))
-    # Most tests are skipped unless the result store is called redis.
+    # Celery skips most tests unless the result backend's URL starts with "redis".
     own = f"{backend.Backend.__module__}:{backend.Backend.__name__}"
     app.loader.override_backends = {"redis": own}
     app.conf.result_backend = app.conf.result_backend.removeprefix(f"{own}+")
@@ -31,4 +31,4 @@ def celery_app(celery_session_app: Celery) -> Celery:
 
 @pytest.fixture(scope="session")
 def celery_session_worker(celery_session_app: Celery) -> None:
-    """The worker node runs already."""
+    """Start no worker: the cluster already runs one."""

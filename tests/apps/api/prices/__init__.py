@@ -1,1 +1,1 @@
-"""Prices, asked of a supplier: a FastAPI project. What it has for the kit is marked in `tasks.py`."""
+"""A FastAPI project that fetches prices from a supplier. `tasks.py` marks the line added for clusterkit."""

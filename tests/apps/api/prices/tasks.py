@@ -1,4 +1,4 @@
-"""What the worker nodes do."""
+"""The Celery app and its tasks."""
 
 import httpx
 from celery import Celery
@@ -18,7 +18,7 @@ supplier = httpx.Client(
 
 @app.task
 def price(product: str) -> float:
-    """Ask the supplier for the price of a product."""
+    """Fetch the price of a product from the supplier."""
     answer = supplier.get(f"/{product}")
     if answer.status_code == httpx.codes.NOT_FOUND:
         raise LookupError(f"the supplier has no {product}")

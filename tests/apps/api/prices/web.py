@@ -1,4 +1,4 @@
-"""The web application. It submits tasks, and waits for them in threads: its event loop goes on meanwhile."""
+"""The web application. It waits for task results in threads, so that the event loop is not blocked."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -9,11 +9,11 @@ from prices import tasks
 from prices.settings import settings
 
 web = FastAPI()
-waiting = ThreadPoolExecutor(100)  # so many requests wait for a task at once; further ones queue
+waiting = ThreadPoolExecutor(100)  # up to 100 requests wait for a task at once; further ones queue
 
 
 def ask(product: str) -> float:
-    """Have a worker node ask for the price, and wait for it."""
+    """Submit the price task and wait for its result."""
     return float(tasks.price.delay(product).get(timeout=settings.timeout))
 
 
@@ -28,5 +28,5 @@ async def price(product: str) -> float:
 
 @web.get("/health")
 async def health() -> str:
-    """Answer, whoever else waits."""
+    """Respond to a health check, even while other requests wait for tasks."""
     return "ok"

@@ -1,4 +1,4 @@
-"""The tasks of Celery's own integration tests, in an app with the kit's settings."""
+"""An app with clusterkit's settings and the tasks of Celery's own integration tests."""
 
 from __future__ import annotations
 

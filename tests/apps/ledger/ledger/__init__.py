@@ -1,1 +1,1 @@
-"""Numbered tasks that note down when they run."""
+"""Numbered tasks that record their executions."""

@@ -1,1 +1,1 @@
-"""Tasks that do what a promise is about."""
+"""Tasks for testing the guarantees in docs/promises.md."""

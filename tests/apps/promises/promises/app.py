@@ -1,4 +1,4 @@
-"""Tasks that note each of their runs in the result store, whatever becomes of them."""
+"""Tasks for testing delivery guarantees. Many record each of their runs in the result store."""
 
 from __future__ import annotations
 
@@ -15,35 +15,35 @@ from clusterkit.runtime import configure
 from clusterkit.runtime._store.connection import store_client
 
 app = configure(Celery("promises"))
-#: What `grow` keeps.
+#: The memory that `grow` retains.
 held: list[bytes] = []
 
 
 class OwnTask(celery.Task):
-    """A class as an app has it that knows nothing of the kit."""
+    """A custom task base class that does not inherit from clusterkit's."""
 
     abstract = True
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the task with something of the app's own around it."""
+        """Run the task through an overridden `__call__`, as many apps do."""
         return super().__call__(*args, **kwargs)
 
 
 class UnprintableError(BaseException):
-    """Can neither be printed nor sent to another process."""
+    """An exception that can be neither printed nor pickled."""
 
     def __init__(self) -> None:
         super().__init__(lambda: None)
 
     def __repr__(self) -> str:
-        """Fail."""
+        """Raise an error instead of returning text."""
         raise ValueError("this has no text")
 
     __str__ = __repr__
 
 
-def note(task: celery.Task) -> None:
-    """Append the process to the list of the task's runs."""
+def record_run(task: celery.Task) -> None:
+    """Append this process's pid to the task's list of runs."""
     with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
         store.rpush(f"clusterkit:executions:{task.request.id}", os.getpid())
 
@@ -63,7 +63,7 @@ def sleep(seconds: float) -> float:
 
 @app.task
 def many(letters: int, *, raised: bool = False) -> str:
-    """Return so many letters, or raise an error that says them."""
+    """Return a string of length ``letters``, or raise an error with that message."""
     if raised:
         raise ValueError("x" * letters)
     return "x" * letters
@@ -71,7 +71,7 @@ def many(letters: int, *, raised: bool = False) -> str:
 
 @app.task(bind=True)
 def again(task: celery.Task, times: int = 1) -> int:
-    """Ask so many ``times`` to be run again, at most 3; return how often it has."""
+    """Retry ``times`` times (at most 3); return the number of retries."""
     if task.request.retries < times:
         raise task.retry(countdown=0)
     return int(task.request.retries)
@@ -79,8 +79,8 @@ def again(task: celery.Task, times: int = 1) -> int:
 
 @app.task(bind=True)
 def lost_before(task: celery.Task, step: str, *, fails: bool = False) -> str:
-    """Return or raise ``step``, a method of the result backend: the first run's process ends just there."""
-    note(task)
+    """Return ``step``, or raise it if ``fails``. The first run exits in the backend method ``step``."""
+    record_run(task)
     if task.backend.client.llen(f"clusterkit:executions:{task.request.id}") == 1:
         assert hasattr(task.backend, step)
         setattr(task.backend, step, lambda *_, **__: os._exit(1))
@@ -92,7 +92,7 @@ def lost_before(task: celery.Task, step: str, *, fails: bool = False) -> str:
 @app.task(bind=True)
 def requeued(task: celery.Task, value: str) -> str:
     """Requeue the message on every first of two runs of this task id, and return ``value`` on the second."""
-    note(task)
+    record_run(task)
     if task.backend.client.llen(f"clusterkit:executions:{task.request.id}") % 2:
         raise Reject(requeue=True)
     return value
@@ -100,7 +100,7 @@ def requeued(task: celery.Task, value: str) -> str:
 
 @app.task
 def grow(mebibytes: int) -> int:
-    """Keep so much memory in this process from now on; return its number."""
+    """Allocate and retain ``mebibytes`` of memory; return the pid."""
     held.append(b"x" * (mebibytes * 2**20))
     return os.getpid()
 
@@ -109,10 +109,10 @@ app.task(name="promises.app.ignored", ignore_result=True)(echo.run)
 
 
 def note_time(of: str) -> None:
-    """Note when this began, among the runs ``of`` a test."""
-    began = time.time()
+    """Append the current time to the list of runs named ``of``."""
+    started = time.time()
     with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
-        store.rpush(f"clusterkit:executions:{of}", str(began))
+        store.rpush(f"clusterkit:executions:{of}", str(started))
 
 
 app.task(name="promises.app.limited", rate_limit="60/m")(note_time)
@@ -121,8 +121,8 @@ app.task(name="promises.app.limited_together", rate_limit="60/m", rate_limit_per
 
 @app.task(bind=True)
 def sleep_once(task: celery.Task, seconds: float) -> str:
-    """Wait ``seconds``, but not when the message is delivered again."""
-    note(task)
+    """Sleep for ``seconds``, unless the message is redelivered."""
+    record_run(task)
     if task.request.delivery_info["redelivered"]:
         return "delivered again"
     time.sleep(seconds)
@@ -131,8 +131,8 @@ def sleep_once(task: celery.Task, seconds: float) -> str:
 
 @app.task(bind=True)
 def hold(task: celery.Task, gate: str) -> str:
-    """Wait until a test has opened the gate."""
-    note(task)
+    """Block until a test creates the key ``gate`` in the result store."""
+    record_run(task)
     with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
         while not store.exists(f"clusterkit:executions:{gate}"):
             time.sleep(0.2)
@@ -146,8 +146,8 @@ def requeue() -> None:
 
 
 def fail(task: celery.Task, what: str) -> None:
-    """Raise ``what``, a class as ``module:name``."""
-    note(task)
+    """Raise the exception class ``what``, given as ``module:name``."""
+    record_run(task)
     raise symbol_by_name(what)
 
 

@@ -1,4 +1,4 @@
-"""What the shop's worker does."""
+"""The shop's tasks."""
 
 import hashlib
 import os
@@ -7,19 +7,19 @@ import celery
 import humanize
 from celery import shared_task
 
-#: Read when the shop is imported, as most apps do.
+#: Read at import time, as in most apps.
 LICENCE = os.environ["SHOP_LICENCE"]
 
 
 @shared_task
 def variables() -> list[str]:
-    """Return the shop's city, and a digest of its licence, which is nobody else's business."""
+    """Return the shop's city and a SHA-256 digest of its secret licence."""
     return [os.environ["SHOP_CITY"], hashlib.sha256(LICENCE.encode()).hexdigest()]
 
 
 @shared_task
 def total(prices: list[int]) -> str:
-    """Return the sum of ``prices`` as a customer reads it."""
+    """Return the sum of ``prices`` with thousands separators."""
     return humanize.intcomma(sum(prices))
 
 
@@ -31,7 +31,7 @@ def invoice(order: int) -> str:
 
 @shared_task(bind=True)
 def collect(task: celery.Task) -> str:
-    """Fail once, to be tried again in a second; return the worker node that did it."""
+    """Retry once after a second; return the name of the worker node."""
     if not task.request.retries:
         raise task.retry(countdown=1)
     return str(task.request.hostname)
@@ -39,5 +39,5 @@ def collect(task: celery.Task) -> str:
 
 @shared_task
 def catalogue() -> int:
-    """Load more than fits into memory."""
+    """Raise MemoryError by allocating too much memory."""
     return len(bytearray(2**62))

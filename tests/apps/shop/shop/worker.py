@@ -1,4 +1,4 @@
-"""The shop's Celery app. It knows nothing of the kit but the line marked below."""
+"""The shop's Celery app. Only the marked line and its call are specific to clusterkit."""
 
 from contextvars import ContextVar
 from typing import Any
@@ -8,13 +8,13 @@ from celery import Celery, Task, shared_task
 
 from clusterkit.runtime import configure  # the one added line, with its call
 
-sentry_sdk.init()  # changes what runs and what sends each task
-#: Stands for what a web framework's tasks need around them.
+sentry_sdk.init()  # patches task execution and publishing
+#: Stands in for a web framework's application context.
 context: ContextVar[str] = ContextVar("context")
 
 
 class ContextTask(Task):
-    """A base class as Flask's documentation has it."""
+    """A task base class like the one in Flask's documentation."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the task in the app's context."""
@@ -27,18 +27,18 @@ class ContextTask(Task):
 
 app = Celery("shop", include=["shop.orders"], task_cls=ContextTask)
 configure(app)
-print("the shop opens")  # noqa: T201 - a deployment must not mind
+print("the shop opens")  # noqa: T201 - output on import must not break a deployment
 app.conf.task_routes = {"shop.orders.invoice": {"queue": "invoices"}}
 app.conf.broker_url = "redis://localhost:6379/0"  # for development
 
 
 @app.on_after_configure.connect
 def plan(sender: Celery, **_: Any) -> None:
-    """Have the shop answer now and then."""
+    """Schedule `ping` every 10 seconds."""
     sender.add_periodic_task(10.0, ping.s(), name="ping-now-and-then")
 
 
 @shared_task
 def ping() -> str:
-    """Answer."""
+    """Return the value that `ContextTask` sets."""
     return context.get()

@@ -1,1 +1,1 @@
-"""Orders, and what ships them."""
+"""The Django app for orders and their shipping tasks."""

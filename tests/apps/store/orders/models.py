@@ -1,4 +1,4 @@
-"""What the store keeps."""
+"""The store's models."""
 
 from typing import ClassVar
 
@@ -12,7 +12,7 @@ class Order(models.Model):
     shipped = models.BooleanField(default=False)
 
     class Meta:
-        """How the database shows it."""
+        """Model options."""
 
         ordering: ClassVar = ["pk"]
 

@@ -1,4 +1,4 @@
-"""What the store's workers do."""
+"""The store's tasks."""
 
 from datetime import timedelta
 
@@ -13,7 +13,7 @@ from orders.models import Order
 
 @shared_task
 def place(product: str) -> int:
-    """Take an order, which is shipped once it is in the database; return its number."""
+    """Create an order, submit `ship` when the transaction commits, and return the order's number."""
     with transaction.atomic():
         order = Order.objects.create(product=product)
         ship.delay_on_commit(order.pk)
@@ -32,20 +32,20 @@ def ship(number: int) -> None:
 
 @shared_task
 def shipped() -> list[str]:
-    """Return what was shipped."""
+    """Return the products of all shipped orders."""
     return list(Order.objects.filter(shipped=True).values_list("product", flat=True))
 
 
 @shared_task
 def results() -> list[list[str]]:
-    """Return the name and the state of each task that django-celery-results has."""
+    """Return the name and state of each task recorded by django-celery-results."""
     found = TaskResult.objects.values_list("task_name", "status")
     return [[name.rpartition(".")[2], state] for name, state in found]
 
 
 @shared_task
 def repeat(product: str, seconds: int) -> None:
-    """Have an order of ``product`` placed every so many seconds; it is some days late."""
+    """Schedule an order of ``product`` every ``seconds``, with a first run that is three days overdue."""
     every, _ = IntervalSchedule.objects.get_or_create(every=seconds, period=IntervalSchedule.SECONDS)
     PeriodicTask.objects.create(
         name=f"repeat {product}",
@@ -58,7 +58,7 @@ def repeat(product: str, seconds: int) -> None:
 
 @shared_task
 def repeat_from_tomorrow(product: str) -> None:
-    """Add an entry for every 5 s as a scheduler leaves it whose clock was a day ahead."""
+    """Schedule an order every 5 s with its last run tomorrow, as left by a scheduler with a fast clock."""
     repeat(product, 5)
     tomorrow = timezone.now() + timedelta(days=1)
     PeriodicTask.objects.filter(name=f"repeat {product}").update(last_run_at=tomorrow, total_run_count=1)
@@ -66,5 +66,5 @@ def repeat_from_tomorrow(product: str) -> None:
 
 @shared_task
 def stop_repeating(product: str) -> None:
-    """Delete the entry of ``product``."""
+    """Delete the schedule entry for ``product``."""
     PeriodicTask.objects.get(name=f"repeat {product}").delete()

@@ -1,4 +1,4 @@
-"""A store's Django project. What it has for the kit is marked in `celery.py`."""
+"""A store's Django project. `celery.py` marks the line added for clusterkit."""
 
 from store.celery import app as celery_app
 

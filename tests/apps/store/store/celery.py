@@ -1,4 +1,4 @@
-"""The store's Celery app, as Celery's documentation has it for Django."""
+"""The store's Celery app, set up as in Celery's documentation for Django."""
 
 import os
 from typing import Any
@@ -17,7 +17,7 @@ configure(app)
 
 @task_postrun.connect
 def list_result(task_id: str, task: Any, retval: Any, state: str, **_: Any) -> None:
-    """Have django-celery-results list the result as well: callers get it from the cluster's store."""
+    """Copy the result to django-celery-results. Callers still read it from the cluster's result store."""
     from django_celery_results.backends import DatabaseBackend  # noqa: PLC0415 - Django is ready by now
 
     DatabaseBackend(app=app).store_result(task_id, retval, state, request=task.request)

@@ -1,4 +1,4 @@
-"""The store's settings. What differs between machines is in the environment."""
+"""The store's Django settings. Machine-specific values come from the environment."""
 
 import os
 
