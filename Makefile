@@ -22,7 +22,7 @@ COMMANDS := \
   producer-list producer-export producer-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
   drill dev submit flower compare bundle
-.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format reference requirements
+.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format docs reference requirements
 
 targets:
 	@sed '/make help/q' docs/reference/targets.txt
@@ -79,6 +79,9 @@ lint: .venv/.ready-dev ## Run ruff, mypy --strict, import-linter and ansible-lin
 format: .venv/.ready-dev ## Format the Python code.
 	$(call only)@.venv/bin/ruff format .
 	@.venv/bin/ruff check --fix-only --quiet .
+
+docs: .venv/.ready-dev ## Build the documentation site into site/, or serve it on loopback [SERVE=no].
+	$(call only,SERVE)@PATH="$$PWD/.venv/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs $(or $(call yes,SERVE,serve),build --strict)
 
 reference: .venv/.ready ## Generate docs/reference/ from the code.
 	$(call only)@.venv/bin/python -m clusterkit.ops.cli.reference

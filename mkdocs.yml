@@ -1,0 +1,108 @@
+# The documentation site: `make docs` builds it into site/, `make docs SERVE=yes` serves it on loopback.
+site_name: clusterkit
+site_description: A deployment kit for Celery clusters that lose no task
+use_directory_urls: false # links also work when site/ is opened from disk
+
+theme:
+  name: material
+  font: false # no requests to a font service
+  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [deploy]
+          options:
+            heading_level: 3
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            filters: public
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - {name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format ""}
+  - toc:
+      permalink: true
+      # The same anchors as on GitHub, because error messages and alerts link to them.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+# With --strict, each of these fails the build.
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+not_in_nav: decisions/0*.md
+
+nav:
+  - Home: README.md
+  - Tutorial: quickstart.md
+  - How-to:
+      - Write and submit tasks:
+          - howto/bring-your-own-app.md
+          - howto/dev.md
+          - howto/django.md
+          - howto/fastapi.md
+          - howto/secrets.md
+          - howto/producers.md
+          - howto/schedule.md
+          - howto/rates.md
+          - howto/revoke.md
+          - howto/outbox.md
+          - howto/bulk.md
+          - howto/executor.md
+      - Deploy:
+          - howto/local-servers.md
+          - howto/hosts.md
+          - howto/compose.md
+          - howto/release.md
+      - Operate:
+          - howto/operate.md
+          - howto/scale.md
+          - howto/autoscale.md
+          - howto/brokers.md
+          - howto/backup.md
+          - howto/move.md
+          - howto/upgrade.md
+      - Monitor and repair:
+          - troubleshooting.md
+          - howto/dead-letters.md
+          - howto/doctor.md
+          - howto/metrics.md
+          - howto/alerts.md
+          - howto/logs.md
+          - howto/traces.md
+          - howto/drills.md
+      - Tune:
+          - howto/speed.md
+          - howto/compare.md
+  - Reference:
+      - reference/api.md
+      - reference/cli.md
+      - reference/inventory.md
+      - reference/exit-codes.md
+      - reference/metrics.md
+      - reference/doctor.md
+      - reference/ports.md
+      - reference/permissions.md
+      - benchmarks.md
+      - glossary.md
+  - Explanation:
+      - promises.md
+      - architecture.md
+      - performance.md
+      - celery-extensions.md
+      - celery-workarounds.md
+      - decisions/README.md
