@@ -1,6 +1,6 @@
 # The `local` cluster: runs on this machine, private to this checkout. All keys: docs/reference/inventory.md.
 
-# The app to run. For your own, set celery_app as for celery -A, and app_source to a path, a wheel or a git URL.
+# What to run. Your own app: its name as after celery -A, and app_source as a path, a wheel or a git URL.
 celery_app: tasks.app:app
 app_source: .
 
@@ -8,7 +8,7 @@ app_source: .
 service_backend: supervisor
 
 # Ports are port_base plus a fixed offset (AMQP +672, Flower +555, ...), on loopback only.
-# Use a different port_base for a second checkout on the same machine.
+# Give a second checkout on the same machine another base.
 port_base: 24000
 
 # Queues are declared at deployment. Publishing to an unknown queue is an error and never creates one.
