@@ -220,7 +220,9 @@ def test_prometheus_scrapes_100_more_worker_nodes_in_time(
     """Each simulated node reports counters for 20 task names every 10 s, like a real node."""
     own, nodes = counters.Counters(), [f"many@n{number}" for number in range(100)]
     (watching,) = (
-        one for one in psutil.process_iter(["cmdline"]) if f"{folder}/data" in " ".join(one.info["cmdline"])
+        one
+        for one in psutil.process_iter(["cmdline"])
+        if f"{folder}/data" in " ".join(one.info["cmdline"] or ())
     )
     processes = {"metrics": psutil.Process(cluster.pid_of("metrics")), "Prometheus": watching}
 
