@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     import amqp
     from celery import Celery
 
-#: The max_count unconfirmed messages. With one publisher, a window of 100 reaches two thirds of the rate.
+#: The limit on unconfirmed messages. With one publisher, a window of 100 reaches two thirds of the rate.
 WINDOW: Final = 1_000
-#: The max_count unconfirmed bytes, which are held in memory.
+#: The limit on unconfirmed bytes, which are held in memory.
 WINDOW_BYTES: Final = 16 * 2**20
 #: The timeout, in seconds, of a read that should not block.
 _POLL_TIMEOUT = 0.000_1

@@ -389,7 +389,7 @@ def _exit_with_worker(stop: threading.Event) -> None:
 def main(node: str) -> None:
     """Run the notifier until the main process of the worker `node` exits."""
     logging.basicConfig(
-        level=logging.INFO, format="[%(asctime)s: %(levelname)s/notices] %(message)s", stream=sys.stderr
+        level=logging.INFO, format="[%(asctime)s: %(levelname)s/notifier] %(message)s", stream=sys.stderr
     )
     logging.getLogger("celery").setLevel(logging.WARNING)
     registry.apply(registry.Role.DEAD_LETTER_READER)
