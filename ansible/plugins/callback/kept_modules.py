@@ -1,12 +1,11 @@
-"""Ansible callback: keep what Ansible makes of modules for later runs, and their compiled code on the hosts.
+"""Ansible callback that caches module packages between runs, and their bytecode on the hosts.
 
-Ansible packs each module with its libraries in every run, and Python compiles all of that in every task:
-half of the processor time that a task takes on its host. So the packages are kept for later runs, with some
-lines in front that unpack them into a folder which stays on the host. There Python keeps compiled code by
-itself, for whichever version it is.
+Ansible packs each module with its libraries in every run, and Python compiles them in every task, which is
+half of a task's CPU time on the host. This plugin keeps the packages and adds code that unpacks them into a
+persistent directory on the host, where Python caches the bytecode as usual.
 
-Where Ansible has its packages, and how, is its own affair (ansible-core 2.19 and 2.21). If it has them
-elsewhere, nothing is kept; if their class changes, Ansible warns and goes on without this.
+It relies on internals of ansible-core 2.19 and 2.21. If Ansible moves its packages, nothing is cached; if
+their class changes, Ansible warns and continues without the plugin.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from ansible.executor.module_common import _CachedModule
 from ansible import constants
 from ansible.plugins.callback import CallbackBase
 
-# Names the folder on the hosts. Without it modules run on this machine, and it is beside the packages.
+# The cache directory on the hosts. If unset, modules run locally and are unpacked beside the packages.
 _VARIABLE = "CLUSTERKIT_KEPT_MODULES"
 _ANSIBLE = Path(__file__).parents[2]
-# Of other versions of the modules; a run that began with them may still go on.
+# Seconds to keep other versions of the modules, which a running playbook may still be using.
 _KEPT_FOR = 24 * 3600
-# What is imported first of all that is packed. A folder of somebody else might hold anything: it is not used.
-# What cannot be written, or is missing there, comes out of the package, as without this.
+# The first file that a package imports; _UNPACK is appended to it. That code ignores a directory owned by
+# another user, and falls back to the zip archive for files that are missing or cannot be written.
 _FIRST = "ansible/__init__.py"
 _UNPACK = """
 
@@ -69,8 +68,8 @@ except (AttributeError, OSError):
 """
 
 
-def state() -> str:
-    """Return what is another for other modules, or another Ansible."""
+def sources_digest() -> str:
+    """Return a digest of the module sources and the Ansible version."""
     sources = [*_ANSIBLE.glob("library/*.py"), *_ANSIBLE.glob("plugins/module_utils/*.py"), Path(__file__)]
     found = hashlib.sha256(version("ansible-core").encode())
     for path in sorted(sources):
@@ -78,8 +77,8 @@ def state() -> str:
     return found.hexdigest()[:16]
 
 
-def staying(package: bytes, folder: str) -> bytes:
-    """Return a package (a zip archive) that is unpacked into ``folder`` of the host that it gets to."""
+def self_unpacking(package: bytes, folder: str) -> bytes:
+    """Return a copy of ``package`` (a zip archive) that unpacks itself into ``folder`` on the host."""
     lines = _UNPACK.replace("KEPT_FOR", str(_KEPT_FOR)).replace("FOLDER", repr(folder)).encode()
     made = io.BytesIO()
     with (
@@ -95,34 +94,34 @@ def staying(package: bytes, folder: str) -> bytes:
 
 
 class CallbackModule(CallbackBase):
-    """Has Ansible find the packages of earlier runs, and prepares those that a run adds."""
+    """Reuses the packages of earlier runs, and makes new packages self-unpacking."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"
     CALLBACK_NAME = "kept_modules"
 
     def v2_playbook_on_start(self, _playbook: Any) -> None:
-        """Put the folder where Ansible has that of the run."""
-        name, there = state(), os.environ.get(_VARIABLE, "")
+        """Link Ansible's per-run package cache to the persistent directory."""
+        name, remote = sources_digest(), os.environ.get(_VARIABLE, "")
         own = Path(constants.config.get_config_value("ANSIBLE_HOME"), "modules")
-        folder = own / f"{name}-{'hosts' if there else 'here'}"
-        unpacked = str(Path(there or own / "unpacked", name))
+        folder = own / f"{name}-{'hosts' if remote else 'here'}"
+        unpacked = str(Path(remote or own / "unpacked", name))
         if not folder.exists():
-            folder.mkdir(parents=True, exist_ok=True)  # other clusters have it, too
+            folder.mkdir(parents=True, exist_ok=True)  # shared with other clusters
             for other in own.iterdir():
-                # What is unpacked modules look after themselves: some may run there now.
+                # Modules clean up `unpacked` themselves; some may be running from it now.
                 if other.name != "unpacked" and other.stat().st_mtime < time.time() - _KEPT_FOR:
                     shutil.rmtree(other, ignore_errors=True)
         os.utime(folder)  # another run that cleans up sees that it is in use
         for path in folder.iterdir():
             # Another run may be writing or renaming a `-part` file.
             if not path.name.endswith((".lock", "-part")) and not path.stat().st_size:
-                path.unlink()  # this machine lost its power before all was on its disk
+                path.unlink()  # left empty by a power failure
         Path(constants.DEFAULT_LOCAL_TMP, "ansiballz_cache").symlink_to(folder)
         dump = _CachedModule.dump
 
         def prepare_and_dump(package: Any, path: str) -> None:
-            data = base64.b64encode(staying(base64.b64decode(package.zip_data), unpacked))
+            data = base64.b64encode(self_unpacking(base64.b64decode(package.zip_data), unpacked))
             # The instance is frozen. Ansible sends it to the host next, so the first task gains, too.
             object.__setattr__(package, "zip_data", data)
             dump(package, path)

@@ -12,10 +12,10 @@
   changed_when: false
   # A stopped node is not drained.
   failed_when: false
-  register: __rabbitmq_asked
+  register: __rabbitmq_queried
 
 - name: Revive the node
   ansible.builtin.command:
     argv: ["{{ rabbitmq_home }}/bin/rabbitmq-upgrade", --quiet, revive]
   changed_when: true
-  when: __rabbitmq_asked.stdout | default('') | trim == 'true'
+  when: __rabbitmq_queried.stdout | default('') | trim == 'true'

@@ -12,12 +12,12 @@
   valkey_cluster:
     state: asked
   when: __valkey_replicated
-  register: __valkey_asked
+  register: __valkey_queried
 
 - name: Restart the server
   when:
     - "'valkey' in __valkey_pending"
-    - not valkey_replicas_only or __valkey_asked.master | default(valkey_address) != valkey_address
+    - not valkey_replicas_only or __valkey_queried.master | default(valkey_address) != valkey_address
   block:
     - name: Fail over to another server
       valkey_cluster:

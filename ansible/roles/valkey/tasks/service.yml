@@ -3,7 +3,7 @@
   valkey_cluster:
     state: asked
   when: __valkey_replicated
-  register: __valkey_asked
+  register: __valkey_queried
 
 - name: Write the server's files, and run it
   ansible.builtin.include_role:

@@ -26,8 +26,8 @@ __valkey_module:
 
 # The master is the one with the highest epoch, else the host that has data, else the first host.
 __valkey_found: >-
-  {{ ansible_play_hosts | default([]) | map('extract', hostvars) | selectattr('__valkey_asked', 'defined')
-     | map(attribute='__valkey_asked') | list }}
+  {{ ansible_play_hosts | default([]) | map('extract', hostvars) | selectattr('__valkey_queried', 'defined')
+     | map(attribute='__valkey_queried') | list }}
 __valkey_master: >-
   {{ (__valkey_found | selectattr('master', 'defined') | selectattr('master') | sort(attribute='epoch', reverse=true)
       | map(attribute='master') | list
@@ -46,7 +46,7 @@ __valkey_files: >-
   {{ __valkey_common_files
      + (__valkey_tls_files if valkey_tls else [])
      + (__valkey_sentinel_files if __valkey_replicated else [])
-     + (__valkey_first_files | rejectattr('path', 'in', __valkey_asked.files | default([])) | list
+     + (__valkey_first_files | rejectattr('path', 'in', __valkey_queried.files | default([])) | list
         if __valkey_replicated else []) }}
 __valkey_common_files:
   - path: "{{ __valkey_directory }}/settings.conf"

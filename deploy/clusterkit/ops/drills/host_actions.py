@@ -152,9 +152,9 @@ for turn in $(seq {times}); do
 done"""
 
     def kill_notifier(self, times: int) -> str:
-        """Return a script that kills the process that tells callers of dead letters, and each that follows.
+        """Return a script that kills the dead-letter notifier and each of its replacements.
 
-        The worker nodes start it (`clusterkit.runtime._worker.notifier_launcher`); the first has to be there.
+        The worker nodes start it (`clusterkit.runtime._worker.notifier_launcher`); one must be running.
         """
         ours = quote(f"^CLUSTERKIT_CONFIG={self._cluster.home}/")
         current, before_0_3 = "clusterkit.runtime.services.deadletter_notifier", "clusterkit.runtime.notices"

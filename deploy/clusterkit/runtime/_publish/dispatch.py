@@ -162,7 +162,7 @@ class Dispatcher:
             self._waker.send(b".")
 
     def close(self) -> None:
-        """Let the thread exit once all calls have finished."""
+        """Signal the thread to exit once all calls have finished."""
         self._work.closed = True
         if self._thread is not None:
             self.wake()
