@@ -1,1 +1,1 @@
-"""On a lab of hosts: containers of this machine, each with its own systemd, sshd and address."""
+"""Tests on a lab: local containers that act as hosts, each with its own systemd, sshd and address."""

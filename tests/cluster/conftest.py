@@ -1,4 +1,4 @@
-"""The labs of the tests here, each brought up once: one of Debian 13, and a small one of Debian 14."""
+"""Labs shared by the cluster tests, each deployed once: one on Debian 13 and a small one on Debian 14."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from harness import ROOT
 from labcluster import HOSTS, KEPT_LAB, LAB, MEASUREMENTS, LabCluster, needs_docker, new_lab
 from tiers import TIER
 
-#: What the app gets; systemd, too, would read these variables otherwise if it could.
+#: The app's settings. LAB_PLAIN has characters that systemd would interpret unless they are escaped.
 APP_SETTINGS = """
 environment: {LAB_PLAIN: 'it''s "$HOME" #1; 100%h \\'}
 secrets: {LAB_SECRET: {command: echo hunter2-of-the-lab}}
@@ -21,7 +21,7 @@ writable: [/srv/reports]
 
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[LabCluster]:
-    """A cluster on seven hosts that were blank; tests leave it as healthy as they found it."""
+    """A cluster deployed on seven blank hosts. Tests must leave it healthy."""
     needs_docker()
     if KEPT_LAB:
         yield LabCluster(KEPT_LAB, ROOT / "deploy" / "clusters" / KEPT_LAB)
@@ -35,7 +35,7 @@ def cluster() -> Iterator[LabCluster]:
 
 @pytest.fixture(scope="package")
 def forky() -> Iterator[LabCluster]:
-    """A cluster on Debian 14: one host, and five in a long run. Tests leave it healthy."""
+    """A cluster on Debian 14: one host, or five in `make test-long`. Tests must leave it healthy."""
     with new_lab(f"{LAB}-forky", f"HOSTS={5 if TIER == 'test-long' else 1}", "DEBIAN=forky") as lab:
         lab.up()
         yield lab

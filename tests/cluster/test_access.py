@@ -1,4 +1,4 @@
-"""Servers speak TLS only, and refuse each user what is not its work: on Debian 13 and on Debian 14."""
+"""Servers require TLS and enforce each role's permissions, on Debian 13 and Debian 14."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from clusterkit.ops.inventory.model import Group
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 
-#: Where each kind of server listens, and what a client without TLS would say to it first.
+#: Server -> its host group, a plaintext request, and part of the reply it would send without TLS.
 SERVERS: dict[str, tuple[Group, bytes, bytes]] = {
     "amqp": ("brokers", b"AMQP\x00\x00\x09\x01", b"AMQP"),
     "management": ("brokers", b"GET /api/overview HTTP/1.0\r\n\r\n", b"rabbit"),
@@ -27,7 +27,7 @@ SERVERS: dict[str, tuple[Group, bytes, bytes]] = {
     "flower": ("monitors", b"GET / HTTP/1.0\r\n\r\n", b"Flower"),
 }
 LABS = ("trixie", "forky")
-#: Only in a long run does the lab of Debian 14 have several result stores, and so Sentinels.
+#: The Debian 14 lab has several result stores, and therefore Sentinels, only in `make test-long`.
 each_server = pytest.mark.parametrize(
     ("lab", "server"),
     [
@@ -46,7 +46,7 @@ def lab(request: pytest.FixtureRequest) -> LabCluster:
 
 
 @each_server
-def test_who_does_not_speak_tls_gets_no_answer(lab: LabCluster, server: str) -> None:
+def test_server_does_not_answer_without_tls(lab: LabCluster, server: str) -> None:
     _, greeting, answer = SERVERS[server]
     for address in _addresses(lab, server):
         with socket.create_connection(address, timeout=WAIT_TIMEOUT) as plain:
@@ -55,7 +55,7 @@ def test_who_does_not_speak_tls_gets_no_answer(lab: LabCluster, server: str) -> 
 
 
 @each_server
-def test_certificates_are_the_private_authoritys_and_for_this_server(lab: LabCluster, server: str) -> None:
+def test_server_certificate_is_signed_by_the_ca_and_matches_the_address(lab: LabCluster, server: str) -> None:
     context = ssl.create_default_context(cafile=lab.model.state_dir / "ca.pem")
     for address, port in _addresses(lab, server):
         with (
@@ -66,11 +66,11 @@ def test_certificates_are_the_private_authoritys_and_for_this_server(lab: LabClu
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
-def test_a_broken_connection_takes_no_other_with_it(lab: LabCluster, pool: str) -> None:
+def test_broken_tls_connection_does_not_affect_other_connections(lab: LabCluster, pool: str) -> None:
     program = (ROOT / "tests/support/two_connections.py").read_text()
     python = f"{lab.model.home}/releases/current/venv/bin/python"
-    said = lab.on(lab.model.group("workers")[0], f"{python} - {pool} <<'END'\n{program}END")
-    assert "timed out\n" in said, said
+    output = lab.on(lab.model.group("workers")[0], f"{python} - {pool} <<'END'\n{program}END")
+    assert "timed out\n" in output, output
 
 
 def _addresses(lab: LabCluster, server: str) -> list[tuple[str, int]]:
@@ -101,7 +101,7 @@ def _read(plain: socket.socket) -> bytes:
         ("scheduler", ["ACL", "LIST"]),
     ],
 )
-def test_a_role_is_refused_what_it_should_not_do_at_the_result_store(
+def test_result_store_denies_commands_outside_the_role(
     lab: LabCluster, role: str, command: list[str]
 ) -> None:
     password = secrets.ensure(lab.model.state_dir / "secrets.yml").results[role]
@@ -117,7 +117,7 @@ def test_a_role_is_refused_what_it_should_not_do_at_the_result_store(
         store.execute_command(*command)  # type: ignore[no-untyped-call]
 
 
-def test_the_result_store_has_no_default_user(lab: LabCluster) -> None:
+def test_result_store_has_no_default_user(lab: LabCluster) -> None:
     store = redis.Redis(
         host=lab.model.listen_address("h1"),
         port=lab.model.ports.results,
@@ -146,19 +146,19 @@ def _login(lab: LabCluster, user: str, password: str) -> amqp.Connection:
 
 
 @pytest.mark.parametrize("role", [role for role in WORKS if role in secrets.ROLES])
-def test_a_role_is_refused_what_it_should_not_do_at_the_broker(lab: LabCluster, role: str) -> None:
-    done = []
+def test_broker_denies_operations_outside_the_role(lab: LabCluster, role: str) -> None:
+    allowed = []
     with _login(lab, role, secrets.of(lab.model).broker[role]) as connection:
-        for act in sorted(ACTS.keys() - WORKS[role]):
+        for operation in sorted(ACTS.keys() - WORKS[role]):
             channel = connection.channel()
             with contextlib.suppress(amqp.AccessRefused):
-                ACTS[act](channel)
-                done.append(act)
-    assert done == []
+                ACTS[operation](channel)
+                allowed.append(operation)
+    assert allowed == []
 
 
-def test_the_broker_has_no_user_guest(lab: LabCluster) -> None:
-    # A login tells nothing: guest is refused from other hosts anyway.
+def test_broker_has_no_guest_user(lab: LabCluster) -> None:
+    # A failed login would prove nothing: RabbitMQ refuses guest from other hosts anyway.
     with session.administrator(lab.model) as broker:
         broker._client.timeout = httpx.Timeout(WAIT_TIMEOUT)
         users = {user["name"] for user in broker.definitions()["users"]}

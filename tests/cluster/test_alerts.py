@@ -1,7 +1,4 @@
-"""Alerts reach a web hook while something is wrong, and when it is over: on hosts, with two monitors.
-
-What the hosts log reaches a collector.
-"""
+"""Alerts fire and resolve at a webhook, and logs reach a collector, on a cluster with two monitor hosts."""
 
 from __future__ import annotations
 
@@ -22,16 +19,15 @@ from clusterkit.runtime import client
 
 pytestmark = pytest.mark.long
 NAME = f"{LAB}-alerts"
-#: Seconds for the alert that takes longest, and for the message that says that it is over: both take minutes
-#: by design.
-LONGEST = 900 + WAIT_TIMEOUT
+#: Seconds to wait for the slowest alert to fire or resolve. Both take minutes by design.
+ALERT_TIMEOUT = 900 + WAIT_TIMEOUT
 TASK = "tasks.compute.fibonacci"
 SETTINGS = """
 prometheus: true
 alerts: {{webhook: {{command: echo {url}}}}}
 logs: {collector}
 """
-#: What each fault is told by; the labels are those of one of its alerts.
+#: The expected alerts, each with the labels of one of its instances.
 EXPECTED: dict[str, dict[str, str]] = {
     "ClusterkitWorkerNodeMissing": {"node": "io@h2"},
     "ClusterkitQueueWithoutConsumer": {"queue": "io"},
@@ -42,13 +38,13 @@ EXPECTED: dict[str, dict[str, str]] = {
     "ClusterkitBrokerAlarm": {"resource": "memory"},
 }
 WATERMARK = "/opt/clusterkit/bin/rabbitmqctl set_vm_memory_high_watermark"
-#: What runs where that the test stops.
+#: Host -> services that the test stops.
 STOPPED = {"h1": "clusterkit-scheduler", "h2": "clusterkit-scheduler clusterkit-worker-io"}
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[LabCluster]:
-    """Two blank hosts, which both are to watch the cluster: one has the broker, one the worker nodes."""
+    """Two blank hosts, both monitors: one for the broker and one for the worker nodes."""
     needs_docker()
     lab = LabCluster(NAME, ROOT / "deploy" / "clusters" / NAME)
     lab.lab("lab-down")
@@ -61,7 +57,7 @@ def lab() -> Iterator[LabCluster]:
 
 @pytest.fixture(scope="module")
 def hook(lab: LabCluster) -> Iterator[Hook]:
-    """A web hook."""
+    """A webhook that receives the alerts."""
     hook = Hook(lab, EXPECTED)
     yield hook
     hook.server.shutdown()
@@ -69,14 +65,14 @@ def hook(lab: LabCluster) -> Iterator[Hook]:
 
 @pytest.fixture(scope="module")
 def collector(lab: LabCluster) -> Iterator[tuple[Collector, str]]:
-    """A collector of logs, and its URL."""
+    """A log collector and its URL."""
     with collecting(address=lab.gateway) as found:
         yield found
 
 
 @pytest.fixture(scope="module")
-def watched(lab: LabCluster, hook: Hook, collector: tuple[Collector, str]) -> LabCluster:
-    """A cluster that tells the web hook of its alerts, and the collector what it logs."""
+def monitored(lab: LabCluster, hook: Hook, collector: tuple[Collector, str]) -> LabCluster:
+    """A cluster that sends its alerts to the webhook and its logs to the collector."""
     settings = lab.variables.read_text().replace("  io: {}", "  io: {max_length: 10}")
     lab.variables.write_text(settings + SETTINGS.format(url=hook.url, collector=collector[1]))
     lab.make("cluster-up")
@@ -84,59 +80,59 @@ def watched(lab: LabCluster, hook: Hook, collector: tuple[Collector, str]) -> La
 
 
 @pytest.fixture(scope="module")
-def browser(watched: LabCluster) -> Iterator[httpx.Client]:
-    """Somebody who knows Flower's password for viewers."""
-    login = ("viewer", secrets.of(watched.model).flower["viewer"])
-    trusted = ssl.create_default_context(cafile=watched.model.state_dir / "ca.pem")
+def browser(monitored: LabCluster) -> Iterator[httpx.Client]:
+    """An HTTP client with the login of Flower's `viewer` user."""
+    login = ("viewer", secrets.of(monitored.model).flower["viewer"])
+    trusted = ssl.create_default_context(cafile=monitored.model.state_dir / "ca.pem")
     with httpx.Client(verify=trusted, trust_env=False, follow_redirects=True, auth=login) as client:
         yield client
 
 
-def test_prometheus_is_for_flowers_users_alone(watched: LabCluster, browser: httpx.Client) -> None:
-    page = urls.pages(watched.model)["metrics"]
+def test_prometheus_requires_a_flower_login(monitored: LabCluster, browser: httpx.Client) -> None:
+    page = urls.pages(monitored.model)["metrics"]
     assert browser.get(page).status_code == 200
     assert browser.get(page, auth=("viewer", "wrong")).status_code == 401
     assert browser.post(f"{page}-/quit").status_code == 403
-    listening = watched.on("h2", "ss -Hlnt 'sport = 9090 or sport = 9093' | awk '{print $4}'").split()
+    listening = monitored.on("h2", "ss -Hlnt 'sport = 9090 or sport = 9093' | awk '{print $4}'").split()
     assert sorted(listening) == ["127.0.0.1:9090", "127.0.0.1:9093"]
 
 
-def test_alertmanagers_know_each_other(watched: LabCluster) -> None:
-    ask = "python3 -c 'from urllib.request import urlopen; print(urlopen(\"{url}\").read().decode())'"
+def test_alertmanagers_form_a_cluster(monitored: LabCluster) -> None:
+    fetch = "python3 -c 'from urllib.request import urlopen; print(urlopen(\"{url}\").read().decode())'"
 
-    def know() -> bool:
-        said = watched.on("h2", ask.format(url="http://127.0.0.1:9093/api/v2/status"))
-        return len(json.loads(said)["cluster"]["peers"]) == 2
+    def has_two_peers() -> bool:
+        output = monitored.on("h2", fetch.format(url="http://127.0.0.1:9093/api/v2/status"))
+        return len(json.loads(output)["cluster"]["peers"]) == 2
 
-    eventually(know, what="each knows the other", cluster=watched, every=1)
-
-
-def test_a_second_run_changes_nothing(watched: LabCluster) -> None:
-    assert watched.up()["changes"] == 0
-    watched.healthy()
+    eventually(has_two_peers, what="each knows the other", cluster=monitored, every=1)
 
 
-def test_a_collector_gets_what_is_logged_also_while_it_was_away(
-    watched: LabCluster, collector: tuple[Collector, str]
+def test_second_run_changes_nothing(monitored: LabCluster) -> None:
+    assert monitored.up()["changes"] == 0
+    monitored.healthy()
+
+
+def test_collector_receives_logs_written_during_its_outage(
+    monitored: LabCluster, collector: tuple[Collector, str]
 ) -> None:
     found, _ = collector
     found.answer = 503
-    app = client.connect(path=watched.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
+    app = client.connect(path=monitored.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
     result = app.send_task(TASK, (1,), queue="cpu")
     client.wait(result, timeout=WAIT_TIMEOUT)
     eventually(
-        lambda: "is not accepting logs" in str(watched.status()["remarks"]),
+        lambda: "is not accepting logs" in str(monitored.status()["remarks"]),
         what="the status says that the collector takes none",
-        cluster=watched,
+        cluster=monitored,
         every=2,
     )
     found.answer = 200
 
-    def about_the_task() -> list[dict[str, str | int]]:
+    def task_entries() -> list[dict[str, str | int]]:
         return [entry for entry in found.logs if entry.get("task_id") == result.id]
 
-    eventually(lambda: len(about_the_task()) > 1, what="what was logged follows", cluster=watched, every=2)
-    entry = about_the_task()[0]
+    eventually(lambda: len(task_entries()) > 1, what="what was logged follows", cluster=monitored, every=2)
+    entry = task_entries()[0]
     assert {
         "task": TASK,
         "service.name": "cpu",
@@ -146,36 +142,38 @@ def test_a_collector_gets_what_is_logged_also_while_it_was_away(
     assert {"rabbitmq", "valkey"} <= {entry["service.name"] for entry in found.logs}
 
 
-def test_each_fault_is_told_and_when_it_is_over(
-    watched: LabCluster, hook: Hook, browser: httpx.Client
+def test_each_fault_fires_an_alert_that_resolves_after_the_repair(
+    monitored: LabCluster, hook: Hook, browser: httpx.Client
 ) -> None:
-    app = client.connect(path=watched.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
-    app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT  # the broker's alarm may last a moment after the mend
+    app = client.connect(path=monitored.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
+    app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT  # the broker's alarm may outlast the repair
 
     def counted() -> bool:
-        # One that has never seen a counter at 0 does not see it grow.
+        # Prometheus detects an increase only if it has scraped the counter at 0.
         query = {"query": f'clusterkit_tasks_failed_total{{node="cpu@h2",task="{TASK}"}}'}
-        asked = [f"https://{host.address}/prometheus/api/v1/query" for host in watched.model.hosts.values()]
-        return all(browser.get(url, params=query).json()["data"]["result"] for url in asked)
+        endpoints = [
+            f"https://{host.address}/prometheus/api/v1/query" for host in monitored.model.hosts.values()
+        ]
+        return all(browser.get(url, params=query).json()["data"]["result"] for url in endpoints)
 
-    eventually(counted, what="each Prometheus has the node's counters", cluster=watched, every=2)
+    eventually(counted, what="each Prometheus has the node's counters", cluster=monitored, every=2)
 
     def cause() -> None:
         for host, services in STOPPED.items():
-            watched.on(host, f"systemctl stop {services}")
+            monitored.on(host, f"systemctl stop {services}")
         for _ in range(10):
             app.send_task(TASK, (-1,), queue="cpu")
         for _ in range(9):
             app.send_task(TASK, (1,), queue="io")
         app.send_task("tasks.nobody.knows", queue="cpu")
-        watched.on("h1", f"{WATERMARK} 0.00001")
+        monitored.on("h1", f"{WATERMARK} 0.00001")
 
-    def mend() -> None:
-        watched.on("h1", f"{WATERMARK} 0.4")
+    def repair() -> None:
+        monitored.on("h1", f"{WATERMARK} 0.4")
         for host, services in STOPPED.items():
-            watched.on(host, f"systemctl start {services}")
+            monitored.on(host, f"systemctl start {services}")
         for _ in range(60):
             app.send_task(TASK, (1,), queue="cpu")
-        watched.make("dlq-drop", "ALL=yes", "YES=yes")
+        monitored.make("dlq-drop", "ALL=yes", "YES=yes")
 
-    hook.assert_notifies(cause, mend, within=LONGEST)
+    hook.assert_notifies(cause, repair, within=ALERT_TIMEOUT)

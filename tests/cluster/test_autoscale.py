@@ -1,4 +1,4 @@
-"""Worker hosts come with the work and go with it; the lab is the cloud. The tests follow one another."""
+"""Autoscaling of worker hosts, with the lab as the cloud provider. The tests depend on their order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from clusterkit.ops.state import scaled_hosts
 from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime.bulk import submit_many
 
-#: The operator's commands. `lab-up` also writes the host into hosts.yml, as no cloud would.
+#: The scale_out and scale_in commands. `lab up` also edits hosts.yml, which the script undoes.
 CLOUD = """\
 set -eu
 here=$(dirname "$0") hosts=deploy/clusters/$CLUSTERKIT_CLUSTER/hosts.yml
@@ -38,13 +38,13 @@ elif [ -e "$here/machine" ]; then
     rm "$here/machine"
 fi
 """
-#: Tasks of 3 s that keep the hosts busy for longer than a test may take.
+#: The number of 3-second tasks: enough to keep the hosts busy for longer than any test.
 BACKLOG = 5_000
 
 
 @dataclass
 class Cloud:
-    """A cluster that can get one host more, which the lab calls ``machine``."""
+    """A cluster that can scale out by one host, named ``machine`` in the lab."""
 
     cluster: LabCluster
     folder: Path
@@ -55,12 +55,12 @@ class Cloud:
         return done
 
     def calls(self) -> list[str]:
-        """What the commands were run for since this was last asked."""
+        """Return and clear the recorded calls of the scaling commands."""
         found = (self.folder / "calls").read_text().splitlines()
         (self.folder / "calls").write_text("")
         return found
 
-    def is_as_before(self) -> bool:
+    def is_cleaned_up(self) -> bool:
         model = self.cluster.model
         return not (
             model.scaled_hosts or scaled_hosts.unfinished(model) or (self.folder / "machine").exists()
@@ -81,7 +81,7 @@ def cloud(forky: LabCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 class Backlog:
-    """More tasks than the cluster will do, which note their runs."""
+    """More tasks than the cluster can finish during a test. Each records its executions."""
 
     def __init__(self, cluster: LabCluster) -> None:
         self._id, self._cluster = uuid.uuid4().hex, cluster
@@ -95,14 +95,14 @@ class Backlog:
         eventually(lambda: self._counted() > BACKLOG / 2, what="the broker counts them", every=1)
 
     def _counted(self) -> int:
-        """How many wait, as the broker's API says, which the command goes by: some seconds late."""
+        """Return the queue length from the broker's API, which autoscaling uses. It lags by seconds."""
         with self._cluster.broker() as broker:
             return broker.queues()["cpu"].ready
 
     def runs(self, what: str, host: str = "") -> Counter[int]:
-        """How often each task did ``what``, begin or end; on ``host``, or anywhere."""
-        notes = map(json.loads, self._store.lrange(key(self._id), 0, -1))
-        return Counter(one["number"] for one in notes if one["what"] == what and one["node"].endswith(host))
+        """Count each task's ``what`` records ("begin" or "end"), on ``host`` or on all hosts."""
+        records = map(json.loads, self._store.lrange(key(self._id), 0, -1))
+        return Counter(one["number"] for one in records if one["what"] == what and one["node"].endswith(host))
 
     def purge(self) -> None:
         with operator_app(self._cluster.model).connection_for_write() as connection:
@@ -118,7 +118,9 @@ def backlog(cloud: Cloud) -> Iterator[Backlog]:
     cloud.cluster.healthy()
 
 
-def test_a_host_comes_when_tasks_wait_and_goes_without_ending_one(cloud: Cloud, backlog: Backlog) -> None:
+def test_adds_host_for_a_backlog_and_removes_it_without_interrupting_tasks(
+    cloud: Cloud, backlog: Backlog
+) -> None:
     assert cloud.autoscale()["added"] == ["auto1"]
     address = cloud.cluster.model.hosts["auto1"].address
     assert address in cloud.cluster.on("h1", "nft list ruleset")
@@ -127,54 +129,52 @@ def test_a_host_comes_when_tasks_wait_and_goes_without_ending_one(cloud: Cloud, 
     assert backlog.runs("begin", "@auto1") == backlog.runs("end", "@auto1")
     assert set(backlog.runs("begin").values()) == {1}
     assert cloud.calls() == ["out auto1", "in auto1"]
-    assert cloud.is_as_before()
+    assert cloud.is_cleaned_up()
     assert address not in cloud.cluster.on("h1", "nft list ruleset")
 
 
 @pytest.mark.long
-def test_a_spare_host_goes_and_a_dry_run_only_says_so(cloud: Cloud, backlog: Backlog) -> None:
+def test_dry_run_adds_no_host_and_an_idle_host_is_removed(cloud: Cloud, backlog: Backlog) -> None:
     assert "would add     auto1" in cloud.cluster.make("cluster-autoscale", "DRY_RUN=yes").stdout
     assert cloud.calls() == []
     assert cloud.autoscale()["added"] == ["auto1"]
     backlog.purge()
     eventually(lambda: cloud.autoscale()["removed"], what="it is removed")
     assert cloud.calls() == ["out auto1", "in auto1"]
-    assert cloud.is_as_before()
+    assert cloud.is_cleaned_up()
 
 
 @pytest.mark.long
-def test_a_host_that_the_cloud_took_back_is_forgotten_and_its_tasks_run(
-    cloud: Cloud, backlog: Backlog
-) -> None:
+def test_removes_host_reclaimed_by_the_cloud_and_reruns_its_tasks(cloud: Cloud, backlog: Backlog) -> None:
     assert cloud.autoscale()["added"] == ["auto1"]
     eventually(lambda: backlog.runs("begin", "@auto1"), what="it takes tasks")
     subprocess.run(
         ["docker", "kill", cloud.cluster.container(cloud.machine)], check=True, timeout=WAIT_TIMEOUT
     )
-    cut_off = backlog.runs("begin", "@auto1").keys()
-    eventually(lambda: backlog.runs("end").keys() >= cut_off, what="its tasks have run", every=1)
+    interrupted = backlog.runs("begin", "@auto1").keys()
+    eventually(lambda: backlog.runs("end").keys() >= interrupted, what="its tasks have run", every=1)
     backlog.purge()
     eventually(
         lambda: "@auto1" not in " ".join(demand.reports(cloud.cluster.model)), what="it is silent", every=2
     )
     assert cloud.autoscale()["removed"] == ["auto1"]
     assert cloud.calls() == ["out auto1", "in auto1"]
-    assert cloud.is_as_before()
+    assert cloud.is_cleaned_up()
 
 
 @pytest.mark.usefixtures("backlog")
 @pytest.mark.long
-def test_no_machine_is_left_of_a_run_that_was_killed(cloud: Cloud) -> None:
+def test_cleans_up_the_machine_of_a_killed_run(cloud: Cloud) -> None:
     holder = f"""$(grep -o '"pid": [0-9]*' {cloud.cluster.model.state_dir}/lock | cut -d' ' -f2)"""
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; kill -KILL {holder}; exit 1')
     with pytest.raises(pytest.fail.Exception, match="Killed"):
         cloud.autoscale()
-    assert not cloud.is_as_before()
+    assert not cloud.is_cleaned_up()
     assert (
         cloud.autoscale("DRY_RUN=yes")["removed"] == cloud.autoscale("REMOVE=auto1")["removed"] == ["auto1"]
     )
     assert cloud.calls() == ["out auto1", "in auto1"]
-    assert cloud.is_as_before()
+    assert cloud.is_cleaned_up()
 
 
 @pytest.mark.usefixtures("backlog")
@@ -187,10 +187,10 @@ def test_no_machine_is_left_of_a_run_that_was_killed(cloud: Cloud) -> None:
     ids=["the command fails", "the machine does not answer"],
 )
 @pytest.mark.long
-def test_no_machine_is_left_of_a_host_that_cannot_join(cloud: Cloud, trouble: str, said: str) -> None:
+def test_cleans_up_the_machine_of_a_host_that_cannot_join(cloud: Cloud, trouble: str, said: str) -> None:
     command = trouble.format(lab=cloud.cluster.name, machine=cloud.machine)
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; {command}')
     assert said in cloud.cluster.make("cluster-autoscale", "FORCE=yes", code=5).stderr.rpartition("error:")[2]
     assert "failed to join" in cloud.cluster.make("cluster-autoscale", code=4).stderr
     assert cloud.calls() == ["out auto1", "in auto1"]
-    assert cloud.is_as_before()
+    assert cloud.is_cleaned_up()

@@ -1,6 +1,6 @@
-"""A cluster of Debian 13 becomes one of Debian 14 while a client sends tasks, and none is lost.
+"""Upgrading from Debian 13 to 14 loses no task while a client keeps publishing.
 
-First the brokers, which all stop at once, then the hosts, one after the other: in place, or fresh ones.
+The brokers are upgraded first, all at once. Then each host is upgraded in place or replaced.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from clusterkit.runtime import client
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(6 * MAKE_TIMEOUT)]
 TO_FORKY = ("TO=forky", "YES=yes")
-#: Tasks for tomorrow: they wait in the brokers all the while.
+#: The number of tasks with a one-day countdown, which stay in the brokers throughout the upgrade.
 DELAYED = 50
-#: The steps after which Ctrl-C is pressed, in their order.
+#: The steps after which the test presses Ctrl-C, in order.
 BEFORE_BROKERS_STOP = ("Download the package", "Stop the AMQP listener", "Migrate the metadata to Khepri")
 WHILE_CLIENTS_WAIT = (
     "Stop the services",
@@ -36,7 +36,7 @@ WHILE_CLIENTS_WAIT = (
     "all nodes have joined",
     "Start the AMQP listener",
 )
-OF_A_HOST = (
+HOST_STEPS = (
     "Download the package",
     "Drain the node",
     "Stop the services",
@@ -47,7 +47,7 @@ OF_A_HOST = (
 
 @pytest.fixture
 def trixie(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LabCluster]:
-    """A cluster on three hosts of Debian 13, with a backup."""
+    """A backed-up cluster on three Debian 13 hosts. The first word of the test's name names the lab."""
     with new_lab(f"{LAB}-{request.node.name.split('_')[1][:5]}", "HOSTS=3", "DEBIAN=trixie") as lab:
         settings = yaml.safe_load(lab.variables.read_text())
         settings["worker_nodes"] = [{"name": "all", "pool": "threads", "queues": [*settings["queues"]]}]
@@ -60,66 +60,63 @@ def trixie(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LabCluste
 
 
 def interrupt_after(cluster: LabCluster, target: str, step: str) -> str:
-    """Begin an upgrade, or go on with it, and press Ctrl-C when a host is through with a step.
-
-    Return what was printed.
-    """
+    """Start or resume an upgrade, press Ctrl-C once a host has finished ``step``, and return the output."""
     command = ["make", target, f"CLUSTER={cluster.directory}", *TO_FORKY]
     with subprocess.Popen(
         command, cwd=ROOT, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as running:
         assert running.stderr
-        said = ""
+        output = ""
         for line in running.stderr:
-            said += line
+            output += line
             if step in line and " waiting " not in line:
                 os.killpg(running.pid, signal.SIGINT)
                 break
-        said += running.stderr.read()
-    assert "interrupted in the middle of" in said, said
-    return said
+        output += running.stderr.read()
+    assert "interrupted in the middle of" in output, output
+    return output
 
 
 @contextlib.contextmanager
 def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
-    """Have tasks wait and a client send others meanwhile; afterwards all are there, on Debian 14."""
+    """Publish tasks during the block, then assert that none was lost and that all hosts run Debian 14."""
     file = cluster.model.state_dir / "client.json"
     with client.connect(path=file, timeout=WAIT_TIMEOUT) as app:
         for number in range(DELAYED):
             app.send_task("tasks.probes.echo", [number], queue="cpu", countdown=86_400)
     steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(MAKE_TIMEOUT)]
-    began = time.monotonic()
+    started = time.monotonic()
     with subprocess.Popen(steady, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout
         assert process.stdout.readline() == "ready\n"
         try:
             yield
         except BaseException:
-            process.kill()  # it would wait for brokers that stay away
+            process.kill()  # it would wait forever for stopped brokers
             raise
         cluster.healthy()
-        said = json.loads(process.communicate()[0])
-    assert said["lost"] == []
+        output = json.loads(process.communicate()[0])
+    assert output["lost"] == []
     with cluster.broker() as broker:
         assert broker.version().startswith("4.3.")
         delayed = [queue for name, queue in broker.queues().items() if name.startswith("celery_delayed_")]
         assert sum(queue.ready for queue in delayed) == DELAYED
         assert {len(queue.members) for queue in delayed} == {len(cluster.model.hosts)}
     for host in cluster.model.hosts:
-        has = cluster.on(host, "cat /etc/os-release; python3 --version; valkey-server --version")
-        assert all(part in has for part in ("forky", "Python 3.14", "v=9.")), has
+        versions = cluster.on(host, "cat /etc/os-release; python3 --version; valkey-server --version")
+        assert all(part in versions for part in ("forky", "Python 3.14", "v=9.")), versions
     MEASUREMENTS.append(
-        f"Debian 13 to 14, {way}: {(time.monotonic() - began) / 60:.0f} min, {DELAYED} tasks waited before"
-        f" and after, {said['confirmed']} confirmed meanwhile, 0 lost; calls waited {said['waits']} s"
+        f"Debian 13 to 14, {way}: {(time.monotonic() - started) / 60:.0f} min, {DELAYED} tasks waited before"
+        f" and after, {output['confirmed']} confirmed meanwhile, 0 lost; calls waited {output['waits']} s"
     )
 
 
-def test_in_place(trixie: LabCluster) -> None:
+def test_in_place_upgrade_loses_no_task(trixie: LabCluster) -> None:
     with nothing_is_lost(trixie, "in place"):
         trixie.make("cluster-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
 
 
-def test_interrupted_at_each_step(trixie: LabCluster) -> None:
+def test_interrupted_upgrade_resumes_after_each_step(trixie: LabCluster) -> None:
     with nothing_is_lost(trixie, "interrupted at each step"):
         for step in BEFORE_BROKERS_STOP:
             assert "blocked until" not in interrupt_after(trixie, "broker-upgrade", step)
@@ -129,13 +126,13 @@ def test_interrupted_at_each_step(trixie: LabCluster) -> None:
             assert "are being upgraded" in trixie.make("cluster-up", code=4).stderr
         assert json.loads(trixie.make("broker-upgrade", "JSON=yes").stdout)["messages"] >= DELAYED
         trixie.healthy()
-        for step in OF_A_HOST:
+        for step in HOST_STEPS:
             assert "to resume with h" in interrupt_after(trixie, "cluster-upgrade", step)
         trixie.make("cluster-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
 
 
-def test_with_fresh_hosts(trixie: LabCluster) -> None:
-    """As docs/howto/upgrade.md has it."""
+def test_with_fresh_hosts_the_upgrade_loses_no_task(trixie: LabCluster) -> None:
+    """Follows the procedure in docs/howto/upgrade.md."""
     with nothing_is_lost(trixie, "with fresh hosts"):
         trixie.make("broker-upgrade", *TO_FORKY)
         trixie.healthy()

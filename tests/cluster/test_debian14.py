@@ -1,4 +1,4 @@
-"""Hosts of Debian 14: RabbitMQ 4.3, Valkey 9, Python 3.14. What takes several brokers is marked long."""
+"""Debian 14 hosts: RabbitMQ 4.3, Valkey 9, Python 3.14. Tests that need several brokers are marked long."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from clusterkit.runtime.errors import DeadLetterError
 BROKERS = 3
 
 
-def whole(cluster: LabCluster) -> bool:
-    """Tell whether every broker runs, and every quorum queue has a member on each."""
+def is_fully_replicated(cluster: LabCluster) -> bool:
+    """Return whether every broker is running and has a member of every quorum queue."""
     with cluster.broker() as broker:
         nodes = [node.running for node in broker.nodes()]
         queues = [queue for queue in broker.queues().values() if queue.type == "quorum"]
         return nodes == [True] * BROKERS and all(len(queue.members) == BROKERS for queue in queues)
 
 
-def test_running_it_again_changes_nothing(forky: LabCluster) -> None:
+def test_second_run_changes_nothing(forky: LabCluster) -> None:
     assert up_result(forky.make("cluster-up", "FULL=1", "JSON=1"))["changes"] == 0
     forky.healthy()
 
 
-def test_queues_have_their_own_consumer_timeout_and_wait_before_a_retry(forky: LabCluster) -> None:
+def test_queue_policy_sets_consumer_timeout_and_delayed_retry(forky: LabCluster) -> None:
     with forky.broker() as broker:
         assert broker.version().startswith("4.3.")
         (policy,) = (one["definition"] for one in broker.declared()["policies"] if one["name"] == "cpu")
@@ -35,7 +35,7 @@ def test_queues_have_their_own_consumer_timeout_and_wait_before_a_retry(forky: L
     assert policy["delayed-retry-type"] == "failed"
 
 
-def test_who_waits_for_a_dead_letter_is_told(forky: LabCluster) -> None:
+def test_caller_gets_an_error_when_its_task_is_dead_lettered(forky: LabCluster) -> None:
     with pytest.raises(DeadLetterError, match="NotRegistered"):
         forky.producer().send_task("tasks.nobody.knows", queue="default").get(timeout=WAIT_TIMEOUT)
 
@@ -56,32 +56,34 @@ def test_priorities_are_strict(forky: LabCluster) -> None:
 
 
 @pytest.mark.parametrize("fault", ["broker-killed", pytest.param("worker-killed", marks=pytest.mark.long)])
-def test_a_drill_loses_nothing(forky: LabCluster, fault: str) -> None:
+def test_drill_loses_no_task(forky: LabCluster, fault: str) -> None:
     forky.healthy()
     forky.drill(fault)
 
 
 @pytest.mark.long
-def test_a_broker_without_a_majority_takes_no_clients_until_it_has_one_again(forky: LabCluster) -> None:
+def test_broker_in_a_minority_refuses_clients_until_it_rejoins(forky: LabCluster) -> None:
     forky.healthy()
     forky.drill("broker-partition")
     forky.healthy()
     log = "journalctl --no-pager --quiet --boot --unit clusterkit-rabbitmq"
-    told = "\n".join(forky.on(host, log) for host in forky.model.group("brokers"))
-    assert "This node has no majority: its clients are sent to the others" in told
-    assert "This node has a majority again, and takes clients" in told
+    logged = "\n".join(forky.on(host, log) for host in forky.model.group("brokers"))
+    assert "This node has no majority: its clients are sent to the others" in logged
+    assert "This node has a majority again, and takes clients" in logged
 
 
 @pytest.mark.long
-def test_a_stopped_broker_is_started_again(forky: LabCluster) -> None:
+def test_up_starts_a_stopped_broker(forky: LabCluster) -> None:
     forky.on("h2", "systemctl stop clusterkit-rabbitmq")
     forky.make("cluster-up")
-    assert whole(forky)
+    assert is_fully_replicated(forky)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["broker-replace", "broker-remove"])
-def test_a_broker_leaves_and_joins_without_data(forky: LabCluster, command: str) -> None:
+def test_removed_broker_rejoins_without_data(forky: LabCluster, command: str) -> None:
     forky.make(command, "HOST=h3")
     forky.make("cluster-up")
-    eventually(lambda: whole(forky), what="every queue has a member on each broker", cluster=forky)
+    eventually(
+        lambda: is_fully_replicated(forky), what="every queue has a member on each broker", cluster=forky
+    )

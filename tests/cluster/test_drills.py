@@ -1,4 +1,4 @@
-"""Drills on hosts: a host without power, a killed broker, a partition; nothing is lost."""
+"""Drills on lab hosts lose no task: power failure, killed broker, network partition, full disk."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from labcluster import LabCluster
 @pytest.mark.parametrize(
     "fault", ["worker-host-off", pytest.param("broker-killed", marks=pytest.mark.long), "broker-partition"]
 )
-def test_a_drill_loses_nothing(cluster: LabCluster, fault: str) -> None:
+def test_drill_loses_no_task(cluster: LabCluster, fault: str) -> None:
     cluster.healthy()
     ledger = cluster.drill(fault)
-    if fault == "worker-host-off":  # half-open: the broker goes on giving it tasks until it is back
+    if fault == "worker-host-off":  # the broker keeps delivering to the half-open connection
         assert ledger["delays"]["during"]["longest"] > 5
 
 
 @pytest.mark.long
-def test_a_full_broker_disk_loses_nothing_and_every_replica_is_back(cluster: LabCluster) -> None:
+def test_full_broker_disk_loses_no_task_and_all_replicas_recover(cluster: LabCluster) -> None:
     cluster.healthy()
     cluster.drill("broker-disk-full")
     cluster.healthy()

@@ -1,4 +1,4 @@
-"""Worker nodes whose main process stands still, under systemd."""
+"""How systemd handles a worker node whose main process hangs."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from clusterkit.runtime import client
 
 
 def unit(cluster: LabCluster, host: str, node: str) -> str:
-    """The unit of the worker node's slot that runs."""
+    """Return the name of the worker node's active systemd unit."""
     units = f"systemctl list-units --state active --plain --no-legend 'clusterkit-worker-{node}*'"
     return next(word for word in cluster.on(host, units).split() if word.endswith(".service"))
 
 
 def main_process(cluster: LabCluster, host: str, name: str) -> int:
-    """The main process of a unit; 0 while it has none."""
+    """Return the unit's main PID, or 0 if it has none."""
     return int(cluster.on(host, f"systemctl show --property MainPID --value {name}"))
 
 
 @pytest.mark.parametrize(
     "node", ["cpu", pytest.param("io", marks=pytest.mark.long)], ids=["prefork", "gevent"]
 )
-def test_a_node_that_stands_still_is_ended_and_says_where_it_stood(
+def test_watchdog_restarts_a_hung_node_and_logs_its_stack(
     cluster: LabCluster, app: Celery, node: str
 ) -> None:
     host = cluster.model.group("workers")[0]
     name = unit(cluster, host, node)
     process = main_process(cluster, host, name)
     cluster.on(host, f"kill -STOP {process}")
-    began = time.monotonic()
+    started = time.monotonic()
     sent = [app.send_task("tasks.probes.echo", [number], queue=node) for number in range(20)]
     eventually(
         lambda: main_process(cluster, host, name) not in {0, process},
@@ -42,7 +42,7 @@ def test_a_node_that_stands_still_is_ended_and_says_where_it_stood(
         every=1,
     )
     assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent] == list(range(20))
-    took = time.monotonic() - began
+    took = time.monotonic() - started
     MEASUREMENTS.append(
         f"{node}: main process stopped; systemd started it anew, all tasks done after {took:.0f} s"
     )
@@ -52,16 +52,16 @@ def test_a_node_that_stands_still_is_ended_and_says_where_it_stood(
     cluster.healthy()
 
 
-def test_a_stop_does_not_wait_for_a_node_that_does_not_react(cluster: LabCluster) -> None:
-    """A stopped process is woken by systemd before it is ended; this one is stopped again and again."""
+def test_stop_does_not_wait_for_an_unresponsive_node(cluster: LabCluster) -> None:
+    """The test keeps sending SIGSTOP, because systemd sends SIGCONT when it stops a unit."""
     host = cluster.model.group("workers")[0]
     name = unit(cluster, host, "cpu")
     process = main_process(cluster, host, name)
     again = f"while kill -STOP {process} 2>/dev/null; do sleep 0.05; done"
     cluster.on(host, f"nohup sh -c '{again}' >/dev/null 2>&1 &")
-    began = time.monotonic()
+    started = time.monotonic()
     stopped = cluster.on(host, f"systemctl stop {name}; systemctl is-active {name}", code=None)
-    MEASUREMENTS.append(f"stop of a node that does not react: {time.monotonic() - began:.0f} s")
+    MEASUREMENTS.append(f"stop of a node that does not react: {time.monotonic() - started:.0f} s")
     cluster.on(host, f"systemctl start {name}")
     assert stopped.strip() in {"inactive", "failed"}
     cluster.healthy()

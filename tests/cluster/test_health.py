@@ -1,4 +1,4 @@
-"""Status, doctor and preflight report a damaged cluster, and say how to repair it."""
+"""Status, doctor and preflight report a damaged cluster and how to repair it."""
 
 from __future__ import annotations
 
@@ -58,30 +58,30 @@ def test_a_slow_host_is_not_reported_as_unreachable(cluster: LabCluster) -> None
 
 
 def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: LabCluster) -> None:
-    # It looks like a worker node that never replies, so the doctor waits for it after each command.
-    silent = "silent@test.celery.pidbox"
+    # This queue acts as a worker node that never replies, so the doctor waits after each command.
+    mailbox = "silent@test.celery.pidbox"
     with (
         ThreadPoolExecutor(1) as pool,
         session.administrator(cluster.model) as broker,
         transport.connected(cluster.model) as connection,
     ):
         channel = connection.channel()
-        channel.queue_declare(silent, exclusive=True)
-        channel.queue_bind(silent, "celery.pidbox")
+        channel.queue_declare(mailbox, exclusive=True)
+        channel.queue_bind(mailbox, "celery.pidbox")
         commands: list[str] = []
-        channel.basic_consume(silent, callback=lambda one: commands.append(str(one.body)), no_ack=True)
+        channel.basic_consume(mailbox, callback=lambda one: commands.append(str(one.body)), no_ack=True)
         eventually(
-            lambda: getattr(broker.queues().get(silent), "consumers", 0),
+            lambda: getattr(broker.queues().get(mailbox), "consumers", 0),
             what="the broker counts the consumer",
             every=0.5,
         )
-        asked = pool.submit(facts._query_cluster, cluster.model, session.operator_app(cluster.model))
-        while not asked.done() and not any('"stats"' in command for command in commands):
+        query = pool.submit(facts._query_cluster, cluster.model, session.operator_app(cluster.model))
+        while not query.done() and not any('"stats"' in command for command in commands):
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=1)
         broker._request("DELETE", "connections/username/operator", timeout=WAIT_TIMEOUT)
     with pytest.raises(ClusterUnreachableError, match="the connection to the broker failed"):
-        asked.result()
+        query.result()
 
 
 MEMBER_DOWN = "runs, but its replica of queue cpu is down"

@@ -1,4 +1,4 @@
-"""A cluster on seven hosts: joined, confined, the same clients; hosts come and go."""
+"""A cluster on seven hosts: clustering, isolation, certificates, and adding, losing and replacing hosts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BROKERS = ("h1", "h2", "h3")
 WORKERS = ("h4", "h5", "h6")
 
 
-def test_every_node_is_clustered_and_every_worker_node_answers(cluster: LabCluster) -> None:
+def test_all_brokers_are_clustered_and_all_worker_nodes_reply(cluster: LabCluster) -> None:
     status = cluster.healthy()
     nodes = {node["name"] for node in status["nodes"]}
     assert nodes == {name for name, _ in cluster.model.expected_nodes()}
@@ -37,16 +37,16 @@ def test_every_node_is_clustered_and_every_worker_node_answers(cluster: LabClust
         assert all(node.running for node in broker.nodes())
 
 
-def test_the_status_names_the_result_stores_master(cluster: LabCluster) -> None:
+def test_status_shows_the_result_store_master(cluster: LabCluster) -> None:
     master = cluster.healthy()["store_master"]
     assert master in cluster.model.group("results")
     assert f"results   the master is on {master}\n" in cluster.make("cluster-status").stdout
 
 
-def test_the_metrics_know_every_worker_node_and_certificate(cluster: LabCluster) -> None:
+def test_metrics_cover_every_worker_node_and_certificate(cluster: LabCluster) -> None:
     def good(name: str, label: str) -> set[str]:
-        said = json.loads(cluster.make("cluster-metrics", "JSON=yes").stdout)
-        return {one["labels"][label] for one in said if one["name"] == name and one["value"]}
+        output = json.loads(cluster.make("cluster-metrics", "JSON=yes").stdout)
+        return {one["labels"][label] for one in output if one["name"] == name and one["value"]}
 
     def every(name: str, label: str, wanted: set[str]) -> None:
         eventually(lambda: good(name, label) == wanted, what=f"{name} for each {label}", cluster=cluster)
@@ -62,7 +62,7 @@ def test_every_quorum_queue_has_a_member_on_each_broker(cluster: LabCluster) -> 
                 assert len(queue.members) == len(BROKERS), queue
 
 
-def test_the_firewall_keeps_brokers_talk_to_themselves(cluster: LabCluster) -> None:
+def test_firewall_blocks_workers_from_internal_broker_ports(cluster: LabCluster) -> None:
     ports = cluster.model.ports
     reach = "python3 -c \"import socket; socket.create_connection(('{}', {}), timeout={})\""
     broker = cluster.model.listen_address("h1")
@@ -72,7 +72,7 @@ def test_the_firewall_keeps_brokers_talk_to_themselves(cluster: LabCluster) -> N
     cluster.on("h2", reach.format(broker, ports.distribution, 60))
 
 
-def test_secrets_are_in_no_argument_and_no_log_of_any_host(cluster: LabCluster) -> None:
+def test_no_secret_appears_in_command_lines_or_logs(cluster: LabCluster) -> None:
     kept = yaml.safe_load((cluster.model.state_dir / "secrets.yml").read_text())
     given = app_environment.load(cluster.model)
     passwords = [
@@ -85,20 +85,20 @@ def test_secrets_are_in_no_argument_and_no_log_of_any_host(cluster: LabCluster) 
         assert not [password for password in passwords if password in seen], host
 
 
-def test_the_apps_variables_are_on_the_hosts_as_they_were_written(cluster: LabCluster) -> None:
+def test_app_environment_variables_reach_the_hosts_unchanged(cluster: LabCluster) -> None:
     given = app_environment.load(cluster.model).services["scheduler"]
     for host in WORKERS:
         seen = cluster.on(host, "cat /proc/[0-9]*/environ 2>/dev/null | tr '\\0' '\\n'")
         assert {f"{name}={value}" for name, value in given.items()} <= set(seen.splitlines()), host
 
 
-def test_a_hook_runs_on_the_first_worker_host_by_the_user_of_its_nodes(cluster: LabCluster) -> None:
+def test_hook_runs_on_the_first_worker_host_as_the_worker_user(cluster: LabCluster) -> None:
     if not cluster.model.hooks.before_release:
         pytest.skip("the lab that was kept has no hook")
     assert cluster.on(WORKERS[0], "cat /opt/clusterkit/worker/state/migrated-by") == "clusterkit-worker\n"
 
 
-def test_a_worker_node_writes_where_it_may_and_nowhere_else(cluster: LabCluster) -> None:
+def test_worker_node_can_write_only_to_its_writable_directories(cluster: LabCluster) -> None:
     if not cluster.model.writable:
         pytest.skip("the lab that was kept has no directory for its tasks")
     find = "systemctl show --value --property MainPID clusterkit-worker-cpu"
@@ -107,7 +107,7 @@ def test_a_worker_node_writes_where_it_may_and_nowhere_else(cluster: LabCluster)
     cluster.on(WORKERS[0], f"{as_the_node} touch /srv/another", code=1)
 
 
-def test_celery_itself_finds_every_worker_node_with_the_operators_identity(cluster: LabCluster) -> None:
+def test_celery_inspect_ping_reaches_every_node_with_operator_credentials(cluster: LabCluster) -> None:
     def answered() -> set[str]:
         done = subprocess.run(
             [
@@ -126,7 +126,7 @@ def test_celery_itself_finds_every_worker_node_with_the_operators_identity(clust
     eventually(lambda: answered() == expected, what="all have answered in time", cluster=cluster)
 
 
-def test_the_clients_run_unchanged(cluster: LabCluster, tmp_path: Path) -> None:
+def test_client_scripts_run_unchanged(cluster: LabCluster, tmp_path: Path) -> None:
     text = tmp_path / "text"
     text.write_text("no task is lost no task is lost twice\n" * 100)
     counted = cluster.run_client("wordcount.py", str(text), "--json")
@@ -137,7 +137,7 @@ def test_the_clients_run_unchanged(cluster: LabCluster, tmp_path: Path) -> None:
     assert (fibonacci.returncode, "832040" in fibonacci.stdout) == (0, True), fibonacci.stderr
 
 
-def test_a_delayed_task_does_not_wait_for_an_urgent_one_that_came_later(app: Celery) -> None:
+def test_delayed_task_is_not_held_up_by_a_later_high_priority_task(app: Celery) -> None:
     first = app.send_task("tasks.probes.echo", [1], countdown=4)
     client.wait(app.send_task("tasks.probes.echo", [2], countdown=2), timeout=WAIT_TIMEOUT)
     urgent = app.send_task("tasks.probes.echo", [3], countdown=4, priority=9)
@@ -145,7 +145,7 @@ def test_a_delayed_task_does_not_wait_for_an_urgent_one_that_came_later(app: Cel
     assert first.date_done < urgent.date_done
 
 
-#: In a usual run one of each kind; a worker host is lost in the drills.
+#: The hosts to stop. A normal run stops one broker and the monitor; the drills cover worker hosts.
 LOST = [
     pytest.param(host, marks=[] if host in {BROKERS[0], "h7"} else pytest.mark.long)
     for host in (*BROKERS, *WORKERS, "h7")
@@ -153,7 +153,7 @@ LOST = [
 
 
 @pytest.mark.parametrize("host", LOST)
-def test_any_one_host_may_be_lost(cluster: LabCluster, app: Celery, host: str) -> None:
+def test_cluster_survives_the_loss_of_any_one_host(cluster: LabCluster, app: Celery, host: str) -> None:
     with cluster.stopped(host):
         sent = [app.send_task("tasks.compute.fibonacci", [number]) for number in range(1, 41)]
         values = [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent]
@@ -162,7 +162,7 @@ def test_any_one_host_may_be_lost(cluster: LabCluster, app: Celery, host: str) -
     cluster.healthy()
 
 
-def test_a_schedulers_lock_passes_to_the_other_host(cluster: LabCluster) -> None:
+def test_standby_scheduler_takes_over_the_lock(cluster: LabCluster) -> None:
     active = _active_scheduler(cluster)
     with cluster.stopped(active):
         other = eventually(
@@ -176,7 +176,7 @@ def test_a_schedulers_lock_passes_to_the_other_host(cluster: LabCluster) -> None
 
 
 def _active_scheduler(cluster: LabCluster, without: str = "") -> str:
-    """The scheduler whose lock was acquired last."""
+    """Return the host whose scheduler acquired the lock most recently."""
     acquired: dict[str, str] = {}
     for host in cluster.model.group("schedulers"):
         if host != without:
@@ -200,10 +200,10 @@ def test_certificates_are_replaced_without_a_restart(cluster: LabCluster, app: C
 
 
 @pytest.mark.long
-def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
+def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(
     cluster: LabCluster, app: Celery, tmp_path: Path
 ) -> None:
-    cluster.make("cluster-rotate", "DUE=1")  # what earlier tests left
+    cluster.make("cluster-rotate", "DUE=1")  # renew certificates left by earlier tests
     before, other = _processes(cluster), _serial(cluster, "h2", cluster.model.ports.amqp)
     cluster.install_expiring_certificate("h1", tmp_path, timedelta(days=30, hours=1))
     status = cluster.make("cluster-status", code=7)
@@ -225,7 +225,7 @@ def test_a_certificate_that_ends_soon_fails_the_status_and_is_renewed_when_due(
 
 
 def _processes(cluster: LabCluster) -> dict[tuple[str, str], int]:
-    """The services' processes but Sentinel's, which holds nothing and cannot take a certificate over."""
+    """Return the PIDs of all services except Sentinel, which has no data and cannot reload a certificate."""
     return {
         (service["host"], service["name"]): service["pid"]
         for service in cluster.status()["services"]
@@ -240,7 +240,7 @@ def _serial(cluster: LabCluster, host: str, port: int) -> str:
     ).stdout
 
 
-def test_an_eighth_host_is_added_and_only_who_must_know_it_changes(cluster: LabCluster) -> None:
+def test_adding_a_worker_host_changes_only_that_host_and_the_brokers(cluster: LabCluster) -> None:
     cluster.lab("lab-up", "HOSTS=8")
     result = up_result(cluster.make("cluster-up", "JSON=1"))
     MEASUREMENTS.append(
@@ -250,15 +250,15 @@ def test_an_eighth_host_is_added_and_only_who_must_know_it_changes(cluster: LabC
     assert "h8" in {answer.partition("@")[2] for answer in result["probes_ms"]["cpu"]}
 
 
-def test_what_was_changed_by_hand_is_found_and_mended_while_a_worker_host_is_removed(
+def test_detects_manual_changes_and_repairs_them_while_removing_a_worker_host(
     cluster: LabCluster,
 ) -> None:
     before = Baseline.load(cluster.model)
     assert before
     table = f"inet clusterkit_{cluster.name}"
     unit = f"clusterkit-names-{cluster.name}.service"
-    # The first host that differs is told, so each hides the ones before it.
-    for host, command, told in (
+    # Only the first changed host is reported, so the hosts are changed in reverse order.
+    for host, command, expected in (
         ("h7", f"nft flush table {table}", "h7: firewall"),
         ("h6", f"systemctl disable {unit}", f"h6: /etc/systemd/system/.*/{unit}"),
         ("h5", "chmod o+r /etc/clusterkit/*.env", "h5: /etc/clusterkit/.*env"),
@@ -266,7 +266,7 @@ def test_what_was_changed_by_hand_is_found_and_mended_while_a_worker_host_is_rem
         ("h3", "echo 192.0.2.1 stranger >>/etc/hosts", "h3: /etc/hosts"),
     ):
         cluster.on(host, command)
-        with pytest.raises(baseline.ChangedError, match=told):
+        with pytest.raises(baseline.ChangedError, match=expected):
             baseline.verify(cluster.model, before)
     findings = json.loads(cluster.make("cluster-doctor", "DRIFT=yes", "JSON=yes", code=7).stdout)["findings"]
     seen = {one["what"].split()[0]: one["seen"] for one in findings if one["rule"] == "drift"}
@@ -281,8 +281,8 @@ def test_what_was_changed_by_hand_is_found_and_mended_while_a_worker_host_is_rem
     cluster.healthy()
 
 
-def test_running_it_again_changes_nothing(cluster: LabCluster) -> None:
-    """Right after an `up`: that spreads the queues' leaders when brokers were restarted."""
+def test_second_run_changes_nothing(cluster: LabCluster) -> None:
+    """Must directly follow an `up`: the first `up` after a broker restart rebalances queue leaders."""
     result = up_result(cluster.make("cluster-up", "JSON=1"))
     MEASUREMENTS.append(f"no change: {result['seconds']} s")
     assert result["changes"] == 0, result
@@ -321,7 +321,7 @@ def test_a_host_of_another_cluster_is_refused(cluster: LabCluster, tmp_path: Pat
 
 @contextlib.contextmanager
 def as_second_checkout(cluster: LabCluster, aside: Path) -> Iterator[None]:
-    """Hide the cluster's state, except for the SSH keys: that is what a second checkout has."""
+    """Simulate a second checkout: hide the cluster's state, except for the SSH keys."""
     state = cluster.model.state_dir
     shutil.move(state, aside)
     try:
@@ -334,16 +334,16 @@ def as_second_checkout(cluster: LabCluster, aside: Path) -> Iterator[None]:
 
 def test_a_second_checkout_cannot_change_the_hosts(cluster: LabCluster, tmp_path: Path) -> None:
     model = cluster.model
-    look = f"cat {model.home}/ca.pem; systemctl show --property=MainPID clusterkit-rabbitmq"
-    before = cluster.on("h1", look)
+    command = f"cat {model.home}/ca.pem; systemctl show --property=MainPID clusterkit-rabbitmq"
+    before = cluster.on("h1", command)
     with as_second_checkout(cluster, tmp_path / "state"):
         advice = cluster.make("cluster-status", code=13).stderr
         refused = [cluster.make("cluster-up", code=4).stderr]
         assert not (model.state_dir / "secrets.yml").exists()
         refused.append(cluster.make("cluster-destroy", "YES=1", code=4).stderr)
-        # As after a deployment of the same name to other hosts.
+        # Simulate a checkout that deployed a cluster of the same name to other hosts.
         Credentials.load(addresses.resolved(model))
         refused.append(cluster.make("cluster-restart", "SERVICE=rabbitmq", code=4).stderr)
     assert "another checkout" in advice
-    assert all("another checkout" in said and "h1" in said for said in refused)
-    assert cluster.on("h1", look) == before
+    assert all("another checkout" in output and "h1" in output for output in refused)
+    assert cluster.on("h1", command) == before

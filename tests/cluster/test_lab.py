@@ -1,4 +1,4 @@
-"""A real lab: blank hosts in containers, made, used, stopped, added to and taken down by the real targets."""
+"""The `make lab-*` targets on real containers: creating, using, stopping, adding and removing hosts."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ class Bench:
         return dict(json.loads(self.make("lab-up", "JSON=1", *variables)))
 
     def hosts(self, code: int = 0) -> dict[str, dict[str, Any]]:
-        said = json.loads(self.make("lab-status", "JSON=1", code=code))
-        return {host["host"]: host for host in said["hosts"]}
+        output = json.loads(self.make("lab-status", "JSON=1", code=code))
+        return {host["host"]: host for host in output["hosts"]}
 
     def on(self, host: str, command: str) -> str:
         """Run a command on a host, as `make lab-ssh` does; return what it printed."""
@@ -70,7 +70,7 @@ class Bench:
 
 @pytest.fixture(scope="module")
 def bench() -> Iterator[Bench]:
-    """A lab of two blank hosts; tests leave it with these two, running."""
+    """A lab of two blank hosts. Tests must leave both running."""
     made = Bench(Lab(NAME, ROOT))
     if not images.engine_problem():
         made.make("lab-down")
@@ -79,21 +79,21 @@ def bench() -> Iterator[Bench]:
     made.make("lab-down")
 
 
-def test_each_host_is_up_under_its_own_name_with_all_of_its_units(bench: Bench) -> None:
+def test_each_host_boots_systemd_with_its_own_hostname(bench: Bench) -> None:
     hosts = bench.hosts()
     assert {host["systemd"] for host in hosts.values()} == {"running"}
     assert bench.on_each("cat /etc/hostname") == ["h1", "h2"] == list(hosts)
     assert bench.on_each("cat /proc/1/comm") == ["systemd", "systemd"]
 
 
-def test_hosts_are_strangers_to_each_other(bench: Bench) -> None:
+def test_hosts_have_distinct_machine_ids_and_pinned_ssh_keys(bench: Bench) -> None:
     for identity in ("cat /etc/machine-id", "cat /etc/ssh/ssh_host_ed25519_key.pub"):
         assert len(set(bench.on_each(identity))) == 2
     pinned = bench.lab.known_hosts.read_text()
     assert all(key.split()[1] in pinned for key in bench.on_each("cat /etc/ssh/ssh_host_ed25519_key.pub"))
 
 
-def test_a_host_that_shows_another_key_is_refused(bench: Bench) -> None:
+def test_lab_ssh_refuses_a_changed_host_key(bench: Bench) -> None:
     pinned = bench.lab.known_hosts.read_text()
     first, second = (line.split() for line in pinned.splitlines())
     bench.lab.known_hosts.write_text(f"{first[0]} {second[1]} {second[2]}\n")
@@ -197,21 +197,21 @@ def test_commands_do_not_reuse_connections_of_other_ansible_projects(
     assert "is not known" in preflight(plain_inventory).stdout
 
 
-def test_lab_ssh_runs_a_command_there_with_its_quotes_and_ends_as_it_did(bench: Bench) -> None:
-    said = bench.make("lab-ssh", "HOST=h2", """COMMAND=echo "it's $(hostname)" | tr a-z A-Z""")
-    assert said == "IT'S H2\n"
+def test_lab_ssh_preserves_quotes_and_fails_if_the_command_fails(bench: Bench) -> None:
+    output = bench.make("lab-ssh", "HOST=h2", """COMMAND=echo "it's $(hostname)" | tr a-z A-Z""")
+    assert output == "IT'S H2\n"
     bench.make("lab-ssh", "HOST=h2", "COMMAND=exit 3", code=2)
     bench.make("lab-ssh", "HOST=h9", code=2)
 
 
-def test_hosts_are_blank(bench: Bench) -> None:
+def test_hosts_have_no_servers_preinstalled(bench: Bench) -> None:
     packages = "rabbitmq-server valkey-server redis-server python3-pip nginx"
     assert bench.on("h1", f"dpkg-query --show {packages} 2>/dev/null || echo none") == "none"
     assert bench.on("h1", "ls -A /opt /usr/local/lib/python3*/dist-packages 2>/dev/null | grep -v :") == ""
 
 
-def test_ansible_gets_in_by_the_inventory_and_becomes_root(bench: Bench) -> None:
-    said = subprocess.run(
+def test_ansible_connects_with_the_inventory_and_becomes_root(bench: Bench) -> None:
+    output = subprocess.run(
         [
             Path(sys.executable).parent / "ansible",
             *("--inventory", bench.lab.inventory, "all", "--become", "--module-name", "command"),
@@ -223,18 +223,18 @@ def test_ansible_gets_in_by_the_inventory_and_becomes_root(bench: Bench) -> None
         text=True,
         check=False,
     )
-    assert said.returncode == 0, said.stdout + said.stderr
-    assert said.stdout.count("root") == 2
+    assert output.returncode == 0, output.stdout + output.stderr
+    assert output.stdout.count("root") == 2
 
 
-def test_hosts_reach_each_other_but_the_lab_gives_them_no_names(bench: Bench) -> None:
+def test_hosts_reach_each_other_by_address_but_not_by_name(bench: Bench) -> None:
     other = bench.hosts()["h2"]["address"]
     assert bench.on("h1", f"exec 3<>/dev/tcp/{other}/22 && head -c 3 <&3") == "SSH"
     assert bench.on("h1", "getent hosts h2 || echo unknown") == "unknown"
 
 
-def test_a_second_run_changes_nothing(bench: Bench) -> None:
-    # Its own containers: other tests start and stop theirs meanwhile.
+def test_second_run_changes_nothing(bench: Bench) -> None:
+    # List only this lab's containers: other tests start and stop theirs concurrently.
     listing = ("ps", "--quiet", "--no-trunc", "--filter", f"label=clusterkit.lab={bench.lab.name}")
     before = bench.docker(*listing)
     assert len(before.split()) == 2
@@ -248,9 +248,7 @@ def test_a_second_run_changes_nothing(bench: Bench) -> None:
 @pytest.mark.parametrize(
     ("fault", "state"), [("stop", "exited"), ("kill", "exited"), ("pause", "paused"), ("off", "disconnected")]
 )
-def test_a_host_that_something_was_done_to_is_shown_and_brought_back_with_its_files(
-    bench: Bench, fault: str, state: str
-) -> None:
+def test_reports_a_failed_host_and_restarts_it_with_its_files(bench: Bench, fault: str, state: str) -> None:
     bench.on("h2", f"echo '192.0.2.7 {fault}.test' | sudo tee --append /etc/hosts")
     container = bench.lab.container("h2")
     if fault == "off":
@@ -262,7 +260,7 @@ def test_a_host_that_something_was_done_to_is_shown_and_brought_back_with_its_fi
     assert bench.on("h2", f"getent hosts {fault}.test").startswith("192.0.2.7")
 
 
-def test_a_third_host_is_added_beside_the_others_and_given_up_again(bench: Bench) -> None:
+def test_adds_and_removes_a_host_without_restarting_the_others(bench: Bench) -> None:
     before = bench.hosts()
     grown = bench.up("HOSTS=3")
     assert grown["added"] == ["h3"]
@@ -287,7 +285,7 @@ def test_a_removed_host_is_replaced_by_a_blank_one_at_its_address(bench: Bench, 
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-def test_git_sees_nothing_of_the_lab(bench: Bench) -> None:
+def test_git_ignores_the_lab_files(bench: Bench) -> None:
     paths = [bench.lab.inventory / "hosts.yml", bench.lab.inventory / "group_vars/all.yml", bench.lab.key]
     ignored = subprocess.run(["git", "check-ignore", *paths], cwd=ROOT, capture_output=True, check=False)
     assert len(ignored.stdout.splitlines()) == 3

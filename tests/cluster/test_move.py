@@ -1,6 +1,7 @@
-"""A cluster of an older Debian hands all its work over to one of Debian 14, and nothing is lost.
+"""Moving from an older Debian to a Debian 14 cluster loses nothing.
 
-One move, interrupted once and with a producer at work; each test looks at one thing that had to move.
+The tests share one move, which is interrupted once and runs while a producer publishes. Each test checks one
+kind of data that had to move.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import ClusterkitError, DeadLetterError, NotAllowedError
 
 ECHO = "tasks.probes.echo"
-#: The queue from which the old cluster takes nothing any more, and how many tasks wait there.
+#: The queue that the old cluster stops consuming, and the number of tasks waiting in it.
 PARKED, BACKLOG = "cpu", 1_000
-#: Seconds of a delay that begins in level 17. With anything taken off, it begins in level 16.
+#: A countdown in seconds that starts in delay level 17. Any shorter one starts in level 16.
 DELAY = 2**17
 WEEK = 7 * 86_400
 
@@ -52,7 +53,7 @@ def old(
     nodes = [{"name": "all", "queues": [*forky.model.queues], "concurrency": 2}]
     folder = tmp_path_factory.mktemp("clusters")
     here = new_cluster("movetest", folder, port_base=PORT_BASE + 1000, worker_nodes=nodes)
-    here.make("cluster-destroy", "YES=1")  # what an interrupted run may have left
+    here.make("cluster-destroy", "YES=1")  # clean up after an interrupted run
     try:
         here.up()
         yield here
@@ -61,7 +62,7 @@ def old(
 
 
 def leave_work(cluster: LocalCluster) -> dict[str, str]:
-    """Have the cluster hold one of each thing that has to move; return the ids of the tasks."""
+    """Create one of each kind of data that has to move, and return the task ids."""
     app, operator = cluster.producer(), session.operator_app(cluster.model)
     nodes = len(cluster.model.expected_nodes())
     operator.control.cancel_consumer(PARKED, reply=True, limit=nodes, timeout=WAIT_TIMEOUT)
@@ -82,11 +83,11 @@ def leave_work(cluster: LocalCluster) -> dict[str, str]:
 
 @contextlib.contextmanager
 def sending(app: Celery, confirmed: list[str]) -> Iterator[None]:
-    """Send tasks meanwhile, every other one with a delay; the producer has to be shut out by the end."""
-    ended = Event()
+    """Publish tasks during the block, half of them delayed. Assert that the producer is then locked out."""
+    stop = Event()
 
     def send() -> None:
-        while not ended.wait(0.1):
+        while not stop.wait(0.1):
             delay = len(confirmed) % 2 * 30
             confirmed.append(app.send_task(ECHO, ["steady"], queue="io", countdown=delay).id)
 
@@ -96,12 +97,12 @@ def sending(app: Celery, confirmed: list[str]) -> Iterator[None]:
             yield
             assert isinstance(sender.exception(WAIT_TIMEOUT), NotAllowedError)
         finally:
-            ended.set()
+            stop.set()
 
 
 @dataclass(frozen=True)
 class Move:
-    """A move that is over: what was sent, what the commands said, and a producer of the new cluster."""
+    """A finished move: the tasks sent, the commands' output, and a producer for the new cluster."""
 
     ids: dict[str, str]
     confirmed: list[str]
@@ -115,21 +116,21 @@ class Move:
 
 
 def interrupted_move(old: LocalCluster, *variables: str) -> str:
-    """Press Ctrl-C when messages have begun to move; return what was printed."""
+    """Start a move, press Ctrl-C once messages are moving, and return the output."""
     before = old.waiting(PARKED)
     command = ["make", "cluster-move", f"CLUSTER={old.directory}", *variables]
     with subprocess.Popen(
         command, cwd=ROOT, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as moving:
         assert moving.stderr
-        said = ""
-        while not said.endswith("] Messages\n"):
+        output = ""
+        while not output.endswith("] Messages\n"):
             line = moving.stderr.readline()
-            assert line, said
-            said += line
+            assert line, output
+            output += line
         eventually(lambda: moving.poll() or old.waiting(PARKED) < before, what="messages move", cluster=old)
         os.killpg(moving.pid, signal.SIGINT)
-        return said + moving.stderr.read()
+        return output + moving.stderr.read()
 
 
 def has_a_producer(cluster: LocalCluster) -> bool:
@@ -143,30 +144,30 @@ def move(old: LocalCluster, forky: LabCluster) -> Move:
     confirmed = [result.id for result in submit_many(ECHO, range(BACKLOG), app=app, queue=PARKED)]
     to = (f"TO={forky.directory}", "YES=yes")
     forky.healthy()
-    handed = json.loads(old.make("cluster-move", *to, "SCHEDULE_ONLY=yes", "JSON=yes").stdout)
+    schedule_report = json.loads(old.make("cluster-move", *to, "SCHEDULE_ONLY=yes", "JSON=yes").stdout)
     with sending(app, confirmed):
         eventually(lambda: has_a_producer(old), what="the broker lists the producer", cluster=old)
         refusal = old.make("cluster-move", *to, code=4).stderr
-        began = time.monotonic()
-        # While somebody holds a message the move cannot end, however late Ctrl-C comes.
+        started = time.monotonic()
+        # An unacknowledged message keeps the move from finishing, however late Ctrl-C arrives.
         with transport.connected(old.model) as connection, transport.Reader(connection, PARKED, 1) as reader:
             assert reader.next(WAIT_TIMEOUT)
             interruption = interrupted_move(old, *to, "FORCE=yes")
     left = {service.name for service in session.services(old.model) if service.state != "missing"}
     assert not [name for name in left if name.startswith(("worker-", "scheduler"))], "a boot would start them"
     assert "is empty" in old.make("cluster-move", *to, "FORCE=yes").stdout
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started
     MEASUREMENTS.append(
         f"{old.name} moved to Debian 14, interrupted once: {len(confirmed)} tasks, {seconds:.0f} s"
     )
-    return Move(ids, confirmed, refusal, handed, interruption, forky.producer())
+    return Move(ids, confirmed, refusal, schedule_report, interruption, forky.producer())
 
 
-def test_it_is_refused_while_a_producer_is_connected(move: Move, old: LocalCluster) -> None:
+def test_move_is_refused_while_a_producer_is_connected(move: Move, old: LocalCluster) -> None:
     assert f"is still connected to {old.name}" in move.refusal
 
 
-def test_every_task_that_the_old_cluster_confirmed_has_its_result_in_the_new_one(move: Move) -> None:
+def test_every_confirmed_task_has_a_result_in_the_new_cluster(move: Move) -> None:
     assert "run the same command to resume" in move.interruption
     values = [move.app.AsyncResult(task).get(timeout=WAIT_TIMEOUT) for task in move.confirmed]
     assert values[:BACKLOG] == list(range(BACKLOG))
@@ -174,7 +175,7 @@ def test_every_task_that_the_old_cluster_confirmed_has_its_result_in_the_new_one
     assert move.result("done") == "done"
 
 
-def test_a_chord_with_a_part_in_each_cluster_ends(move: Move) -> None:
+def test_chord_split_across_both_clusters_completes(move: Move) -> None:
     assert move.result("chord") == ["default", PARKED]
 
 
@@ -185,7 +186,7 @@ def test_a_revoked_task_does_not_run_in_the_new_cluster(move: Move) -> None:
         move.result("revoked")
 
 
-def test_a_delayed_task_waits_for_the_rest_of_its_time(move: Move, forky: LabCluster) -> None:
+def test_delayed_task_keeps_its_remaining_delay(move: Move, forky: LabCluster) -> None:
     assert_delayed(move, forky)
 
 
@@ -209,7 +210,9 @@ def test_a_dead_letter_keeps_its_reason(move: Move, forky: LabCluster) -> None:
         move.result("dead")
 
 
-def test_what_a_program_added_to_the_schedule_moves(move: Move, old: LocalCluster, forky: LabCluster) -> None:
+def test_schedule_entries_added_at_run_time_are_moved(
+    move: Move, old: LocalCluster, forky: LabCluster
+) -> None:
     assert move.schedule["schedule"] == [old.name]
     operator = session.operator_app(forky.model)
     entry = RedBeatSchedulerEntry.from_key(f"clusterkit:redbeat:{old.name}", app=operator)
@@ -223,7 +226,9 @@ def test_the_old_cluster_has_stopped(old: LocalCluster) -> None:
 
 
 @pytest.mark.long
-def test_the_way_back_is_a_move_too(move: Move, old: LocalCluster, forky: LabCluster) -> None:
+def test_moving_back_to_the_old_cluster_keeps_the_data(
+    move: Move, old: LocalCluster, forky: LabCluster
+) -> None:
     old.up()
     try:
         forky.make("cluster-move", f"TO={old.directory}", "YES=yes", "FORCE=yes")

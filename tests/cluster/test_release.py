@@ -1,4 +1,4 @@
-"""A rolling release over three worker hosts under load: nothing lost, nothing twice, no gap in capacity."""
+"""A rolling release to three worker hosts under load: no lost or duplicate task, and no gap in capacity."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from labcluster import KEPT_LAB, MEASUREMENTS, LabCluster
 from load import SOURCE, Execution, Load, has_started, new_version
 from tiers import TIER
 
-#: Seconds of the long tasks, two on each host, among those of 10 ms.
+#: The duration in seconds of the long tasks (two per host). The other tasks take 10 ms.
 LONG = 60.0
-#: Tasks one after the other, those of 5 s, of which each host that serves has some.
+#: The window for measuring capacity, in consecutive tasks (5 s of load). Every serving host runs some.
 MANY = 100
 SETTINGS: dict[str, Any] = {
     "celery_app": "ledger.app:app",
@@ -32,7 +32,7 @@ SETTINGS: dict[str, Any] = {
 
 @pytest.fixture(scope="module")
 def source(cluster: LabCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The source of the app that the cluster runs."""
+    """The source directory of the deployed app."""
     folder = Path(shutil.copytree(SOURCE, tmp_path_factory.mktemp("ledger") / "source"))
     file = cluster.directory / "group_vars" / "all.yml"
     before = file.read_text()
@@ -40,11 +40,11 @@ def source(cluster: LabCluster, tmp_path_factory: pytest.TempPathFactory) -> Ite
     cluster.up()
     yield folder
     file.write_text(before)
-    if KEPT_LAB or TIER != "test-hosts":  # else these were the lab's last tests
+    if KEPT_LAB or TIER != "test-hosts":  # otherwise no later test uses the lab
         cluster.make("cluster-release", "ALLOW_MISSING=1")
 
 
-def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> None:
+def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster, source: Path) -> None:
     new_version(source, "two")
     workers = cluster.model.group("workers")
     monitoring = running(cluster, "flower", "metrics")
@@ -58,7 +58,7 @@ def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> N
             stderr=subprocess.PIPE,
             text=True,
         )
-        said, log = released.communicate(timeout=MAKE_TIMEOUT)
+        output, log = released.communicate(timeout=MAKE_TIMEOUT)
         assert released.returncode == 0, log
         through = load.sent
         eventually(lambda: has_started(load, through + 50), what="tasks run on", cluster=cluster)
@@ -66,7 +66,7 @@ def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> N
     executions = load.executions()
     lowest, of = capacity(executions, len(workers))
     MEASUREMENTS.append(
-        f"a rolling release of {of} worker hosts in {json.loads(said)['seconds']:.0f} s: {load.sent} tasks,"
+        f"a rolling release of {of} worker hosts in {json.loads(output)['seconds']:.0f} s: {load.sent} tasks,"
         f" {len(load.lost())} lost, {len(load.twice())} run twice, {longest_pause(executions):.1f} s"
         f" the longest time without a task begun, at least {lowest} of {of} hosts at work in any {MANY} tasks"
     )
@@ -78,7 +78,7 @@ def test_a_rolling_release_leaves_no_gap(cluster: LabCluster, source: Path) -> N
     cluster.healthy()
 
 
-def test_a_release_that_does_not_come_up_stays_on_the_canary(cluster: LabCluster, source: Path) -> None:
+def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster, source: Path) -> None:
     before = running(cluster, "worker-")
     new_version(
         source,
@@ -93,7 +93,7 @@ def test_a_release_that_does_not_come_up_stays_on_the_canary(cluster: LabCluster
 
 
 def running(cluster: LabCluster, *prefixes: str) -> dict[tuple[str, str], int]:
-    """The processes of the running services whose names begin with one of ``prefixes``."""
+    """Return the PIDs of the running services whose names start with one of ``prefixes``."""
     return {
         (service["host"], service["name"]): service["pid"]
         for service in cluster.status()["services"]
@@ -102,24 +102,24 @@ def running(cluster: LabCluster, *prefixes: str) -> dict[tuple[str, str], int]:
 
 
 def capacity(executions: list[Execution], hosts: int) -> tuple[int, int]:
-    """The least number of hosts that ran a task while any ``MANY`` began, and how many hosts there are.
+    """Return the fewest busy hosts in any window of ``MANY`` task starts, and the number of hosts.
 
-    A host whose slots all have long tasks begins none, and is at work all the same. Time says nothing: what
-    sends the tasks may stand still as well.
+    A host whose slots all run long tasks starts none, but counts as busy. The window is not a time span,
+    because the producer may stall too.
     """
-    begins = {one.number: one for one in executions if one.what == "begin"}
+    starts = {one.number: one for one in executions if one.what == "begin"}
     spans = [
-        (begins[one.number].at, one.at, one.node.partition("@")[2]) for one in executions if one.what == "end"
+        (starts[one.number].at, one.at, one.node.partition("@")[2]) for one in executions if one.what == "end"
     ]
-    times = sorted(begin for begin, _, _ in spans)
+    times = sorted(start for start, _, _ in spans)
     windows = [
-        {host for begin, end, host in spans if begin <= last and end >= first}
+        {host for start, end, host in spans if start <= last and end >= first}
         for first, last in zip(times, times[MANY - 1 :], strict=False)
     ]
     return min(map(len, windows)), hosts
 
 
 def longest_pause(executions: list[Execution]) -> float:
-    """The longest time without a task begun, in seconds."""
-    begins = sorted(one.at for one in executions if one.what == "begin")
-    return max(later - earlier for earlier, later in itertools.pairwise(begins))
+    """Return the longest interval between two task starts, in seconds."""
+    starts = sorted(one.at for one in executions if one.what == "begin")
+    return max(later - earlier for earlier, later in itertools.pairwise(starts))

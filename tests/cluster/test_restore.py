@@ -1,4 +1,4 @@
-"""All hosts are lost; blank ones become the same cluster again, and clients notice nothing."""
+"""Restoring a backup to blank hosts after losing all hosts. Existing clients keep working."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from clusterkit.runtime import client
 
 @pytest.mark.long
 @pytest.mark.skipif(bool(KEPT_LAB), reason="a lab that is to stay is not thrown away")
-def test_a_blank_lab_becomes_the_cluster_of_a_backup(cluster: LabCluster, tmp_path: Path) -> None:
+def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, tmp_path: Path) -> None:
     old_client, file, password = tmp_path / "client.json", tmp_path / "lab.backup", tmp_path / "password"
     password.write_text("of the backup\n")
     state = cluster.model.state_dir
@@ -25,7 +25,7 @@ def test_a_blank_lab_becomes_the_cluster_of_a_backup(cluster: LabCluster, tmp_pa
     cluster.lab("lab-down")
     shutil.rmtree(state, ignore_errors=True)
     cluster.lab("lab-up", f"HOSTS={hosts}")
-    # The hosts are others, with other SSH keys: the inventory of the new lab counts.
+    # The new hosts have new SSH keys, so keep the new lab's inventory.
     restore = ("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", "KEEP=1", "JSON=1")
     result = up_result(cluster.make(*restore))
     MEASUREMENTS.append(f"{hosts} blank hosts restored from a backup: {result['seconds']} s")

@@ -1,6 +1,6 @@
-"""Alerts about brokers, stores, certificates, disks and long waits: real faults, as long as it takes.
+"""Slow alerts, triggered by real faults: brokers, result stores, certificates, disks and queue wait.
 
-The disk needs most: an hour for a trend, and twenty minutes in which it lasts.
+The disk alert is the slowest: it needs an hour of data for a trend, which must then hold for 20 minutes.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from webhook import Hook
 
 from clusterkit.ops.remote import session
 
-#: Seconds.
-LONGEST = 6_000
-pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * LONGEST)]
+#: Seconds to wait for the slowest alert.
+ALERT_TIMEOUT = 6_000
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * ALERT_TIMEOUT)]
 SLEEP = "tasks.probes.sleep"
 EXPECTED: dict[str, dict[str, str]] = {
     "ClusterkitStoreNearlyFull": {},
@@ -34,17 +34,17 @@ NODES = [
 ]
 STORE = "/opt/clusterkit/bin/valkey-cli"
 SERVERS = "clusterkit-rabbitmq clusterkit-valkey"
-#: As the worker node of h1 sees the host.
+#: Runs a command in the mount namespace of h1's worker node.
 AS_THE_NODE = "nsenter --mount --target $(systemctl show --value --property MainPID clusterkit-worker-slow)"
-#: 50 MB are left, and gone in three hours.
+#: Fills the remaining 50 MB in three hours.
 FILL = "while sleep 10; do head --bytes 45K /dev/zero >>/var/log/chatty; done"
 
 
-def test_each_fault_is_told_and_when_it_is_over(tmp_path: Path) -> None:
+def test_each_fault_fires_an_alert_that_resolves_after_the_repair(tmp_path: Path) -> None:
     with new_lab(f"{LAB}-slow", "HOSTS=3") as lab:
         hook = Hook(lab, EXPECTED)
-        watching = {"prometheus": True, "alerts": {"webhook": {"command": f"echo {hook.url}"}}}
-        settings = yaml.safe_load(lab.variables.read_text()) | watching | {"worker_nodes": NODES}
+        monitoring = {"prometheus": True, "alerts": {"webhook": {"command": f"echo {hook.url}"}}}
+        settings = yaml.safe_load(lab.variables.read_text()) | monitoring | {"worker_nodes": NODES}
         lab.variables.write_text(yaml.safe_dump(settings))
         lab.make("cluster-up")
         master = session.store_master(lab.model)
@@ -59,25 +59,25 @@ def test_each_fault_is_told_and_when_it_is_over(tmp_path: Path) -> None:
             lab.install_expiring_certificate("h1", tmp_path, timedelta(days=20))
             lab.on(replica, f"systemctl stop {SERVERS}")
 
-        def mend() -> None:
+        def repair() -> None:
             lab.on(replica, f"systemctl start {SERVERS}")
             lab.on(master, f"{STORE} config set maxmemory 1gb")
             lab.on("h1", f"systemctl stop chatty && {AS_THE_NODE} umount /var/log")
             lab.make("queue-dump", "QUEUE=cpu", f"FILE={tmp_path / 'waiting'}")
             lab.make("cluster-rotate")
 
-        hook.assert_notifies(cause, mend, within=LONGEST)
+        hook.assert_notifies(cause, repair, within=ALERT_TIMEOUT)
         hook.server.shutdown()
 
 
 def fill_the_store(lab: LabCluster, master: str) -> None:
-    """Leave it a tenth of its memory, which is enough for the results that are to come."""
+    """Fill the result store to 90 % of its memory, leaving enough for the test's results."""
     lab.on(master, f"{STORE} setrange filler 60000000 x")
     (used,) = re.findall(r"^used_memory:(\d+)", lab.on(master, f"{STORE} info memory"), re.MULTILINE)
     assert lab.on(master, f"{STORE} config set maxmemory {int(used) * 10 // 9}") == "OK\n"
 
 
 def fill_a_disk(lab: LabCluster) -> None:
-    """Give h1 a small disk for logs, and a program that writes to it."""
+    """Mount a small log disk on h1 and start a process that slowly fills it."""
     small = "mount -t tmpfs -o size=500M none /var/log && fallocate --length 450M /var/log/chatty"
     lab.on("h1", f"{AS_THE_NODE} sh -c '{small}' && systemd-run --unit chatty {AS_THE_NODE} sh -c '{FILL}'")

@@ -1,4 +1,4 @@
-"""On seven hosts: one task is followed through logs and its trace, and a status names whoever is down."""
+"""Observability on seven hosts: finding a task in logs and traces, and reporting hosts that are down."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def lab() -> Iterator[LabCluster]:
 
 @pytest.fixture(scope="module", autouse=True)
 def collector(lab: LabCluster) -> Iterator[Collector]:
-    """Brings the cluster up; gets its traces, and those of this process."""
+    """Deploy the cluster and yield a collector that receives its traces and those of this process."""
     with (
         collecting(address=lab.gateway) as (found, url),
         set_up(BatchSpanProcessor(OTLPSpanExporter(f"{url}/v1/traces"))),
@@ -42,7 +42,7 @@ def collector(lab: LabCluster) -> Iterator[Collector]:
         yield found
 
 
-def test_a_task_that_is_retried_on_other_hosts_is_found_by_its_id_in_logs_and_trace(
+def test_finds_a_task_retried_on_several_hosts_by_id_in_logs_and_trace(
     lab: LabCluster, collector: Collector
 ) -> None:
     with trace.get_tracer("test").start_as_current_span("a web request") as request:
@@ -51,8 +51,8 @@ def test_a_task_that_is_retried_on_other_hosts_is_found_by_its_id_in_logs_and_tr
 
     def runs() -> list[str]:
         spans = collector.of(request.get_span_context().trace_id).values()
-        said = (one for span in spans if span.name == f"run/{TASK}" for one in span.attributes)
-        return [one.value.string_value for one in said if one.key == "messaging.message.id"]
+        attributes = (one for span in spans if span.name == f"run/{TASK}" for one in span.attributes)
+        return [one.value.string_value for one in attributes if one.key == "messaging.message.id"]
 
     eventually(lambda: runs() == [result.id] * 4, what="its trace has four runs", cluster=lab)
     lines = lab.make("cluster-logs", f"TASK={result.id}").stdout.splitlines()
@@ -64,11 +64,11 @@ def test_a_task_that_is_retried_on_other_hosts_is_found_by_its_id_in_logs_and_tr
 
 
 @pytest.mark.parametrize("down", ["a worker host", "the store's master", "a broker", "a monitor", "all"])
-def test_a_status_names_who_is_down(lab: LabCluster, down: str) -> None:
+def test_status_names_the_hosts_that_are_down(lab: LabCluster, down: str) -> None:
     def status(when: str, code: int) -> list[str]:
-        began = time.monotonic()
+        started = time.monotonic()
         problems: list[str] = json.loads(lab.make("cluster-status", "JSON=1", code=code).stdout)["problems"]
-        MEASUREMENTS.append(f"status, {when}: {time.monotonic() - began:.1f} s, {problems}")
+        MEASUREMENTS.append(f"status, {when}: {time.monotonic() - started:.1f} s, {problems}")
         return problems
 
     lab.healthy()
@@ -85,5 +85,5 @@ def test_a_status_names_who_is_down(lab: LabCluster, down: str) -> None:
     with contextlib.ExitStack() as stack:
         for host in hosts:
             stack.enter_context(lab.stopped(host))
-        problems = status(f"{down} down", 6 if down == "all" else 7)  # out of reach, or unhealthy
+        problems = status(f"{down} down", 6 if down == "all" else 7)  # 6: unreachable, 7: unhealthy
     assert [host for host in hosts if not any(host in problem for problem in problems)] == []

@@ -1,4 +1,4 @@
-"""One Compose project for all tests here, with ports and a name of its own."""
+"""A Compose project shared by these tests, with its own name and ports."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from clusterkit.ops.inventory import loader
 ROOT = Path(__file__).resolve().parents[2]
 BIN = ROOT / ".venv" / "bin"
 NAME = "ctest"
-#: Out of the way of the inventory's own (26000), which may be up from this checkout.
+#: Avoids the ports of the `compose` inventory (26000), which may be running from this checkout.
 PORT_BASE = 29_000
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in {"CLUSTER", "YES"}}
 
@@ -37,7 +37,7 @@ class ComposeProject:
         return ROOT / ".cluster" / NAME
 
     def command(self, *arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
-        """Run `clusterkit compose`; fail with all it printed unless it ends with ``code``."""
+        """Run `clusterkit compose`. Fail with its output unless it exits with ``code``."""
         command = [str(BIN / "clusterkit"), "compose", *arguments, "--cluster", str(self.directory)]
         done = subprocess.run(
             command,
@@ -76,7 +76,7 @@ class ComposeProject:
         return done.stdout
 
     def container(self, service: str) -> dict[str, Any]:
-        """What Docker knows of a service's container."""
+        """Return `docker inspect` of a service's container."""
         labels = [
             f"label=com.docker.compose.service={service}",
             f"label=com.docker.compose.project={self.name}",
@@ -93,7 +93,7 @@ class ComposeProject:
 
 @pytest.fixture(scope="module")
 def compose(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeProject]:
-    """The project, up; tests leave it as healthy as they found it."""
+    """The running project. Tests must leave it healthy."""
     if problem := images.engine_problem():
         if os.environ.get("CI"):
             pytest.fail(f"no Docker engine: {problem}")
@@ -105,7 +105,7 @@ def compose(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeProject
     settings.write_text(text + "hooks: {before_release: [id -un]}\n")
     disown(NAME)
     project = ComposeProject(directory)
-    if (project.home / "compose.env").exists():  # what an interrupted run may have left
+    if (project.home / "compose.env").exists():  # clean up after an interrupted run
         project.command("down", "--volumes")
     project.up()
     yield project

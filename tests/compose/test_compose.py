@@ -1,4 +1,4 @@
-"""The Compose project, driven as a person drives it."""
+"""End-to-end tests of the Compose project, through the commands that a user runs."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from clusterkit.ops.state import audit
 LICENCES = Path("/usr/share/common-licenses")
 
 
-def starts(compose: Any) -> dict[str, str]:
+def start_times(compose: Any) -> dict[str, str]:
     names = [service["name"] for service in compose.status()["services"]]
     return {name: compose.container(name)["State"]["StartedAt"] for name in names}
 
 
 def test_a_second_up_changes_nothing(compose: Any) -> None:
-    before = starts(compose)
+    before = start_times(compose)
     again = compose.up()
     assert again["changes"] == 0
     assert {queue: list(nodes) for queue, nodes in again["probes_ms"].items()} == {
         name: [f"{name}@worker"] for name in ("cpu", "io", "default")
     }
     assert "data is from Debian trixie" in compose.command("up", "--debian", "forky", code=4).stderr
-    assert starts(compose) == before
+    assert start_times(compose) == before
 
 
 def test_up_refuses_a_release_that_lacks_a_task(compose: Any) -> None:
-    before, record = starts(compose), compose.home / "releases.json"
+    before, record = start_times(compose), compose.home / "releases.json"
     content = record.read_text()
     entries = json.loads(content)
     entries[-1]["tasks"]["tasks.gone"] = "cpu"  # as if the running release had it; saves building an image
@@ -43,7 +43,7 @@ def test_up_refuses_a_release_that_lacks_a_task(compose: Any) -> None:
         assert "tasks.gone: queue cpu holds" in compose.command("up", code=8).stderr
     finally:
         record.write_text(content)
-    assert starts(compose) == before
+    assert start_times(compose) == before
 
 
 def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
@@ -53,23 +53,25 @@ def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
     pools = {node["name"]: node["pool"] for node in status["nodes"]}
     assert pools == dict.fromkeys(("cpu@worker", "io@worker", "default@worker"), "prefork")
     assert {queue["type"] for queue in status["queues"]} == {"quorum"}
-    said = compose.command("status").stdout
-    assert "worker-io" in said
-    assert "healthy" in said
+    output = compose.command("status").stdout
+    assert "worker-io" in output
+    assert "healthy" in output
 
 
-def test_the_commands_for_dead_letters_work_as_the_status_advises(compose: Any) -> None:
+def test_dlq_list_works_on_a_compose_cluster(compose: Any) -> None:
     command = ["make", "dlq-list", f"CLUSTER={compose.directory}", "JSON=1"]
     assert (
         json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)["letters"] == []
     )
 
 
-def test_the_metrics_know_every_worker_node(compose: Any) -> None:
+def test_metrics_cover_every_worker_node(compose: Any) -> None:
     def up() -> set[str]:
         command = ["make", "cluster-metrics", f"CLUSTER={compose.directory}", "JSON=1"]
-        said = json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
-        return {one["labels"]["node"] for one in said if one["name"] == "clusterkit_node_up" and one["value"]}
+        output = json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
+        return {
+            one["labels"]["node"] for one in output if one["name"] == "clusterkit_node_up" and one["value"]
+        }
 
     nodes = {f"{name}@worker" for name in ("cpu", "io", "default")}
     eventually(lambda: up() == nodes, what="each reports", every=1)
@@ -90,13 +92,13 @@ def test_clients_run_unchanged(compose: Any) -> None:
     assert words == int(done.stdout)
 
 
-def test_a_delayed_task_comes_when_it_is_due(compose: Any) -> None:
-    began = time.monotonic()
+def test_delayed_task_runs_after_its_countdown(compose: Any) -> None:
+    started = time.monotonic()
     compose.client("submit.py", "tasks.probes.echo", '["later"]', "--countdown", "2", "--wait")
-    assert time.monotonic() - began >= 2
+    assert time.monotonic() - started >= 2
 
 
-def test_a_hook_ran_in_the_workers_image_by_its_user(compose: Any) -> None:
+def test_hook_runs_in_the_worker_image_as_the_worker_user(compose: Any) -> None:
     done = audit.entries(loader.load(str(compose.directory), ROOT), 100)
     ran = [hook for entry in done for hook in entry.hooks]
     assert ran[-1] == {
@@ -107,7 +109,7 @@ def test_a_hook_ran_in_the_workers_image_by_its_user(compose: Any) -> None:
     }
 
 
-def test_files_with_secrets_are_for_their_owner(compose: Any) -> None:
+def test_secret_files_are_accessible_only_to_their_owner(compose: Any) -> None:
     assert compose.home.stat().st_mode & 0o077 == 0
     for name in ("secrets.yml", "client.json", "operator.json", "compose.env"):
         assert (compose.home / name).stat().st_mode & 0o077 == 0, name
@@ -124,7 +126,7 @@ def test_containers_are_confined_and_reachable_on_loopback_only(compose: Any) ->
         assert {one["HostIp"] for one in published} <= {"127.0.0.1"}, service
 
 
-def test_a_service_that_dies_is_started_again(compose: Any) -> None:
+def test_killed_service_is_restarted(compose: Any) -> None:
     def restarts() -> int:
         count: int = compose.container("worker-io")["RestartCount"]
         return count
@@ -144,7 +146,7 @@ def test_a_service_that_dies_is_started_again(compose: Any) -> None:
     )
 
 
-def test_a_container_ends_with_what_runs_beside_its_service(compose: Any) -> None:
+def test_container_stops_when_its_sidecar_exits(compose: Any) -> None:
     service = "import signal; signal.signal(signal.SIGTERM, lambda *_: exit(5)); signal.pause()"
     environment = {
         "CLUSTERKIT_BESIDE": "false",
@@ -153,14 +155,14 @@ def test_a_container_ends_with_what_runs_beside_its_service(compose: Any) -> Non
     }
     options = [f"--env={name}={value}" for name, value in environment.items()]
     image = compose.container("scheduler")["Image"]
-    ended = subprocess.run(["docker", "run", "--rm", *options, image], timeout=WAIT_TIMEOUT, check=False)
-    assert ended.returncode == 5
+    process = subprocess.run(["docker", "run", "--rm", *options, image], timeout=WAIT_TIMEOUT, check=False)
+    assert process.returncode == 5
 
 
-def test_a_variant_changes_one_node_s_pool_and_touches_nothing_else(compose: Any) -> None:
-    before = starts(compose)
+def test_variant_changes_the_pool_and_restarts_only_that_node(compose: Any) -> None:
+    before = start_times(compose)
     compose.up("--variant", "gevent")
-    after = starts(compose)
+    after = start_times(compose)
     assert {name for name in before if before[name] != after[name]} == {"worker-io"}
     status = compose.status()
     assert status["healthy"], status["problems"]
@@ -169,15 +171,15 @@ def test_a_variant_changes_one_node_s_pool_and_touches_nothing_else(compose: Any
     compose.up()
 
 
-def test_one_of_three_brokers_may_stop(compose: Any) -> None:
+def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:
     compose.up("--brokers", "3")
     status = compose.status()
     assert status["healthy"], status["problems"]
     assert {len(queue["members"]) for queue in status["queues"]} == {3}
     subprocess.run(["docker", "stop", compose.container("broker1")["Id"]], check=True, capture_output=True)
     for queue in ("cpu", "io", "default"):
-        said = compose.client("submit.py", "tasks.probes.echo", '["still"]', "--queue", queue, "--wait")
-        assert json.loads(said) == "still"
+        output = compose.client("submit.py", "tasks.probes.echo", '["still"]', "--queue", queue, "--wait")
+        assert json.loads(output) == "still"
     problems = compose.status(code=7)["problems"]
     assert "service broker1 on broker1: exited" in str(problems)
     assert compose.up("--brokers", "3")["changes"] == 1
@@ -193,7 +195,7 @@ def test_down_keeps_messages_and_results(compose: Any) -> None:
 
 
 @pytest.mark.long
-def test_on_debian_14_brokers_join_and_messages_stay(compose: Any) -> None:
+def test_debian_14_brokers_join_and_restart_with_existing_data(compose: Any) -> None:
     compose.command("down", "--volumes")
     compose.up("--debian", "forky")
     compose.client("submit.py", "tasks.probes.echo", '["later"]', "--countdown", "60")

@@ -1,7 +1,7 @@
-"""pytest-celery on the kit's own images: a broker, a result store and worker nodes, new for each test.
+"""pytest-celery fixtures on the kit's images: a new broker, result store and worker nodes for each test.
 
-The files, environment and commands in the containers are those of `make compose-up`; the names they know
-each other by are put into each container's /etc/hosts. The plugin's own app and settings are not used.
+The containers have the same files, environment and commands as in `make compose-up`, and resolve each other
+through /etc/hosts. The plugin's own app and settings are not used.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ CONFIG = {"bind": "/config", "mode": "ro"}
 
 @dataclass(frozen=True)
 class Kit:
-    """The images and what is in them."""
+    """The built images, with their inventory, secrets, release and tasks."""
 
     cluster: Cluster
     secrets: Secrets
@@ -60,7 +60,7 @@ class Kit:
     tasks: dict[str, str | None]
 
     def services(self, cluster: Cluster) -> dict[str, Service]:
-        """What the containers get."""
+        """Return each service's files, environment and command, by name."""
         project = Project(cluster, (), ())
         environment = app_environment.load(cluster)
         planned = plan.services(project, self.secrets, environment, self.release, compose_images.cores())
@@ -92,13 +92,13 @@ def kit(tmp_path_factory: pytest.TempPathFactory) -> Kit:
 
 @pytest.fixture
 def pool() -> Pool:
-    """The nodes' pool; a test that is parametrized with `pool` has others."""
+    """The worker nodes' pool. Parametrize `pool` to override it."""
     return "prefork"
 
 
 @pytest.fixture
 def cluster(kit: Kit, pool: Pool) -> Cluster:
-    """What the nodes should be."""
+    """The inventory, with two worker nodes that use ``pool``."""
     return kit.with_pool(pool)
 
 
@@ -143,7 +143,7 @@ def store_environment(services: dict[str, Service]) -> dict[str, str]:
 
 @pytest.fixture
 def own_name(kit: Kit) -> dict[str, str]:
-    """By which name the broker knows itself."""
+    """The /etc/hosts entry with which the broker resolves its own name."""
     return {kit.cluster.internal_name(BROKER): "127.0.0.1"}
 
 
@@ -193,7 +193,7 @@ def celery_backend_cluster(celery_redis_backend: RedisTestBackend) -> Iterator[C
 def addresses(
     kit: Kit, celery_broker_cluster: CeleryBrokerCluster, celery_backend_cluster: CeleryBackendCluster
 ) -> dict[str, str]:
-    """Where the names in the nodes' cluster file are."""
+    """The /etc/hosts entries for the names in the worker nodes' cluster file."""
     return {
         kit.cluster.internal_name("brokers"): celery_broker_cluster[0].container.ips.primary,
         kit.cluster.internal_name(STORE): celery_backend_cluster[0].container.ips.primary,
@@ -209,7 +209,7 @@ class NodeContainer(CeleryWorkerContainer):
 
 
 class SecondNodeContainer(NodeContainer):
-    """Another one, for the same queues."""
+    """A second worker node for the same queues."""
 
     @classmethod
     def worker_name(cls) -> str:
@@ -248,7 +248,7 @@ second_container = container(
 
 @pytest.fixture
 def nodes() -> int:
-    """How many worker nodes there are: 1 or 2."""
+    """The number of worker nodes: 1 or 2."""
     return 1
 
 
@@ -270,25 +270,25 @@ def _connect(kit: Kit, role: Role, path: Path, request: pytest.FixtureRequest) -
     file = cluster_files.cluster_file(kit.cluster, kit.secrets, role, kit.tasks)
     reached = replace(
         file,
-        broker_url=_moved(file.broker_url, *broker.get_addr(f"{AMQP}/tcp")),
-        result_url=_moved(file.result_url, *store.get_addr(f"{RESULTS}/tcp")),
+        broker_url=_with_address(file.broker_url, *broker.get_addr(f"{AMQP}/tcp")),
+        result_url=_with_address(file.result_url, *store.get_addr(f"{RESULTS}/tcp")),
     )
     cluster_files.write(reached, path / f"{role}.json")
     return client.connect(path=path / f"{role}.json", timeout=WAIT_TIMEOUT)
 
 
-def _moved(url: str, host: str, port: int) -> str:
+def _with_address(url: str, host: str, port: int) -> str:
     login, at, place = url.rpartition("@")
     return f"{login}{at}{host}:{port}{place[place.index('/') :]}"
 
 
 @pytest.fixture
 def celery_setup_app(kit: Kit, tmp_path: Path, request: pytest.FixtureRequest) -> Celery:
-    """A client with a producer's rights, as scripts are; the plugin's own settings are not used."""
+    """A client with producer permissions. The plugin's own settings are not used."""
     return _connect(kit, "producer", tmp_path, request)
 
 
 @pytest.fixture
 def operator(kit: Kit, tmp_path: Path, request: pytest.FixtureRequest) -> Celery:
-    """Who may ask worker nodes how they are."""
+    """A client with operator permissions, which can inspect the worker nodes."""
     return _connect(kit, "operator", tmp_path, request)

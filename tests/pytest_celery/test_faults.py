@@ -1,4 +1,4 @@
-"""Worker nodes in containers that are restarted or killed while tasks run: none is lost."""
+"""Restarting or killing a worker container loses no task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def numbered(app: Celery, count: int, seconds: float) -> GroupResult:
     return result
 
 
-def test_a_restarted_node_finishes_what_runs_and_goes_on_with_the_rest(celery_setup: CeleryTestSetup) -> None:
+def test_restarted_node_shuts_down_warmly_and_completes_all_tasks(celery_setup: CeleryTestSetup) -> None:
     sent = numbered(celery_setup.app, 12, seconds=0.5)
     sent.results[0].get(timeout=WAIT_TIMEOUT)
     celery_setup.worker.restart()
@@ -24,7 +24,7 @@ def test_a_restarted_node_finishes_what_runs_and_goes_on_with_the_rest(celery_se
 
 
 @pytest.mark.parametrize("nodes", [2])
-def test_the_other_node_takes_over_from_one_that_is_killed(nodes: int, celery_setup: CeleryTestSetup) -> None:
+def test_second_node_takes_over_the_tasks_of_a_killed_node(nodes: int, celery_setup: CeleryTestSetup) -> None:
     first, second = celery_setup.worker_cluster
     sent = numbered(celery_setup.app, 16, seconds=0.5)
     sent.results[0].get(timeout=WAIT_TIMEOUT)

@@ -14,17 +14,17 @@ TEXTS = ["the quick brown fox", "jumps over the lazy dog", "the end"]
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_a_node_answers_computes_and_joins_a_chord(
+def test_node_replies_to_ping_and_runs_a_task_and_a_chord(
     pool: Pool, cluster: Cluster, celery_setup: CeleryTestSetup, operator: Celery
 ) -> None:
     app = celery_setup.app
     node = f"{celery_setup.worker.worker_name}@worker"
-    asked = operator.control.inspect(destination=[node], timeout=WAIT_TIMEOUT, limit=1)
-    assert asked.ping() == {node: {"ok": "pong"}}
+    inspector = operator.control.inspect(destination=[node], timeout=WAIT_TIMEOUT, limit=1)
+    assert inspector.ping() == {node: {"ok": "pong"}}
     assert app.send_task("tasks.compute.fibonacci", [30]).get(timeout=WAIT_TIMEOUT) == 832040
     counts = group(app.signature("tasks.text.count_words", [text], queue="cpu") for text in TEXTS)
     total = chord(counts, app=app)(app.signature("tasks.text.merge_counts", queue="default"))
     assert total.get(timeout=WAIT_TIMEOUT)["the"] == 3
-    told = next(one for one in status.nodes(cluster, operator) if one.name == node)
-    assert (told.pool, told.problem) == (pool, "")
+    reported = next(one for one in status.nodes(cluster, operator) if one.name == node)
+    assert (reported.pool, reported.problem) == (pool, "")
     assert "tasks can be lost" not in celery_setup.worker.logs()
