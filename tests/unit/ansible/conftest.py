@@ -1,4 +1,4 @@
-"""Calls the kit's Ansible modules as Ansible does, in this process."""
+"""Fixtures that run the kit's Ansible modules in this process."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ from brokerapi import ALL, H1, Broker
 
 ANSIBLE = Path(__file__).parents[3] / "ansible"
 
-# As Ansible finds them: the modules by themselves, what they share as a part of ansible.module_utils.
+# Import paths as in Ansible: modules at the top level, shared code under ansible.module_utils.
 sys.path.insert(0, str(ANSIBLE / "library"))
 ansible.module_utils.__path__.append(str(ANSIBLE / "plugins" / "module_utils"))
 
 Call = Callable[..., dict[str, Any]]
 
-#: What Ansible adds to a result for itself: version 2.19 of ansible-core the arguments, unasked, and 2.22 the
-#: secrets, which it then hides in all that it shows.
+#: Result keys for Ansible's own use: ansible-core 2.19 adds the arguments, and 2.22 the secrets to mask.
 _ANSIBLES_OWN = ("invocation", "_ansible_new_secrets")
 
 
@@ -84,7 +83,7 @@ def supervised(home: Path, call: Call) -> Iterator[Call]:
 
 @pytest.fixture
 def broker() -> Iterator[Broker]:
-    """Return a running node of a RabbitMQ cluster that is as it shall be."""
+    """Return a fake node of a healthy RabbitMQ cluster."""
     with Broker() as running:
         threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True).start()
         yield running
@@ -93,7 +92,7 @@ def broker() -> Iterator[Broker]:
 
 @pytest.fixture
 def on_h1(call: Call, broker: Broker) -> Call:
-    """Return a function that runs a module about a RabbitMQ node against `broker`, on h1."""
+    """Return a function that runs a RabbitMQ module against `broker`, as host h1."""
 
     def run(name: str, **more: Any) -> dict[str, Any]:
         arguments: dict[str, Any] = {

@@ -15,7 +15,7 @@ distribution_packages = importlib.import_module("distribution_packages")
 
 Call = Callable[..., dict[str, Any]]
 
-#: Stands in for apt-get, apt-cache, dpkg and systemctl: keeps what it is called with, and does as told.
+#: A fake apt-get, apt-cache, dpkg and systemctl. It records its calls; marker files control its behaviour.
 _TOOL = """#!/bin/sh
 cd {here}
 tool=${{0##*/}}
@@ -54,7 +54,7 @@ esac
 
 
 class Host:
-    """A host in a directory: its tools say what they would do."""
+    """A fake host in a directory, whose package tools only record their calls."""
 
     def __init__(self, here: Path, call: Call) -> None:
         self.here = here
@@ -193,9 +193,9 @@ def test_blocks_service_starts_and_restores_host_policy(host: Host) -> None:
 
 
 def test_leftover_policy_file_is_harmless(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    ended = subprocess.Popen(["true"])
-    ended.wait()
-    monkeypatch.setattr(distribution_packages.os, "getpid", lambda: ended.pid)
+    exited = subprocess.Popen(["true"])
+    exited.wait()
+    monkeypatch.setattr(distribution_packages.os, "getpid", lambda: exited.pid)
     with distribution_packages.block_service_starts():
         assert subprocess.run([host.here / "policy-rc.d"], check=False).returncode == 0
     assert not (host.here / "policy-rc.d").exists()
@@ -204,7 +204,7 @@ def test_leftover_policy_file_is_harmless(host: Host, monkeypatch: pytest.Monkey
 def test_disables_newly_installed_services(host: Host) -> None:
     host.has("units/nginx.service", "units/rabbitmq-server.service")
     host.install()
-    # The others were there before, and are somebody's.
+    # The other units existed before, so they are left alone.
     assert "systemctl --quiet disable epmd.socket" in host.calls
 
 
@@ -367,8 +367,8 @@ Components: stable
 
 
 @pytest.fixture
-def whole(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A host of Debian 13 with sources in both forms; return its folder of sources."""
+def sources_directory(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Set up a Debian 13 host with one-line and deb822 sources, and return its sources directory."""
     parts = tmp_path / "sources.list.d"
     parts.mkdir()
     (parts / "debian.sources").write_text(SOURCES)
@@ -382,15 +382,15 @@ def whole(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return parts
 
 
-def of_the_host(host: Host, state: str) -> dict[str, Any]:
+def upgrade_release(host: Host, state: str) -> dict[str, Any]:
     return host.call("distribution_packages", state=state, release="forky")
 
 
-def test_inspecting_release_upgrade_keeps_host_sources(host: Host, whole: Path) -> None:
-    found = of_the_host(host, "inspected")
+def test_inspecting_release_upgrade_keeps_host_sources(host: Host, sources_directory: Path) -> None:
+    found = upgrade_release(host, "inspected")
     assert (found["version"], found["candidate"], found["order"]) == ("trixie", "forky", "newer")
     assert (found["python"], found["removed"], found["megabytes"]) == ("3.14", ["old"], 90)
-    assert (whole / "debian.sources").read_text() == SOURCES
+    assert (sources_directory / "debian.sources").read_text() == SOURCES
     there = host.here / "other/forky"
     assert (
         there / "sources.list"
@@ -400,37 +400,39 @@ def test_inspecting_release_upgrade_keeps_host_sources(host: Host, whole: Path) 
 
 
 def test_release_upgrade_fails_without_disk_space(
-    host: Host, whole: Path, monkeypatch: pytest.MonkeyPatch
+    host: Host, sources_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = type("Usage", (), {"free": 300_000_000})
     monkeypatch.setattr(distribution_packages.shutil, "disk_usage", lambda _: usage)
     assert (
         "the upgrade needs 360 MB of disk space, but only 300 MB are free"
-        in of_the_host(host, "inspected")["msg"]
+        in upgrade_release(host, "inspected")["msg"]
     )
 
 
-def test_release_upgrade_rewrites_host_sources(host: Host, whole: Path) -> None:
-    assert of_the_host(host, "upgraded")["changed"]
-    assert "Suites: forky forky-updates trixie-backports" in (whole / "debian.sources").read_text()
+def test_release_upgrade_rewrites_host_sources(host: Host, sources_directory: Path) -> None:
+    assert upgrade_release(host, "upgraded")["changed"]
+    assert (
+        "Suites: forky forky-updates trixie-backports" in (sources_directory / "debian.sources").read_text()
+    )
     assert "APT_CONFIG=" in host.calls
 
 
 def test_release_upgrade_changes_nothing_on_upgraded_host(
-    host: Host, whole: Path, monkeypatch: pytest.MonkeyPatch
+    host: Host, sources_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distribution_packages, "release_name", lambda: "forky")
     (host.here / "installed-python3").write_text("3.14.8-1")
     (host.here / "candidate").write_text("3.14.8-1")
-    found = of_the_host(host, "inspected")
+    found = upgrade_release(host, "inspected")
     assert (found["order"], found["python"]) == ("same", "3.14")
     assert host.called("apt-get") == 0
 
 
 def test_interrupted_release_upgrade_reports_target_python(
-    host: Host, whole: Path, monkeypatch: pytest.MonkeyPatch
+    host: Host, sources_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distribution_packages, "release_name", lambda: "forky")
     (host.here / "installed-python3").write_text("3.13.5-1")
     (host.here / "candidate").write_text("3.14.8-1")
-    assert of_the_host(host, "inspected")["python"] == "3.14"
+    assert upgrade_release(host, "inspected")["python"] == "3.14"

@@ -56,7 +56,7 @@ def test_keeps_old_file_when_validation_fails(call: Call, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("check_mode", [False, True])
-def test_a_content_is_never_shown(call: Call, tmp_path: Path, check_mode: bool) -> None:
+def test_result_never_includes_file_content(call: Call, tmp_path: Path, check_mode: bool) -> None:
     assert "xyzzy" not in str(call("file_set", check_mode=check_mode, **wanted(tmp_path, "secret xyzzy")))
 
 
@@ -70,7 +70,7 @@ def owners(place: Path) -> list[tuple[int, int]]:
 
 @pytest.fixture
 def accounts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let there be two users, one and two, and no others."""
+    """Replace the user database with two users, `one` and `two`."""
     known = {
         "one": SimpleNamespace(pw_uid=4001, pw_gid=5001),
         "two": SimpleNamespace(pw_uid=4002, pw_gid=5002),
@@ -95,7 +95,7 @@ def test_reports_unknown_owner(call: Call, tmp_path: Path) -> None:
     result = call("file_set", owner="three", **wanted(tmp_path))
     assert result["failed"]
     assert "etc to three: no such user" in result["msg"]
-    # A user who would be made first, perhaps.
+    # In check mode, an earlier task might not have created the user yet.
     assert call("file_set", check_mode=True, owner="three", **wanted(tmp_path))["failed"] is False
 
 
@@ -113,7 +113,7 @@ def test_rejects_symlink_in_another_users_directory(call: Call, tmp_path: Path) 
     assert (tmp_path / "target").stat().st_uid == 0
 
 
-def test_a_file_that_is_a_link_is_replaced_and_not_followed(call: Call, tmp_path: Path) -> None:
+def test_replaces_symlink_instead_of_following_it(call: Call, tmp_path: Path) -> None:
     call("file_set", **wanted(tmp_path))
     file, target = tmp_path / "etc" / "a.conf", tmp_path / "target"
     target.write_text("one\n")

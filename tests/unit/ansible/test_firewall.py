@@ -19,7 +19,7 @@ OPENINGS = [
     {"name": "amqp", "port": 5671, "sources": ["192.0.2.4", "198.51.100.0/24"], "control": True},
     {"name": "epmd", "port": 4369, "sources": [], "control": False},
 ]
-# Keeps the last file it was given as its one table, and shows it with a note of its own, as nft does.
+# A fake nft. Its only table is the last file loaded, which it lists with an extra comment, like nft.
 NFT = """\
 #!/bin/sh
 echo "nft $*" >> {log}
@@ -31,7 +31,7 @@ case "$*" in
   *) echo "not expected: $*" >&2; exit 1 ;;
 esac
 """
-# Does of systemd what the module needs: enables, and runs the unit's command.
+# A fake systemctl that enables and disables units and runs their commands.
 SYSTEMCTL = """\
 #!/bin/sh
 echo "systemctl $*" >> {log}
@@ -44,7 +44,7 @@ esac
 
 
 class Host:
-    """A host in a directory, with stand-ins for nft and systemctl."""
+    """A fake host in a directory, with fake nft and systemctl commands."""
 
     def __init__(self, root: Path, call: Call) -> None:
         self.root = root
@@ -115,7 +115,7 @@ def test_sorts_addresses_and_drops_overlaps(firewall: ModuleType) -> None:
     assert found == ["192.0.2.4/32", "198.51.100.0/24", "2001:db8::1/128", "fe80::1/128"]
 
 
-def test_addresses_of_both_families_have_a_rule_each(firewall: ModuleType) -> None:
+def test_ipv4_and_ipv6_sources_get_separate_rules(firewall: ModuleType) -> None:
     opening = {"name": "amqp", "port": 5671, "sources": ["192.0.2.4", "2001:db8::/32"], "control": False}
     rules = firewall.ruleset("lab", [opening])
     assert "ip saddr { 192.0.2.4 } tcp dport 5671 accept" in rules
@@ -124,7 +124,7 @@ def test_addresses_of_both_families_have_a_rule_each(firewall: ModuleType) -> No
 
 @pytest.mark.integration
 @pytest.mark.skipif(not shutil.which("nft") or os.geteuid() != 0, reason="needs nft, and root")
-def test_nft_understands_the_rules(firewall: ModuleType, tmp_path: Path) -> None:
+def test_real_nft_accepts_the_rules(firewall: ModuleType, tmp_path: Path) -> None:
     file = tmp_path / "rules.nft"
     file.write_text(firewall.ruleset("some-lab_1", OPENINGS, "2001:db8::9"))
     done = subprocess.run(["nft", "-c", "-f", str(file)], capture_output=True, text=True, check=False)
@@ -165,7 +165,7 @@ def test_reenables_disabled_unit(host: Host) -> None:
     assert enabled.is_symlink()
 
 
-def test_the_distribution_s_unit_loads_the_rules_again_after_its_flush(host: Host) -> None:
+def test_nftables_service_reloads_the_rules_after_flushing(host: Host) -> None:
     host.apply(OPENINGS)
     lines = (host.units / "nftables.service.d" / "clusterkit-lab.conf").read_text().splitlines()
     rules = host.root / "etc" / "firewall-lab.nft"

@@ -1,4 +1,4 @@
-"""Flower's options, rendered as Ansible renders them and read as Flower reads them."""
+"""Tests for Flower's configuration file, rendered by Ansible and executed as Flower does."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROLE = Path(__file__).parents[3] / "ansible" / "roles" / "flower"
 
 
 def options(**instance: Any) -> dict[str, Any]:
-    """Return what Flower's file of options sets for an instance."""
+    """Render the configuration file for an instance and return its settings."""
     loader = DataLoader()
     variables: dict[str, Any] = yaml.safe_load((ROLE / "defaults" / "main.yml").read_text(encoding="utf-8"))
     variables |= {
@@ -28,21 +28,21 @@ def options(**instance: Any) -> dict[str, Any]:
     return found
 
 
-def test_each_user_has_a_password_whatever_is_in_it() -> None:
+def test_passwords_may_contain_special_characters() -> None:
     found = options(users={"viewer": 'a,b"c', "admin": "d:e\\f"})
     assert found["basic_auth"] == ["admin:d:e\\f", 'viewer:a,b"c']
 
 
-def test_an_instance_acts_unless_it_is_to_show_only() -> None:
+def test_instance_is_read_only_only_if_configured() -> None:
     assert options()["read_only"] is False
     assert options(read_only=True)["read_only"] is True
 
 
-def test_only_what_is_behind_a_path_has_a_prefix() -> None:
+def test_url_prefix_is_set_only_if_configured() -> None:
     assert "url_prefix" not in options()
     assert options(url_prefix="admin")["url_prefix"] == "admin"
 
 
-def test_two_instances_remember_in_different_files() -> None:
+def test_instances_use_separate_state_files() -> None:
     assert options()["db"] == "/srv/demo/flower/state/flower-viewer"
     assert options(name="flower-admin")["db"] == "/srv/demo/flower/state/flower-admin"

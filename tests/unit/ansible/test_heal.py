@@ -15,7 +15,7 @@ FILE = Path(__file__).parents[3] / "ansible" / "roles" / "rabbitmq" / "files" / 
 
 @pytest.fixture(scope="module")
 def heal() -> Iterator[ModuleType]:
-    """The script as a module, with those of its own folder."""
+    """Import heal.py as a module, with access to the modules in its directory."""
     spec = importlib.util.spec_from_file_location("heal", FILE)
     assert spec
     assert spec.loader
@@ -33,14 +33,14 @@ def nodes(running: str, others: str) -> list[dict[str, Any]]:
 @pytest.mark.parametrize(
     ("own", "running", "others", "expected"),
     [
-        ("c", "c", "ab", "ab"),  # alone of three
-        ("a", "ab", "c", ""),  # of the larger side
+        ("c", "c", "ab", "ab"),  # isolated from the other two
+        ("a", "ab", "c", ""),  # in the majority
         ("a", "abc", "", ""),
-        ("b", "b", "a", "a"),  # of two halves the one without the first name
+        ("b", "b", "a", "a"),  # in a tie, the half without the first name rejoins
         ("a", "a", "b", ""),
         ("c", "cd", "ab", "ab"),
         ("e", "de", "abc", "abc"),
-        ("c", "ab", "c", ""),  # it does not see itself: it stops
+        ("c", "ab", "c", ""),  # the node is stopping
     ],
 )
 def test_only_smaller_side_rejoins(
@@ -64,28 +64,28 @@ def test_detects_khepri_by_version(heal: ModuleType, version: str, expected: boo
 def test_reinstalls_majority_check_after_restart_despite_clock_change(
     heal: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks, told = 0, list[int]()
+    polls, installed_at = 0, list[int]()
 
     def sleep(seconds: float) -> None:
-        nonlocal looks
-        looks += 1
-        if looks > 4:
+        nonlocal polls
+        polls += 1
+        if polls > 4:
             raise KeyboardInterrupt
 
     def query_api(*_: Any) -> dict[str, Any]:
-        started = 0 if looks < 3 else 25  # s
+        started = 0 if polls < 3 else 25  # s
         applications = [{"name": "rabbit", "version": "4.3.6"}]
-        return {"uptime": 1_000 * (10 * looks - started), "applications": applications}
+        return {"uptime": 1_000 * (10 * polls - started), "applications": applications}
 
     def evaluate(*_: Any) -> str:
-        told.append(looks)
+        installed_at.append(polls)
         return "<0.1.0>"
 
-    # The third look is in the hour before.
-    clock = {"monotonic": lambda: 10.0 * looks, "time": lambda: 1e9 + 10 * looks - 3_600 * (looks > 2)}
+    # The clock goes back by an hour at the third poll.
+    clock = {"monotonic": lambda: 10.0 * polls, "time": lambda: 1e9 + 10 * polls - 3_600 * (polls > 2)}
     monkeypatch.setattr(heal, "time", SimpleNamespace(sleep=sleep, **clock))
     monkeypatch.setattr(heal, "query_api", query_api)
     monkeypatch.setattr(heal, "evaluate", evaluate)
     with pytest.raises(KeyboardInterrupt):
         heal.watch({"COMMAND": "rabbitmqctl", "NODE": "rabbit@a"})
-    assert told == [1, 3]
+    assert installed_at == [1, 3]

@@ -39,7 +39,7 @@ def test_reports_whole_host_without_limits(call: Call, root: Path) -> None:
     assert not found["changed"]
 
 
-def test_files_are_found_by_a_pattern(call: Call, root: Path) -> None:
+def test_lists_files_matching_a_glob(call: Call, root: Path) -> None:
     found = call("host_resources", root=str(root), files=str(root / "*" / "meminfo"))
     assert found["files"] == [str(root / "proc" / "meminfo")]
     assert call("host_resources", root=str(root), files=str(root / "*" / "gone"))["files"] == []
@@ -56,7 +56,7 @@ def test_respects_cpu_affinity(call: Call, root: Path, monkeypatch: pytest.Monke
 )
 def test_rounds_cgroup_v2_quota_down(call: Call, root: Path, quota: str, cores: int) -> None:
     write(root, "proc/self/cgroup", "0::/system.slice/x.service\n")
-    write(root, "sys/fs/cgroup/system.slice/cpu.max", quota)  # of a group above
+    write(root, "sys/fs/cgroup/system.slice/cpu.max", quota)  # set on a parent cgroup
     assert call("host_resources", root=str(root))["cores"] == cores
 
 
@@ -86,10 +86,10 @@ def test_service_usage_includes_descendants(call: Call) -> None:
     work = (
         "import os, time\nos.fork()\nprint(flush=True)\nend = time.time() + 60\nwhile time.time() < end: pass"
     )
-    begun = time.time()
+    started = time.time()
     with subprocess.Popen([sys.executable, "-c", work], stdout=subprocess.PIPE) as busy:
         assert busy.stdout
-        for _ in range(2):  # both processes are there
+        for _ in range(2):  # wait until both processes have started
             busy.stdout.readline()
         found = call("host_resources", seconds=1.0, processes={"busy": busy.pid, "gone": 1 << 22})
         for process in psutil.Process(busy.pid).children():
@@ -101,4 +101,4 @@ def test_service_usage_includes_descendants(call: Call) -> None:
     assert used["cores"] > 0
     assert used["memory"] > 0
     assert found["busy"] > 0
-    assert begun <= found["begin"] <= found["end"] - 1.0 <= time.time() - 1.0
+    assert started <= found["begin"] <= found["end"] - 1.0 <= time.time() - 1.0

@@ -37,13 +37,13 @@ def hosts(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def apply(call: Call, hosts: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Call:
-    """Return a function that applies names in the scratch file; systemctl does nothing and finds no fault."""
+    """Return a function that applies names to a temporary hosts file, with a no-op systemctl."""
     systemctl = tmp_path / "bin" / "systemctl"
     systemctl.parent.mkdir()
     systemctl.write_text("#!/bin/sh\nexit 0\n")
     systemctl.chmod(0o755)
     monkeypatch.setenv("PATH", str(systemctl.parent), prepend=":")
-    # This machine's own names are not to change: what it would find is taken as right.
+    # Fake name resolution, because the real /etc/hosts is not changed.
     monkeypatch.setattr(
         "socket.getaddrinfo",
         lambda name, *_, **__: [
@@ -87,7 +87,7 @@ def test_replaces_existing_block(apply: Call, hosts: Path) -> None:
     assert lines[4] == "192.0.2.99 somebody.else"
 
 
-def test_the_block_of_another_cluster_stays(apply: Call, hosts: Path) -> None:
+def test_keeps_the_block_of_another_cluster(apply: Call, hosts: Path) -> None:
     other = "# BEGIN clusterkit other\n192.0.2.50 x.other.internal\n# END clusterkit other\n"
     hosts.write_text(other)
     apply(NAMES)
@@ -104,7 +104,7 @@ def test_removes_block_without_names(apply: Call, hosts: Path, tmp_path: Path) -
     assert apply([])["changed"] is False
 
 
-def test_the_same_names_again_are_no_change(apply: Call, tmp_path: Path) -> None:
+def test_second_run_changes_nothing(apply: Call, tmp_path: Path) -> None:
     apply(NAMES)
     enabled = tmp_path / "units" / "multi-user.target.wants"
     enabled.mkdir()
@@ -129,7 +129,7 @@ def test_check_mode_writes_nothing(apply: Call, hosts: Path, tmp_path: Path) -> 
         BLOCK + BLOCK,
     ],
 )
-def test_a_damaged_block_is_refused_and_stays(apply: Call, hosts: Path, damaged: str) -> None:
+def test_fails_on_damaged_block_without_changing_it(apply: Call, hosts: Path, damaged: str) -> None:
     hosts.write_text(damaged)
     result = apply(NAMES)
     assert result["failed"]
@@ -149,8 +149,8 @@ def test_boot_unit_restores_only_a_missing_block(apply: Call, hosts: Path, tmp_p
     apply(NAMES)
     unit = (tmp_path / "units" / "clusterkit-names-lab.service").read_text()
     (command,) = [line.partition("=")[2] for line in unit.splitlines() if line.startswith("ExecStart=")]
-    for begins, times in (("127.0.0.1 rewritten\n", 1), ("127.0.0.1 rewritten\n" + BLOCK, 2)):
-        hosts.write_text(begins)
+    for content, times in (("127.0.0.1 rewritten\n", 1), ("127.0.0.1 rewritten\n" + BLOCK, 2)):
+        hosts.write_text(content)
         for _ in range(times):
             subprocess.run(shlex.split(command), check=True)
         assert hosts.read_text() == "127.0.0.1 rewritten\n" + BLOCK

@@ -1,4 +1,4 @@
-"""Ansible finds the packages of modules that an earlier run left, and hosts keep their compiled code."""
+"""Tests for the `kept_modules` callback, which caches module packages and their bytecode between runs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def playbook(tmp_path: Path) -> Path:
 
 
 def run(playbook: Path, **variables: str) -> str:
-    """Run the playbook, and return what Ansible said."""
+    """Run the playbook and return its output."""
     environment = {
         **os.environ,
         "ANSIBLE_CONFIG": str(ANSIBLE / "ansible.cfg"),
@@ -38,12 +38,12 @@ def run(playbook: Path, **variables: str) -> str:
 
 
 def code(folder: Path) -> list[Path]:
-    """The compiled code of what every module imports, as a folder has it."""
+    """Return the cached bytecode files of `module_utils.basic`, which every module imports."""
     return [*folder.glob("*/ansible/module_utils/__pycache__/basic.*.pyc")]
 
 
 @pytest.mark.parametrize("hosts", ["", "cache"], ids=["here", "on hosts"])
-def test_a_package_and_its_compiled_code_stay_for_the_next_run(playbook: Path, hosts: str) -> None:
+def test_reuses_package_and_bytecode_in_the_next_run(playbook: Path, hosts: str) -> None:
     unpacked = playbook.parent / (hosts or "home/modules/unpacked")
     given = {"CLUSTERKIT_KEPT_MODULES": str(unpacked) if hosts else "", "PYTHONDONTWRITEBYTECODE": ""}
     assert "kept_modules" not in run(playbook, **given), "Ansible passes it over"
@@ -61,7 +61,7 @@ def test_a_package_and_its_compiled_code_stay_for_the_next_run(playbook: Path, h
 
 
 @pytest.mark.parametrize("lost", ["*-here/*.ping-*-none", "unpacked/*/ansible/module_utils/basic.py"])
-def test_a_file_that_lost_its_content_with_the_power_is_made_anew(playbook: Path, lost: str) -> None:
+def test_recreates_file_truncated_by_a_power_failure(playbook: Path, lost: str) -> None:
     run(playbook, CLUSTERKIT_KEPT_MODULES="")
     (file,) = (playbook.parent / "home" / "modules").glob(lost)
     os.truncate(file, 0)
@@ -69,7 +69,7 @@ def test_a_file_that_lost_its_content_with_the_power_is_made_anew(playbook: Path
     assert file.stat().st_size
 
 
-def test_what_is_kept_can_be_removed_also_when_the_command_runs_out_of_it(playbook: Path) -> None:
+def test_destroy_removes_the_cache_that_its_own_module_runs_from(playbook: Path) -> None:
     (play,) = yaml.safe_load((ANSIBLE / "playbooks" / "destroy.yml").read_text())
     kept = playbook.parent / "cache"
     task = json.loads(json.dumps(play["tasks"][-1]).replace("/var/cache/clusterkit", str(kept)))
@@ -80,7 +80,7 @@ def test_what_is_kept_can_be_removed_also_when_the_command_runs_out_of_it(playbo
     assert not kept.exists()
 
 
-def test_a_module_runs_where_nothing_can_be_kept(playbook: Path) -> None:
+def test_module_runs_when_the_cache_cannot_be_created(playbook: Path) -> None:
     file = playbook.parent / "file"
     file.touch()
     run(playbook, CLUSTERKIT_KEPT_MODULES=str(file / "below"))

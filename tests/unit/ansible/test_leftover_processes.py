@@ -17,8 +17,8 @@ from ansible.module_utils.clusterkit_processes import belongs_to, cluster_proces
 Call = Callable[..., dict[str, Any]]
 Start = Callable[..., subprocess.Popen[bytes]]
 
-# Writes over its own environment as setproctitle does: /proc/self/stat tells which memory /proc/<pid>/environ
-# shows (proc(5), env_start and env_end).
+# Overwrites its own environment as setproctitle does. /proc/self/stat has the memory range behind
+# /proc/<pid>/environ (proc(5), env_start and env_end).
 _CLEAR_ENVIRONMENT = """
 import ctypes, time
 start, end = map(int, open("/proc/self/stat").read().rpartition(")")[2].split()[47:49])
@@ -30,13 +30,13 @@ time.sleep(1000)
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Return a function that starts a process; all are ended afterwards."""
+    """Return a function that starts a process. All processes are killed after the test."""
     processes: list[subprocess.Popen[bytes]] = []
 
     def run(*command: str, **more: Any) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(command, start_new_session=True, **more)
         processes.append(process)
-        # A process is there a moment before it has an environment to be known by.
+        # A new process exists for a moment before its environment is readable.
         while not Path(f"/proc/{process.pid}/environ").read_bytes():
             time.sleep(0.01)
         return process
@@ -54,14 +54,14 @@ def marked(home: Path) -> dict[str, str]:
     return {"PATH": os.environ["PATH"], "CLUSTERKIT_HOME": str(home)}
 
 
-def test_only_the_processes_of_this_home_are_found(start: Start, tmp_path: Path) -> None:
+def test_finds_only_processes_of_the_given_home(start: Start, tmp_path: Path) -> None:
     mine = start("/bin/sleep", "1000", env=marked(tmp_path / "mine"))
     start("/bin/sleep", "1000", env=marked(tmp_path / "mine-too"))
     start("/bin/sleep", "1000")
     assert [p.pid for p in cluster_processes(str(tmp_path / "mine"))] == [mine.pid]
 
 
-def test_a_process_that_wrote_over_its_environment_is_found_by_its_directory(
+def test_finds_process_with_overwritten_environment_by_working_directory(
     start: Start, tmp_path: Path
 ) -> None:
     (tmp_path / "data").mkdir()
@@ -105,7 +105,7 @@ def test_kills_process_that_ignores_sigterm(start: Start, call: Call, tmp_path: 
 
 
 def test_sends_sigterm_only_to_top_level_processes(start: Start, call: Call, tmp_path: Path) -> None:
-    # The parent ends its child by SIGUSR1: had the child been sent SIGTERM, it would have written so.
+    # The parent stops its child with SIGUSR1. The child would print "term" if it received SIGTERM.
     child = "trap 'echo term' TERM; trap 'echo usr1; exit' USR1; echo up; while :; do sleep 0.05; done"
     parent = f'sh -c "{child}" & trap "kill -USR1 $!; wait $!; exit" TERM; while :; do sleep 0.05; done'
     process = start("/bin/sh", "-c", parent, env=marked(tmp_path), stdout=subprocess.PIPE)

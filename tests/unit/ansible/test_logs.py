@@ -1,4 +1,4 @@
-"""What is shown of the log of a service that did not come up."""
+"""Tests for the log excerpt that is shown when a service fails to start."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ def shown(lines: list[str]) -> list[str]:
     return [line.removeprefix("  ") for line in rest]
 
 
-def test_a_short_log_is_shown_and_of_a_long_one_the_middle_is_left_out() -> None:
+def test_shows_short_log_in_full_and_omits_the_middle_of_a_long_one() -> None:
     lines = [f"line {number}" for number in range(100)]
     assert shown(lines[:44]) == lines[:44]
     assert shown(lines) == [*lines[:14], "... 56 lines ...", *lines[-30:]]
 
 
-def test_the_last_traceback_is_whole_with_what_it_came_of_and_no_other() -> None:
+def test_keeps_only_the_last_traceback_and_its_cause_in_full() -> None:
     frames = [f"  frame {number}" for number in range(50)]
     reason = "The above exception was the direct cause of the following exception:"
     last = ["Cannot start:", HEADER, *frames, "KeyError", "", reason, "", HEADER, *frames, "ValueError"]

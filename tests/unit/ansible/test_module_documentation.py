@@ -16,16 +16,16 @@ MODULES = sorted(path.stem for path in (ANSIBLE / "library").glob("*.py"))
 
 
 class _Seen(Exception):  # noqa: N818 - it is a way out, no error
-    """Carries a module's argument specification out of it."""
+    """Aborts a module and carries its argument specification."""
 
 
 def specification(name: str, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     module = importlib.import_module(name)
 
-    def stand_in(argument_spec: dict[str, Any], **_: Any) -> None:
+    def fake_module(argument_spec: dict[str, Any], **_: Any) -> None:
         raise _Seen(argument_spec)
 
-    monkeypatch.setattr(module, "AnsibleModule", stand_in)
+    monkeypatch.setattr(module, "AnsibleModule", fake_module)
     with pytest.raises(_Seen) as seen:
         module.main()
     spec: dict[str, Any] = seen.value.args[0]
@@ -33,7 +33,7 @@ def specification(name: str, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 
 def documentation(name: str) -> dict[str, Any]:
-    """Return a module's documentation as `ansible-doc` has it, with the options that come from a fragment."""
+    """Return a module's documentation as `ansible-doc` reads it, including options from fragments."""
     fragment_loader.add_directory(str(ANSIBLE / "plugins" / "doc_fragments"))
     found: dict[str, Any] = get_docstring(str(ANSIBLE / "library" / f"{name}.py"), fragment_loader)[0]
     return found
@@ -69,7 +69,7 @@ def test_the_examples_and_the_result_are_documented(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_a_password_is_never_shown(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_password_options_are_no_log(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for option, described in specification(name, monkeypatch).items():
         if "password" in option:
             assert described.get("no_log") is True

@@ -19,7 +19,7 @@ preflight_host = importlib.import_module("preflight_host")
 ANSIBLE = Path(__file__).parents[3] / "ansible"
 
 Call = Callable[..., dict[str, Any]]
-Look = Callable[..., dict[str, Any]]
+Preflight = Callable[..., dict[str, Any]]
 
 _LISTEN = """
 import socket, sys, time
@@ -32,7 +32,7 @@ time.sleep(1000)
 
 
 class Listener:
-    """A process that listens on a port of its own choice."""
+    """A process that listens on a free port."""
 
     def __init__(self, address: str = "127.0.0.1", home: Path | None = None) -> None:
         environment = {"PATH": os.environ["PATH"], **({"CLUSTERKIT_HOME": str(home)} if home else {})}
@@ -61,8 +61,8 @@ def listen() -> Iterator[Callable[..., Listener]]:
 
 
 @pytest.fixture
-def look(call: Call, home: Path) -> Look:
-    """Return a function that looks at this host for the cluster in `home`."""
+def preflight(call: Call, home: Path) -> Preflight:
+    """Return a function that runs the preflight checks on this host for the cluster in `home`."""
 
     def run(**arguments: Any) -> dict[str, Any]:
         defaults = {"disk_free_mb": 1, "memory_free_mb": 1, "processes_free": 1, "python_version": "3.11"}
@@ -75,8 +75,8 @@ def port(number: int, name: str = "amqp", address: str = "127.0.0.1") -> dict[st
     return {"port": number, "address": address, "service": f"the {name} service", "variable": f"ports.{name}"}
 
 
-def test_passes_on_suitable_host(look: Look) -> None:
-    result = look(
+def test_passes_on_suitable_host(preflight: Preflight) -> None:
+    result = preflight(
         ports=[port(free_ports(1)[0])], packages=[{"names": ["dash"], "provides": ["/nowhere", "/bin/sh"]}]
     )
     assert result["failed"] is False
@@ -85,11 +85,11 @@ def test_passes_on_suitable_host(look: Look) -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "::"])  # noqa: S104 - this is what is looked for
-def test_a_taken_port_is_named_with_its_owner_and_its_variable(
-    look: Look, listen: Callable[..., Listener], address: str
+def test_reports_port_in_use_with_its_process_and_variable(
+    preflight: Preflight, listen: Callable[..., Listener], address: str
 ) -> None:
     other = listen(address)
-    result = look(ports=[port(other.port)], variables_file="group_vars/all.yml")
+    result = preflight(ports=[port(other.port)], variables_file="group_vars/all.yml")
     assert result["failed"] is True
     (problem,) = result["problems"]
     assert f"port {other.port} on 127.0.0.1, for the amqp service, is taken by process" in problem["what"]
@@ -98,69 +98,71 @@ def test_a_taken_port_is_named_with_its_owner_and_its_variable(
     assert problem["next"] == "stop that process, or set `ports.amqp` in group_vars/all.yml to a free port"
 
 
-def test_a_port_that_this_cluster_holds_is_no_problem(
-    look: Look, listen: Callable[..., Listener], home: Path
+def test_accepts_port_used_by_this_cluster(
+    preflight: Preflight, listen: Callable[..., Listener], home: Path
 ) -> None:
     (home / "supervisor").mkdir(parents=True)
     mine = listen(home=home)
     (home / "supervisor" / "supervisord.pid").write_text(f"{mine.process.pid}\n")
-    result = look(ports=[port(mine.port)])
+    result = preflight(ports=[port(mine.port)])
     assert result["failed"] is False
     assert result["running"] is True
 
 
-def test_ports_of_another_cluster_are_one_problem_that_names_it(
-    look: Look, listen: Callable[..., Listener], tmp_path: Path
+def test_reports_ports_of_another_cluster_as_one_problem(
+    preflight: Preflight, listen: Callable[..., Listener], tmp_path: Path
 ) -> None:
     one, two = listen(home=tmp_path / "other"), listen(home=tmp_path / "other")
-    (problem,) = look(ports=[port(one.port), port(two.port, "results")])["problems"]
+    (problem,) = preflight(ports=[port(one.port), port(two.port, "results")])["problems"]
     assert problem["what"].startswith(f"these ports are taken by the cluster in {tmp_path / 'other'}: ")
     assert problem["next"] == "set `port_base` to another value, or stop that cluster"
 
 
-def test_two_services_on_one_port_are_found(look: Look) -> None:
+def test_reports_port_assigned_to_two_services(preflight: Preflight) -> None:
     number = free_ports(1)[0]
-    (problem,) = look(ports=[port(number), port(number, "flower")])["problems"]
+    (problem,) = preflight(ports=[port(number), port(number, "flower")])["problems"]
     assert (
         f"port {number} on 127.0.0.1 is assigned to both `ports.amqp` and `ports.flower`" in problem["what"]
     )
 
 
-def test_an_address_that_is_not_of_this_host_is_found(look: Look) -> None:
-    (problem,) = look(ports=[port(free_ports(1)[0], address="192.0.2.1")])["problems"]
+def test_reports_address_that_does_not_belong_to_the_host(preflight: Preflight) -> None:
+    (problem,) = preflight(ports=[port(free_ports(1)[0], address="192.0.2.1")])["problems"]
     assert "the address 192.0.2.1" in problem["what"]
     assert problem["variable"] == "bind_address"
 
 
 def test_reports_orphaned_processes_with_stop_command(
-    look: Look, listen: Callable[..., Listener], home: Path
+    preflight: Preflight, listen: Callable[..., Listener], home: Path
 ) -> None:
     left = listen(home=home)
-    (problem,) = look(ports=[port(left.port)], stop_command="stop it")["problems"]
+    (problem,) = preflight(ports=[port(left.port)], stop_command="stop it")["problems"]
     assert "the cluster's supervisor is dead, but its processes are still running" in problem["what"]
     assert str(left.process.pid) in problem["what"]
     assert problem["next"] == "run `stop it` to stop them"
 
 
-def test_systemd_services_are_not_leftovers(look: Look, listen: Callable[..., Listener], home: Path) -> None:
+def test_systemd_services_are_not_leftovers(
+    preflight: Preflight, listen: Callable[..., Listener], home: Path
+) -> None:
     mine = listen(home=home)
-    result = look(ports=[port(mine.port)], service_backend="systemd")
+    result = preflight(ports=[port(mine.port)], service_backend="systemd")
     assert result["running"]
     assert "still run" not in str(result["problems"])
 
 
 @pytest.mark.integration
 @pytest.mark.skipif(Path("/run/systemd/system").is_dir(), reason="this machine runs systemd")
-def test_systemd_backend_requires_systemd(look: Look) -> None:
-    problems = look(service_backend="systemd")["problems"]
+def test_systemd_backend_requires_systemd(preflight: Preflight) -> None:
+    problems = preflight(service_backend="systemd")["problems"]
     assert any("does not run systemd" in problem["what"] for problem in problems)
 
 
 @pytest.mark.parametrize(("ahead", "said"), [(120, "120 s ahead"), (-90, "90 s behind")])
-def test_reports_clock_skew(look: Look, ahead: int, said: str) -> None:
-    assert not look(clock_ahead=ahead, clock_tolerance=0)["failed"]
-    assert not look(clock_ahead=ahead / 4, clock_tolerance=60)["failed"]
-    (problem,) = look(clock_ahead=ahead, clock_tolerance=60)["problems"]
+def test_reports_clock_skew(preflight: Preflight, ahead: int, said: str) -> None:
+    assert not preflight(clock_ahead=ahead, clock_tolerance=0)["failed"]
+    assert not preflight(clock_ahead=ahead / 4, clock_tolerance=60)["failed"]
+    (problem,) = preflight(clock_ahead=ahead, clock_tolerance=60)["problems"]
     assert problem["what"] == f"the clock is {said}"
 
 
@@ -193,17 +195,21 @@ def test_clock_skew_excludes_round_trip_time(tmp_path: Path, date: str, said: st
     assert said in done.stdout, done.stdout + done.stderr
 
 
-def test_a_host_of_another_cluster_is_refused(look: Look, home: Path) -> None:
+def test_a_host_of_another_cluster_is_refused(preflight: Preflight, home: Path) -> None:
     home.mkdir(exist_ok=True)
     (home / "cluster").write_text("other\n")
-    problems = look(service_backend="systemd", cluster="mine")["problems"]
+    problems = preflight(service_backend="systemd", cluster="mine")["problems"]
     assert any("belongs to the cluster 'other'" in problem["what"] for problem in problems)
-    problems = look(service_backend="systemd", cluster="other")["problems"]
+    problems = preflight(service_backend="systemd", cluster="other")["problems"]
     assert not any("belongs to the cluster" in problem["what"] for problem in problems)
 
 
-def test_reports_all_problems_in_one_numbered_list(look: Look, listen: Callable[..., Listener]) -> None:
-    result = look(ports=[port(listen().port)], python_version="9.9", disk_free_mb=10**9, memory_free_mb=10**9)
+def test_reports_all_problems_in_one_numbered_list(
+    preflight: Preflight, listen: Callable[..., Listener]
+) -> None:
+    result = preflight(
+        ports=[port(listen().port)], python_version="9.9", disk_free_mb=10**9, memory_free_mb=10**9
+    )
     lines = result["msg"].splitlines()
     assert lines[0] == "4 problems found, nothing was changed:"
     assert [line[:2] for line in lines[1::2]] == ["1.", "2.", "3.", "4."]
@@ -219,40 +225,44 @@ def test_reports_all_problems_in_one_numbered_list(look: Look, listen: Callable[
 
 
 @pytest.mark.parametrize(("letters", "name"), [(" ", "my cluster"), (":", "a:b"), ("%;", "100%;")])
-def test_rejects_home_with_special_characters(look: Look, tmp_path: Path, letters: str, name: str) -> None:
-    (problem,) = look(home=str(tmp_path / name))["problems"]
+def test_rejects_home_with_special_characters(
+    preflight: Preflight, tmp_path: Path, letters: str, name: str
+) -> None:
+    (problem,) = preflight(home=str(tmp_path / name))["problems"]
     assert repr(letters) in problem["what"]
     assert problem["variable"] == "home"
 
 
-def test_accepts_non_ascii_home(look: Look, tmp_path: Path) -> None:
-    assert look(home=str(tmp_path / "jürgen" / "céleri+a@b"))["failed"] is False
+def test_accepts_non_ascii_home(preflight: Preflight, tmp_path: Path) -> None:
+    assert preflight(home=str(tmp_path / "jürgen" / "céleri+a@b"))["failed"] is False
 
 
-def test_a_home_that_cannot_be_made_is_refused(
-    look: Look, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_rejects_home_that_cannot_be_created(
+    preflight: Preflight, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preflight_host.os, "access", lambda *_: False)
-    (problem,) = look(home=str(tmp_path / "a" / "home"))["problems"]
+    (problem,) = preflight(home=str(tmp_path / "a" / "home"))["problems"]
     assert f"{tmp_path} is not writable" in problem["what"]
     assert problem["variable"] == "home"
 
 
-def test_a_home_of_another_user_is_refused(look: Look, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_home_of_another_user_is_refused(
+    preflight: Preflight, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     home.mkdir()
     monkeypatch.setattr(preflight_host.os, "geteuid", lambda: home.stat().st_uid + 1)
-    (problem,) = look()["problems"]
+    (problem,) = preflight()["problems"]
     assert f"{home} belongs to the user with id {home.stat().st_uid}" in problem["what"]
 
 
-def test_check_leaves_no_files(look: Look, tmp_path: Path) -> None:
-    look()
+def test_check_leaves_no_files(preflight: Preflight, tmp_path: Path) -> None:
+    preflight()
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.fixture
 def packages(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
-    """Return two packages that are missing, of a distribution that has the second name of the first one."""
+    """Return two missing packages. The distribution has the first only under its alternative name."""
     monkeypatch.setattr(preflight_host, "is_known", lambda name: name in {"redis-server", "rabbitmq-server"})
     return [
         {"names": ["valkey-server", "redis-server"], "provides": ["/nowhere/valkey"]},
@@ -261,32 +271,32 @@ def packages(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
 
 
 def test_accepts_missing_packages_that_can_be_installed(
-    look: Look, packages: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+    preflight: Preflight, packages: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preflight_host, "can_become_root", lambda: True)
     monkeypatch.setattr(preflight_host, "os_release", lambda: {"ID": "debian"})
-    result = look(packages=packages)
+    result = preflight(packages=packages)
     assert result["failed"] is False
     assert result["packages"] == ["redis-server", "rabbitmq-server"]
     assert result["programs"] == {"valkey-server": "", "rabbitmq-server": ""}
 
 
-def test_missing_packages_without_root_are_one_message_with_the_command(
-    look: Look, packages: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+def test_reports_install_command_for_missing_packages_without_root(
+    preflight: Preflight, packages: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preflight_host, "can_become_root", lambda: False)
     monkeypatch.setattr(preflight_host, "os_release", lambda: {"ID": "linuxmint", "ID_LIKE": "ubuntu debian"})
-    (problem,) = look(packages=packages)["problems"]
+    (problem,) = preflight(packages=packages)["problems"]
     command = "apt-get update && apt-get install --no-install-recommends redis-server rabbitmq-server"
     assert problem["next"] == f"as root: {command}"
 
 
-def test_missing_packages_on_another_distribution_name_it(
-    look: Look, packages: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+def test_reports_unsupported_distribution_when_packages_are_missing(
+    preflight: Preflight, packages: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fedora = {"ID": "fedora", "NAME": "Fedora Linux", "VERSION_ID": "42"}
     monkeypatch.setattr(preflight_host, "os_release", lambda: fedora)
-    (problem,) = look(packages=packages)["problems"]
+    (problem,) = preflight(packages=packages)["problems"]
     assert "The kit installs on Debian and Ubuntu, not on Fedora Linux 42" in problem["what"]
 
 
@@ -294,7 +304,7 @@ def test_missing_packages_on_another_distribution_name_it(
     ("release", "named"),
     [
         ({"ID": "debian", "NAME": "Debian GNU/Linux", "VERSION_ID": "13", "VERSION_CODENAME": "trixie"}, ""),
-        # Before its release Debian 14 has no number.
+        # Debian 14 has no version number until it is released.
         ({"ID": "debian", "NAME": "Debian GNU/Linux", "VERSION_CODENAME": "forky"}, ""),
         ({"ID": "debian", "NAME": "Debian GNU/Linux", "VERSION_CODENAME": "duke"}, "Debian GNU/Linux duke"),
         (
@@ -313,19 +323,19 @@ def test_systemd_backend_requires_supported_release(
     assert [what.rpartition("this host is ")[2] for what in problems] == ([named] if named else [])
 
 
-def test_accepts_missing_writable_directory_without_creating_it(look: Look, tmp_path: Path) -> None:
-    assert look(writable=[str(tmp_path), str(tmp_path / "a" / "b")])["problems"] == []
+def test_accepts_missing_writable_directory_without_creating_it(preflight: Preflight, tmp_path: Path) -> None:
+    assert preflight(writable=[str(tmp_path), str(tmp_path / "a" / "b")])["problems"] == []
     assert not (tmp_path / "a").exists()
 
 
-def test_a_directory_that_cannot_be_written_to_is_a_problem_with_the_command(
-    look: Look, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_reports_unwritable_directory_with_a_command_to_fix_it(
+    preflight: Preflight, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Root could write there.
     monkeypatch.setattr(preflight_host.os, "access", lambda path, _: path != Path("/srv"))
     file = tmp_path / "file"
     file.touch()
-    first, second = look(writable=[str(file), "/srv/reports"])["problems"]
+    first, second = preflight(writable=[str(file), "/srv/reports"])["problems"]
     assert first["what"] == f"worker nodes need to write to {file}, but it is not a directory"
     assert second["what"].endswith("write to /srv/reports, but this user may not write to /srv")
     assert second["next"] == 'sudo install -d -o "$(id -un)" /srv/reports'
@@ -333,12 +343,12 @@ def test_a_directory_that_cannot_be_written_to_is_a_problem_with_the_command(
 
 @pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can ask for another user")
-def test_checks_write_access_before_service_user_exists(look: Look, tmp_path: Path) -> None:
-    (problem,) = look(writable=[str(tmp_path)], writable_user="no-such-user")["problems"]
+def test_checks_write_access_before_service_user_exists(preflight: Preflight, tmp_path: Path) -> None:
+    (problem,) = preflight(writable=[str(tmp_path)], writable_user="no-such-user")["problems"]
     assert problem["what"] == f"worker nodes run as no-such-user, who may not write to {tmp_path}"
 
 
-def test_the_module_can_be_read_by_the_oldest_python_that_ansible_reaches() -> None:
+def test_module_syntax_is_valid_in_python_3_9() -> None:
     module = Path(str(preflight_host.__file__))
     shared = module.parents[1] / "plugins" / "module_utils"
     for path in (module, shared / "clusterkit_packages.py", shared / "clusterkit_processes.py"):

@@ -81,21 +81,21 @@ def test_signals_main_process_then_kills_group(tmp_path: Path) -> None:
     assert configuration.stopsignal.name == "SIGQUIT"
 
 
-def test_a_command_with_a_percent_sign_stays_as_it_is(tmp_path: Path) -> None:
+def test_percent_sign_in_command_round_trips(tmp_path: Path) -> None:
     assert read_back(tmp_path, command="/bin/echo 100%").command == "/bin/echo 100%"
 
 
-def test_a_socket_stays_in_the_home_while_its_path_is_short_enough() -> None:
+def test_socket_is_in_the_home_if_the_path_is_short_enough() -> None:
     assert Layout(Path("/srv/demo")).socket == Path("/srv/demo/supervisor/supervisor.sock")
 
 
-def test_a_long_home_has_its_socket_in_a_short_place_that_depends_on_the_home_alone() -> None:
+def test_long_home_gets_a_short_unique_socket_path() -> None:
     one, other = Path("/" + "x" * 100), Path("/" + "y" * 100)
     assert len(str(Layout(one).socket) + ".4194304") < 108
     assert Layout(one).socket == Layout(one).socket != Layout(other).socket
 
 
-def test_a_directory_for_the_socket_is_made_private(tmp_path: Path) -> None:
+def test_creates_private_socket_directory(tmp_path: Path) -> None:
     check_private(tmp_path / "new")
     assert stat.S_IMODE((tmp_path / "new").stat().st_mode) == 0o700
     check_private(tmp_path / "new")

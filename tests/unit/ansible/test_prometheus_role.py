@@ -1,4 +1,4 @@
-"""What the role `prometheus` leaves on a host where nothing runs of it any more."""
+"""Tests for the `prometheus` role's cleanup of a host that no longer runs Prometheus."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import yaml
 TASKS = Path(__file__).parents[3] / "ansible" / "roles" / "prometheus" / "tasks" / "service.yml"
 
 
-def test_configurations_go_and_what_was_measured_stays(tmp_path: Path) -> None:
+def test_removes_configuration_and_keeps_data(tmp_path: Path) -> None:
     folders = {"__prometheus_directory": tmp_path / "it's", "__prometheus_alertmanager": tmp_path / "other"}
     for folder in folders.values():
         (folder / "data").mkdir(parents=True)
@@ -26,6 +26,6 @@ def test_configurations_go_and_what_was_measured_stays(tmp_path: Path) -> None:
     environment = jinja2.Environment(autoescape=False)  # noqa: S701 - no HTML
     environment.filters["quote"] = lambda path: shlex.quote(str(path))
     line = environment.from_string(command).render(**folders)
-    said = [subprocess.run(["/bin/sh", "-c", line], capture_output=True, check=True).stdout for _ in "ab"]
+    outputs = [subprocess.run(["/bin/sh", "-c", line], capture_output=True, check=True).stdout for _ in "ab"]
     assert {path.name for path in tmp_path.rglob("*.yml")} == {"kept.yml"}
-    assert [bool(one) for one in said] == [True, False], "the second run changes nothing, and says so"
+    assert [bool(one) for one in outputs] == [True, False], "the second run changes nothing, and says so"

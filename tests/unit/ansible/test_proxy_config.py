@@ -1,4 +1,4 @@
-"""nginx's configuration in front of Flower, rendered as Ansible renders it."""
+"""Tests for the rendered configuration of nginx, the reverse proxy for Flower."""
 
 from __future__ import annotations
 
@@ -38,56 +38,56 @@ def render(**variables: Any) -> str:
 
 
 def block(text: str, head: str) -> str:
-    """Return what is in the block that begins with `head`; it holds no other but a last one."""
+    """Return the body of the nginx block that starts with `head`."""
     found = re.search(re.escape(head) + r" \{\n(.*?)\n        \}", text, re.DOTALL)
     assert found, f"no {head}"
     return found[1]
 
 
 @pytest.mark.parametrize("page", ["/healthcheck", "/admin/healthcheck", "/admin/metrics"])
-def test_what_flower_tells_without_a_password_is_for_nobody_on_the_network(page: str) -> None:
+def test_blocks_flower_pages_that_need_no_login(page: str) -> None:
     assert block(render(), f"location = {page}").strip() == "return 403;"
 
 
-def test_the_kits_metrics_are_in_the_place_of_flowers() -> None:
+def test_metrics_path_serves_the_exporter_instead_of_flower() -> None:
     assert "proxy_pass http://127.0.0.1:5557;" in block(render(), "location = /metrics")
 
 
-def test_prometheus_is_shown_to_who_has_a_login_and_ends_for_nobody() -> None:
+def test_prometheus_requires_login_and_its_lifecycle_api_is_blocked() -> None:
     text = render(proxy_prometheus_port=9090)
     assert "auth_basic_user_file /srv/demo/proxy/users;" in block(text, "location /prometheus/")
     assert block(text, "location /prometheus/-/").strip() == "return 403;"
     assert "/prometheus/ {" not in render()
 
 
-def test_no_action_gets_through_to_the_viewer() -> None:
+def test_viewer_api_allows_only_get() -> None:
     text = render()
     assert "limit_except GET" in block(text, "location /api/")
     assert "location /admin/api/" not in text
 
 
-def test_each_flower_has_its_path() -> None:
+def test_routes_each_flower_instance_by_path() -> None:
     text = render()
     assert "proxy_pass http://127.0.0.1:5555;" in block(text, "location /")
     assert "proxy_pass http://127.0.0.1:5556;" in block(text, "location /admin/")
 
 
 def test_no_location_loses_the_security_headers() -> None:
-    # nginx drops those of the server where a location adds one of its own.
+    # nginx drops the server's headers in any location that has its own add_header.
     text = render(proxy_brokers=["192.0.2.1:15671"], proxy_broker_name="brokers.test.internal")
     locations = re.findall(r"location [^{]*\{.*?\n        \}", text, re.DOTALL)
     assert len(locations) > 8
     assert not [location for location in locations if "add_header" in location]
 
 
-def test_any_broker_is_asked_for_queues_and_nodes_and_for_nothing_else() -> None:
+def test_proxies_only_the_queues_and_nodes_endpoints_to_the_brokers() -> None:
     text = render(
         proxy_brokers=["192.0.2.1:15671", "192.0.2.2:15671"], proxy_broker_name="brokers.test.internal"
     )
     _, _, server = text.partition("listen 127.0.0.1:443;")
-    of_all, _, _ = server.partition("location")
-    assert "proxy_ssl_verify on;" in of_all
-    assert "proxy_ssl_name brokers.test.internal;" in of_all
+    shared, _, _ = server.partition("location")
+    assert "proxy_ssl_verify on;" in shared
+    assert "proxy_ssl_name brokers.test.internal;" in shared
     assert block(server, "location = /api/queues/").strip() == "proxy_pass https://brokers/api/queues/%2F;"
     assert block(server, "location = /api/nodes").strip() == "proxy_pass https://brokers;"
     assert block(server, "location /").strip() == "return 404;"
@@ -99,11 +99,11 @@ def test_an_ipv6_address_is_put_in_brackets() -> None:
     assert "listen [2001:db8::7]:443 ssl;" in render(proxy_address="2001:db8::7")
 
 
-def test_the_one_script_that_flower_writes_into_a_page_is_allowed_by_its_hash() -> None:
+def test_content_security_policy_has_the_hash_of_flowers_inline_script() -> None:
     page = resources.files("flower") / "templates" / "workers.html"
     found = re.search(r"<script type=.*?</script>", page.read_text(encoding="utf-8"), re.DOTALL)
     assert found, "Flower's page has no script any more"
-    # By the name's ending tornado knows to take blanks together, as it does for Flower.
+    # Tornado collapses whitespace if the template's name ends in .html, as it does in Flower.
     written = Template(found[0], name=page.name).generate(autorefresh=1).decode()
     script = written.removeprefix('<script type="text/javascript">').removesuffix("</script>")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()

@@ -57,7 +57,7 @@ def definitions() -> dict[str, list[dict[str, Any]]]:
 
 
 def as_exported(content: dict[str, Any]) -> dict[str, Any]:
-    """Return what a broker exports that has imported `content`: it adds fields and sections."""
+    """Return `content` as a broker would export it, with extra fields and sections."""
     exported = copy.deepcopy(content)
     exported.update(rabbit_version="4.0.5", product_name="RabbitMQ", topic_permissions=[], parameters=[])
     for item in exported["users"]:
@@ -68,7 +68,7 @@ def as_exported(content: dict[str, Any]) -> dict[str, Any]:
 
 
 def changes(change: Callable[[dict[str, Any]], object]) -> Any:
-    """Return the difference to a broker that has what is wanted, but for `change`."""
+    """Return the difference between the wanted definitions and a copy modified by `change`."""
     actual = as_exported(definitions())
     change(actual)
     return rabbitmq_definitions.Difference(definitions(), actual, "operator")
@@ -92,7 +92,7 @@ def test_imports_only_missing_objects() -> None:
     assert difference.missing == {"queues": [queue("io")], "bindings": [binding("io")]}
 
 
-def test_another_password_permission_or_policy_is_a_difference() -> None:
+def test_detects_changed_password_permission_and_policy() -> None:
     def change(actual: dict[str, Any]) -> None:
         actual["users"][1]["password_hash"] = "other"
         actual["permissions"][1]["read"] = "^$"
@@ -146,7 +146,7 @@ def test_never_removes_own_user() -> None:
     assert rabbitmq_definitions.Difference(wanted, actual, "operator").obsolete == []
 
 
-def test_tags_are_compared_in_any_order_and_in_the_old_form() -> None:
+def test_accepts_tags_as_a_string() -> None:
     def change(actual: dict[str, Any]) -> None:
         actual["users"][0]["tags"] = "administrator"
         actual["users"][1]["tags"] = ""
@@ -163,7 +163,7 @@ def test_accepts_omitted_false_values() -> None:
     assert conflict == "exchange celery in /: internal is True, wanted False"
 
 
-def test_a_queue_with_other_properties_is_a_conflict_that_names_them() -> None:
+def test_reports_conflicting_queue_properties() -> None:
     def change(actual: dict[str, Any]) -> None:
         actual["queues"][0]["arguments"] = {"x-queue-type": "classic", "x-max-priority": 5}
         actual["queues"][1]["durable"] = False
@@ -177,7 +177,7 @@ def test_a_queue_with_other_properties_is_a_conflict_that_names_them() -> None:
 
 
 class Broker(http.server.ThreadingHTTPServer):
-    """Has definitions and lets them be changed, as the management plugin does."""
+    """A fake management API that stores definitions."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -310,12 +310,12 @@ def test_detects_import_without_effect(call: Call, broker: Broker, tmp_path: Pat
     assert "but differences remain: queue cpu in / is missing" in apply(call, broker, tmp_path)["msg"]
 
 
-def test_a_node_that_is_not_up_yet_is_waited_for(call: Call, broker: Broker, tmp_path: Path) -> None:
+def test_waits_for_node_to_start(call: Call, broker: Broker, tmp_path: Path) -> None:
     broker.unready = 3
     assert apply(call, broker, tmp_path)["failed"] is False
 
 
-def test_a_node_that_does_not_come_up_fails_with_its_log(call: Call, broker: Broker, tmp_path: Path) -> None:
+def test_shows_log_of_node_that_fails_to_start(call: Call, broker: Broker, tmp_path: Path) -> None:
     broker.unready = 10**6
     message = apply(call, broker, tmp_path, timeout=0)["msg"]
     assert "the broker is not up after 0 s: 503 no listener" in message
@@ -328,12 +328,12 @@ def test_fails_at_once_on_wrong_password(call: Call, broker: Broker, tmp_path: P
     assert "401 Login failed" in message
 
 
-def test_a_node_that_has_no_users_yet_is_waited_for(call: Call, broker: Broker, tmp_path: Path) -> None:
+def test_waits_for_node_without_users(call: Call, broker: Broker, tmp_path: Path) -> None:
     message = apply(call, broker, tmp_path, username="nobody", port=1, timeout=1)["msg"]
     assert "the broker is not up after 1 s: 401 Login failed" in message
 
 
-def test_a_section_that_is_misspelt_is_refused(call: Call, broker: Broker, tmp_path: Path) -> None:
+def test_rejects_unknown_section(call: Call, broker: Broker, tmp_path: Path) -> None:
     file = tmp_path / "other.json"
     file.write_text('{"queue": []}')
     result = apply(call, broker, tmp_path, definitions_file=str(file))

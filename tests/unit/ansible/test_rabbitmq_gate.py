@@ -13,8 +13,8 @@ Call = Callable[..., dict[str, Any]]
 
 
 @pytest.fixture
-def ask(on_h1: Call, tmp_path: Path) -> Call:
-    """Return a function that runs the module with a state, and more arguments."""
+def run_gate(on_h1: Call, tmp_path: Path) -> Call:
+    """Return a function that runs the module with a state and further arguments."""
 
     def run(state: str, **more: Any) -> dict[str, Any]:
         return on_h1("rabbitmq_gate", state=state, commands=str(tmp_path), **more)
@@ -23,7 +23,7 @@ def ask(on_h1: Call, tmp_path: Path) -> Call:
 
 
 def write_eval(directory: Path, *answers: str) -> Path:
-    """Write a rabbitmqctl that answers one after the other, the last one for ever; it notes its calls."""
+    """Write a fake rabbitmqctl that records its calls and prints `answers` in turn, repeating the last."""
     command = directory / "rabbitmqctl"
     for number, answer in enumerate(answers):
         (directory / f"answer{number}").write_text(answer)
@@ -40,39 +40,37 @@ cat "answer$number"
     return directory / "evals"
 
 
-def test_a_node_of_a_healthy_cluster_may_be_restarted(ask: Call, tmp_path: Path) -> None:
+def test_allows_restart_in_healthy_cluster(run_gate: Call, tmp_path: Path) -> None:
     write_eval(tmp_path, "[]")
-    result = ask("restartable")
+    result = run_gate("restartable")
     assert (result["failed"], result["version"], result["changed"]) == (False, "4.0.5", False)
 
 
-def test_single_node_restart_skips_member_queries(ask: Call, broker: Broker) -> None:
+def test_single_node_restart_skips_member_queries(run_gate: Call, broker: Broker) -> None:
     broker.members = [H1]
     broker.queues = [quorum("q0", [H1])]
-    assert ask("restartable", members=[H1])["failed"] is False
+    assert run_gate("restartable", members=[H1])["failed"] is False
 
 
-def test_a_node_waits_for_queues_whose_members_are_behind(ask: Call, tmp_path: Path) -> None:
+def test_restart_waits_for_lagging_queue_members(run_gate: Call, tmp_path: Path) -> None:
     evals = write_eval(tmp_path, f"[{{<<\"cpu\">>,'{H2}',40000}}]", "[]")
-    assert ask("restartable", timeout=20)["failed"] is False
+    assert run_gate("restartable", timeout=20)["failed"] is False
     assert evals.read_text().count("eval") == 2
 
 
-def test_reports_unresponsive_or_lagging_members_with_advice(ask: Call, tmp_path: Path) -> None:
+def test_reports_unresponsive_or_lagging_members_with_advice(run_gate: Call, tmp_path: Path) -> None:
     write_eval(tmp_path, f"[{{<<\"cpu\">>,'{H3}',down}},\n {{<<\"io\">>, '{H2}', 2000}}]")
-    message = ask("restartable")["msg"]
+    message = run_gate("restartable")["msg"]
     assert f"cpu on {H3} does not respond, io on {H2} is 2000 entries behind" in message
     assert "replace h3" in message
-    assert f"{H1} restarted, but after 1 s queues" in ask("synced")["msg"]
+    assert f"{H1} restarted, but after 1 s queues" in run_gate("synced")["msg"]
 
 
-def test_a_node_is_restarted_when_its_queues_have_other_members(
-    ask: Call, broker: Broker, tmp_path: Path
-) -> None:
+def test_adds_missing_queue_members_before_restart(run_gate: Call, broker: Broker, tmp_path: Path) -> None:
     write_eval(tmp_path, "[]")
     write_grow(tmp_path, broker, 1)
     broker.queues = [quorum("q0", [H1, H2])]
-    assert "cannot add quorum queue members" in ask("restartable")["msg"]
+    assert "cannot add quorum queue members" in run_gate("restartable")["msg"]
 
 
 @pytest.mark.parametrize(
@@ -88,11 +86,11 @@ def test_a_node_is_restarted_when_its_queues_have_other_members(
     ],
     ids=["another is down", "a partition", "an alarm", "quorum"],
 )
-def test_a_node_the_cluster_needs_is_not_restarted(
-    ask: Call, broker: Broker, change: Callable[[Broker], object], said: str
+def test_refuses_restart_that_the_cluster_cannot_tolerate(
+    run_gate: Call, broker: Broker, change: Callable[[Broker], object], said: str
 ) -> None:
     change(broker)
-    assert said in ask("restartable")["msg"]
+    assert said in run_gate("restartable")["msg"]
 
 
 @pytest.mark.parametrize(
@@ -106,12 +104,12 @@ def test_a_node_the_cluster_needs_is_not_restarted(
     ids=["the others are in step", "another has no users", "another member is stuck", "a wrong password"],
 )
 def test_restarts_node_without_users_if_others_are_in_sync(
-    ask: Call, broker: Broker, tmp_path: Path, answers: tuple[str, ...], refusal: str
+    run_gate: Call, broker: Broker, tmp_path: Path, answers: tuple[str, ...], refusal: str
 ) -> None:
     broker.refuses_logins = True
     write_eval(tmp_path, *answers)
     (tmp_path / "rabbitmq-diagnostics").symlink_to("rabbitmqctl")
-    result = ask("restartable")
+    result = run_gate("restartable")
     assert (result["failed"], result.get("serves", False)) == (bool(refusal), False)
     assert refusal in result.get("msg", "")
 
@@ -126,20 +124,22 @@ def damage(broker: Broker, queue: int, node: str, *, stuck: bool) -> None:
 
 
 @pytest.mark.parametrize("stuck", [False, True], ids=["gone", "stuck"])
-def test_a_member_that_is_down_elsewhere_blocks_the_restart(ask: Call, broker: Broker, stuck: bool) -> None:
+def test_a_member_that_is_down_elsewhere_blocks_the_restart(
+    run_gate: Call, broker: Broker, stuck: bool
+) -> None:
     damage(broker, 1, H2, stuck=stuck)
-    assert f"members that are down on {H2}: q1 (restart the node on h2;" in ask("restartable")["msg"]
+    assert f"members that are down on {H2}: q1 (restart the node on h2;" in run_gate("restartable")["msg"]
 
 
 @pytest.mark.parametrize("stuck", [False, True], ids=["gone", "stuck"])
-def test_a_node_whose_own_members_are_down_may_restart_unless_another_queue_needs_it(
-    ask: Call, broker: Broker, tmp_path: Path, stuck: bool
+def test_allows_restart_with_own_members_down_unless_a_queue_would_lose_quorum(
+    run_gate: Call, broker: Broker, tmp_path: Path, stuck: bool
 ) -> None:
     write_eval(tmp_path, f"[{{<<\"q1\">>,'{H1}',down}}]")
     damage(broker, 1, H1, stuck=stuck)
-    assert ask("restartable")["failed"] is False
+    assert run_gate("restartable")["failed"] is False
     damage(broker, 2, H3, stuck=stuck)
-    assert "queues would lose their quorum: q2;" in ask("restartable")["msg"]
+    assert "queues would lose their quorum: q2;" in run_gate("restartable")["msg"]
 
 
 @pytest.mark.parametrize(
@@ -151,78 +151,80 @@ def test_a_node_whose_own_members_are_down_may_restart_unless_another_queue_need
     ],
 )
 def test_a_stuck_member_is_located_without_the_raft_status_api(
-    ask: Call, broker: Broker, tmp_path: Path, member: str, refusal: str
+    run_gate: Call, broker: Broker, tmp_path: Path, member: str, refusal: str
 ) -> None:
     broker.critical.append("q1")
     write_eval(tmp_path, f'[{{<<"q1">>,{member}}},\n {{<<"q1">>,\'{H3}\',leader}}]')
-    result = ask("restartable")
+    result = run_gate("restartable")
     assert result["failed"] is bool(refusal)
     assert refusal in result.get("msg", "")
 
 
 @pytest.mark.parametrize(("version", "unregistered"), [("3.10.8", True), ("4.0.5", False)])
 def test_a_rebuilt_member_is_unregistered_first_on_rabbitmq_3(
-    ask: Call, broker: Broker, tmp_path: Path, version: str, unregistered: bool
+    run_gate: Call, broker: Broker, tmp_path: Path, version: str, unregistered: bool
 ) -> None:
     broker.version = version
     commands = write_grow(tmp_path, broker)
     (tmp_path / "rabbitmqctl").symlink_to("rabbitmq-queues")
     damage(broker, 1, H1, stuck=False)
-    ask("synced")
+    run_gate("synced")
     between = commands.read_text().partition("delete_member")[2].partition("add_member")[0]
     assert ("dets:delete" in between) is unregistered
 
 
 def test_a_member_that_stays_down_is_rebuilt_only_if_the_other_members_work(
-    ask: Call, broker: Broker, tmp_path: Path
+    run_gate: Call, broker: Broker, tmp_path: Path
 ) -> None:
     commands = write_grow(tmp_path, broker)
     damage(broker, 1, H1, stuck=False)
     broker.queues[2]["online"] = [H2]
-    assert f"members that are down on {H1}: q1, q2" in ask("synced")["msg"]
+    assert f"members that are down on {H1}: q1, q2" in run_gate("synced")["msg"]
     assert commands.read_text().splitlines() == [f"delete_member q1 {H1}", f"add_member q1 {H1}"]
 
 
-def test_allows_removing_one_of_three_nodes_even_if_dead(ask: Call, broker: Broker) -> None:
+def test_allows_removing_one_of_three_nodes_even_if_dead(run_gate: Call, broker: Broker) -> None:
     expected = {"member": True, "queues": ["q0", "q1", "q2"]}
-    assert ask("removable", leaving=H3).items() >= expected.items()
+    assert run_gate("removable", leaving=H3).items() >= expected.items()
     broker.down.add(H3)
-    assert ask("removable", leaving=H3).items() >= expected.items()
+    assert run_gate("removable", leaving=H3).items() >= expected.items()
 
 
-def test_requests_shrink_on_versions_where_forget_does_not_shrink(ask: Call, broker: Broker) -> None:
-    assert ask("removable", leaving=H3)["shrink"] is True
+def test_requests_shrink_on_versions_where_forget_does_not_shrink(run_gate: Call, broker: Broker) -> None:
+    assert run_gate("removable", leaving=H3)["shrink"] is True
     broker.version = "4.3.6"
-    assert ask("removable", leaving=H3)["shrink"] is False
-    broker.members.remove(H3)  # an interrupted run made the cluster forget it, and its queues did not
-    assert ask("removable", leaving=H3)["shrink"] is True
+    assert run_gate("removable", leaving=H3)["shrink"] is False
+    broker.members.remove(H3)  # an interrupted run removed it from the cluster but not from the queues
+    assert run_gate("removable", leaving=H3)["shrink"] is True
 
 
-def test_allows_removing_non_member(ask: Call) -> None:
-    result = ask("removable", leaving=H4)
+def test_allows_removing_non_member(run_gate: Call) -> None:
+    result = run_gate("removable", leaving=H4)
     assert (result["member"], result["queues"]) == (False, [])
 
 
-def test_refuses_to_remove_last_node(ask: Call, broker: Broker) -> None:
+def test_refuses_to_remove_last_node(run_gate: Call, broker: Broker) -> None:
     broker.members = [H1]
-    assert "it is the only node" in ask("removable", leaving=H1)["msg"]
+    assert "it is the only node" in run_gate("removable", leaving=H1)["msg"]
 
 
-def test_refuses_removal_without_majority(ask: Call, broker: Broker) -> None:
+def test_refuses_removal_without_majority(run_gate: Call, broker: Broker) -> None:
     broker.down.add(H2)
-    assert "1 of 3 nodes would keep running, which is not a majority" in ask("removable", leaving=H3)["msg"]
+    assert (
+        "1 of 3 nodes would keep running, which is not a majority" in run_gate("removable", leaving=H3)["msg"]
+    )
 
 
-def test_refuses_removal_that_loses_quorum(ask: Call, broker: Broker) -> None:
+def test_refuses_removal_that_loses_quorum(run_gate: Call, broker: Broker) -> None:
     broker.queues = [quorum(f"q{number}", [H1, H3]) for number in range(5)]
-    assert "queues would lose their quorum: q0, q1, q2 and 2 more" in ask("removable", leaving=H3)["msg"]
+    assert "queues would lose their quorum: q0, q1, q2 and 2 more" in run_gate("removable", leaving=H3)["msg"]
     broker.queues = [quorum("q", ALL, online=[H1, H3])]
-    assert "queues would lose their quorum: q" in ask("removable", leaving=H3)["msg"]
+    assert "queues would lose their quorum: q" in run_gate("removable", leaving=H3)["msg"]
 
 
-def test_refuses_removal_that_loses_messages(ask: Call, broker: Broker) -> None:
+def test_refuses_removal_that_loses_messages(run_gate: Call, broker: Broker) -> None:
     lone = {"name": "old", "type": "classic", "durable": True, "node": H3, "messages": 7}
     broker.queues = [lone, {**lone, "name": "replies", "durable": False}]
-    message = ask("removable", leaving=H3)["msg"]
+    message = run_gate("removable", leaving=H3)["msg"]
     assert "the classic queue old has 7 messages only on that node" in message
     assert "replies" not in message

@@ -19,23 +19,21 @@ def settle(on_h1: Call, tmp_path: Path) -> Call:
     return functools.partial(on_h1, "rabbitmq_queues", commands=str(tmp_path))
 
 
-def test_a_settled_cluster_is_left_alone(settle: Call, broker: Broker) -> None:
+def test_changes_nothing_in_balanced_cluster(settle: Call, broker: Broker) -> None:
     result = settle()
     assert (result["changed"], result["changes"], broker.requests) == (False, [], [])
 
 
-def test_feature_flags_are_enabled_but_not_the_one_that_breaks_a_restart(
-    settle: Call, broker: Broker
-) -> None:
+def test_enables_stable_feature_flags_only(settle: Call, broker: Broker) -> None:
     broker.flags |= {"quorum_v2": ("disabled", "stable"), "trial": ("disabled", "experimental")}
     assert settle()["changes"] == ["feature flag quorum_v2 enabled"]
     assert broker.requests == ["PUT /api/feature-flags/quorum_v2/enable"]
 
 
-def test_queues_get_a_member_on_a_node_that_joined(settle: Call, broker: Broker, tmp_path: Path) -> None:
+def test_adds_queue_members_on_new_node(settle: Call, broker: Broker, tmp_path: Path) -> None:
     broker.queues[0] |= {"members": [H1, H2], "online": [H1, H2]}
     grown = write_grow(tmp_path, broker)
-    message = settle()["msg"]  # the stand-in changes nothing, and that is noticed
+    message = settle()["msg"]  # the fake command adds no member, which the module detects
     assert grown.read_text() == f"grow {H3} all\n"
     assert f"some on {H3}" in message
 
@@ -51,7 +49,7 @@ def test_retries_temporarily_rejected_grow(settle: Call, broker: Broker, tmp_pat
     assert f"some on {H3}" in settle()["msg"], "it is waited for"
 
 
-def test_a_failing_command_is_shown(settle: Call, broker: Broker, tmp_path: Path) -> None:
+def test_reports_output_of_failed_grow_command(settle: Call, broker: Broker, tmp_path: Path) -> None:
     broker.queues[0] |= {"members": [H1, H2], "online": [H1, H2]}
     write_grow(tmp_path, broker, code=69)
     message = settle()["msg"]
@@ -65,12 +63,12 @@ def test_reports_unresponsive_member(settle: Call, broker: Broker) -> None:
     assert "replace h3" in message
 
 
-def test_the_only_broker_is_not_advised_to_be_replaced(settle: Call, broker: Broker) -> None:
+def test_does_not_advise_replacing_the_only_broker(settle: Call, broker: Broker) -> None:
     broker.queues = [{**quorum("q0", [H1]), "online": []}]
     assert "if that does not help: recreate the queue" in settle(members=[H1])["msg"]
 
 
-def test_leaders_are_spread_when_one_node_has_most_of_them(settle: Call, broker: Broker) -> None:
+def test_rebalances_leaders_when_one_node_has_most(settle: Call, broker: Broker) -> None:
     broker.queues = [quorum(f"q{number}", ALL, H1) for number in range(9)]
     assert settle()["changes"] == ["leaders of quorum queues are spread over the nodes"]
     assert broker.requests == ["POST /api/rebalance/queues"]

@@ -1,4 +1,4 @@
-"""Releases share an environment while their dependencies are the same, and pruning spares what is in use."""
+"""Releases with the same dependencies share an environment, and pruning keeps environments in use."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from harness import ROOT
 
-#: Stands in for the kit's runtime, which would need Celery: it imports the app and prints a manifest.
+#: Replaces the kit's runtime, which would need Celery. It imports the app and prints a manifest.
 MANIFEST = "import sys\n__import__(sys.argv[1])\nprint('{\"tasks\": {}}')\n"
 
 
@@ -54,7 +54,7 @@ class Host:
     uploaded: set[str] = field(default_factory=set)
 
     def run(self, name: str, more: dict[str, str] | None = None, **modules: str) -> dict[str, Any]:
-        """Install a release whose app says ``name`` and has ``more`` files; ``modules`` are dependencies."""
+        """Install a release whose app prints ``name``, with ``more`` files and dependencies ``modules``."""
         folder = self.releases.parent / "builds" / name
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "app.txt").write_text(wheel(folder, "app", name, more).name)
@@ -85,7 +85,7 @@ def host(tmp_path: Path, call: Callable[..., dict[str, Any]]) -> Host:
     return Host(tmp_path / "releases", call)
 
 
-def says(release: Path, *commands: str) -> list[str]:
+def outputs(release: Path, *commands: str) -> list[str]:
     programs = (release / "venv" / "bin" / command for command in commands)
     return [subprocess.check_output([program], text=True).strip() for program in programs]
 
@@ -106,7 +106,7 @@ def test_a_code_only_release_uploads_only_the_app_and_reuses_the_environment(hos
     assert not list(environment(two).glob("venv/**/app*"))
     for file in ("library.py", "__pycache__/library.*.pyc"):
         assert installed(two, file).samefile(installed(one, file))
-    assert says(one, "app") + says(two, "app", "library") == ["one", "two", "same"]
+    assert outputs(one, "app") + outputs(two, "app", "library") == ["one", "two", "same"]
     assert f"{two}/venv/bin/python" in (two / "venv/bin/library").read_text()
     again = host.run("two", library="same")
     assert (again["changed"], again["current"], host.uploaded) == (False, True, set())
@@ -118,8 +118,8 @@ def test_changed_dependencies_get_a_new_environment_that_links_the_unchanged_one
     assert host.uploaded == {"app", "updated", "added"}
     assert environment(two) != environment(one)
     assert installed(two, "library.py").samefile(installed(one, "library.py"))
-    assert says(two, "library", "updated", "added") == ["same", "new", "new"]
-    assert says(one, "library", "updated", "dropped") == ["same", "old", "old"]
+    assert outputs(two, "library", "updated", "added") == ["same", "new", "new"]
+    assert outputs(one, "library", "updated", "dropped") == ["same", "old", "old"]
     assert not list(two.glob("venv/**/dropped*"))
 
 
@@ -128,15 +128,15 @@ def test_a_package_that_was_edited_by_hand_is_installed_again(host: Host) -> Non
     installed(one, "library.py").write_text("def main():\n    print('changed by hand')\n")
     two = host.install("two", library="same")
     assert host.uploaded == {"app", "library"}
-    assert says(two, "library") == ["same"]
+    assert outputs(two, "library") == ["same"]
 
 
-def test_an_interrupted_installation_is_started_again(host: Host) -> None:
+def test_reinstalls_after_an_interrupted_installation(host: Host) -> None:
     one = host.install("one", library="same")
     for written_last in (environment(one) / "wheels.index", one / "one-cp3.json"):
         written_last.unlink()
     installed(one, "app.py").unlink()
-    assert says(host.install("one", library="same"), "app", "library") == ["one", "same"]
+    assert outputs(host.install("one", library="same"), "app", "library") == ["one", "same"]
     assert host.uploaded == {"app", "library", "runtime"}
 
 
@@ -155,7 +155,7 @@ def test_data_files_and_scripts_are_installed_in_a_path_with_spaces(host: Host) 
         "app-1.data/scripts/tool": "#!python\nimport inner\nprint('tool')\n",
     }
     one = host.install("one", files, library="same")
-    assert says(one, "tool", "library") == ["tool", "same"]
+    assert outputs(one, "tool", "library") == ["tool", "same"]
     assert (one / "venv/share/notes.txt").read_text() == "notes"
 
 

@@ -1,4 +1,4 @@
-"""Every role describes its options, and its defaults are the ones it describes."""
+"""Every role documents its options in argument_specs.yml, and its defaults match them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def entry_points(role: Path) -> dict[str, dict[str, Any]]:
 
 
 def options(role: Path) -> list[tuple[str, str, dict[str, Any]]]:
-    """Return entry point, name and description of every option of a role, those of mappings too."""
+    """Return the entry point, name and specification of each of a role's options, including nested ones."""
 
     def inner(entry: str, described: dict[str, Any]) -> list[tuple[str, str, dict[str, Any]]]:
         found = []
@@ -57,7 +57,7 @@ def test_every_entry_point_has_tasks_and_a_short_description(role: Path) -> None
 
 
 @pytest.mark.parametrize("role", ROLES, ids=NAMES)
-def test_the_defaults_are_those_of_the_specification(role: Path) -> None:
+def test_defaults_match_the_argument_specs(role: Path) -> None:
     described = {
         name: option["default"]
         for spec in entry_points(role).values()
@@ -68,7 +68,7 @@ def test_the_defaults_are_those_of_the_specification(role: Path) -> None:
 
 
 @pytest.mark.parametrize("role", ROLES, ids=NAMES)
-def test_an_option_is_the_same_at_every_entry_point(role: Path) -> None:
+def test_option_has_the_same_default_at_every_entry_point(role: Path) -> None:
     seen: dict[str, Any] = {}
     for spec in entry_points(role).values():
         for name, option in spec.get("options", {}).items():
@@ -83,28 +83,28 @@ def test_a_required_option_has_no_default(role: Path) -> None:
 
 
 @pytest.mark.parametrize("role", ROLES, ids=NAMES)
-def test_public_names_begin_with_the_role_and_internal_ones_with_two_underscores(role: Path) -> None:
+def test_variables_have_the_role_prefix_and_internal_ones_two_underscores(role: Path) -> None:
     public = {name for spec in entry_points(role).values() for name in spec.get("options", {})}
     assert all(name.startswith(f"{role.name}_") for name in public)
     assert all(name.startswith(f"__{role.name}_") for name in load(role / "vars" / "main.yml"))
 
 
 @pytest.mark.parametrize("role", ROLES, ids=NAMES)
-def test_a_password_is_never_shown(role: Path) -> None:
+def test_password_options_are_no_log(role: Path) -> None:
     for entry, name, option in options(role):
         if name.endswith(("_password", "_cookie")):
             assert option.get("no_log") is True, f"{role.name}: {entry}: {name}"
 
 
 @pytest.mark.parametrize("role", ROLES, ids=NAMES)
-def test_a_file_of_tasks_is_short(role: Path) -> None:
+def test_task_files_have_at_most_85_lines(role: Path) -> None:
     for path in (role / "tasks").glob("*.yml"):
         count = len(path.read_text(encoding="utf-8").splitlines())
         assert count <= 85, f"{path.relative_to(ANSIBLE)} has {count} lines"
 
 
-def test_roles_and_modules_name_no_command_of_the_kit() -> None:
-    """What helps is said by who uses them: the playbooks, with what `clusterkit` passes."""
+def test_roles_and_modules_do_not_mention_kit_commands() -> None:
+    """Advice that names a command comes from the playbooks, with values that `clusterkit` passes."""
     files = [*ANSIBLE.glob("library/*.py"), *ANSIBLE.glob("plugins/**/*.py"), *ANSIBLE.glob("roles/**/*.*")]
     named = {
         str(file.relative_to(ANSIBLE)): found

@@ -1,4 +1,4 @@
-"""What the role scheduler runs on its hosts."""
+"""Tests for the services that the `scheduler` role defines."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def services(outbox: str, environment: str = "") -> list[dict[str, Any]]:
     return list(RoleValues(ROOT, variables).container("scheduler", host)["services"])
 
 
-def test_the_outbox_has_a_relay_beside_the_scheduler() -> None:
+def test_outbox_adds_a_relay_service_with_the_schedulers_environment() -> None:
     (alone,) = services("")
     relay, beat = services("shop.database:engine", environment="eyJhIjoiYiJ9")
     assert (alone["name"], relay["name"], beat["name"]) == ("scheduler", "outbox", "scheduler")

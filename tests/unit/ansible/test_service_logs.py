@@ -15,7 +15,7 @@ Call = Callable[..., dict[str, Any]]
 
 @pytest.fixture
 def read(tmp_path: Path, call: Call) -> Call:
-    """Return a function that reads the logs in a directory as a private supervisord's."""
+    """Return a function that reads a directory of logs with the supervisor backend."""
 
     def run(**more: Any) -> dict[str, Any]:
         return call("service_logs", backend="supervisor", log_directory=str(tmp_path), **more)
@@ -29,7 +29,7 @@ def append(path: Path, text: str) -> None:
 
 
 def only(result: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
-    """Return the lines of the only log, and the cursors to go on with."""
+    """Return the lines of the only log, and the cursors for the next read."""
     assert result["failed"] is False
     (log,) = result["logs"]
     return log["lines"], {log["service"]: log["cursor"]}
@@ -117,19 +117,19 @@ def test_json_log_times_are_utc(read: Call, tmp_path: Path) -> None:
 
 def test_reads_journal_after_cursor(tmp_path: Path, call: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "clusterkit-a.service").write_text("X-ClusterkitSet=one\n", encoding="utf-8")
-    asked = []
+    commands = []
     answers = ["one\ntwo\n-- cursor: s=1;i=2\n", ""]
 
     def run(command: list[str], **_: Any) -> SimpleNamespace:
-        asked.append(command)
-        return SimpleNamespace(returncode=0, stdout=answers[len(asked) - 1], stderr="")
+        commands.append(command)
+        return SimpleNamespace(returncode=0, stdout=answers[len(commands) - 1], stderr="")
 
     monkeypatch.setattr(clusterkit_systemd, "subprocess", SimpleNamespace(run=run, DEVNULL=-3))
     monkeypatch.setattr(clusterkit_units, "UNITS", tmp_path)
     lines, cursors = only(call("service_logs", backend="systemd", lines=2))
     assert (lines, cursors) == (["one", "two"], {"a": "s=1;i=2"})
-    # Nothing new: the journal shows no cursor then.
+    # journalctl prints no cursor when there are no new entries.
     again = call("service_logs", backend="systemd", cursors=cursors)
     assert only(again) == ([], cursors)
-    assert "--after-cursor=s=1;i=2" in asked[1]
-    assert "--unit=clusterkit-a.service" in asked[1]
+    assert "--after-cursor=s=1;i=2" in commands[1]
+    assert "--unit=clusterkit-a.service" in commands[1]

@@ -13,11 +13,11 @@ from ansible.module_utils.clusterkit_slots import ACTIVE, NEW, RETIRED
 from ansible.module_utils.clusterkit_supervisor import Supervisor
 from ansible.module_utils.clusterkit_systemd import Systemd
 
-RUNNING, ENDING, ENDED = State("RUNNING"), State("STOPPING"), State()
+RUNNING, STOPPING, STOPPED = State("RUNNING"), State("STOPPING"), State()
 
 
-class Found:
-    """Stands for a back end that is only asked. Service -> mark, state, and whether it is current."""
+class FakeBackend:
+    """A read-only fake backend. Maps each service to its mark, its state, and whether it is current."""
 
     home = "/srv/demo"
 
@@ -36,8 +36,8 @@ class Found:
         return self.services[service["name"]][2]
 
 
-def plan(found: Found, *names: str, handover: bool = True) -> dict[str, Any]:
-    """Return what is to be done so that the services `names` run; without what is not to be done."""
+def plan(found: FakeBackend, *names: str, handover: bool = True) -> dict[str, Any]:
+    """Return the non-empty parts of the plan for running the services `names`."""
     defaults = {name: option.get("default") for name, option in SERVICE.items()}
     services = [{**defaults, "name": name, "command": "/bin/x", "handover": handover} for name in names]
     common = {
@@ -56,49 +56,51 @@ def plan(found: Found, *names: str, handover: bool = True) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("found", "planned"),
     [
-        pytest.param(Found(), {"started": ["w"]}, id="nothing is there"),
-        pytest.param(Found(w=(ACTIVE, RUNNING, True)), {}, id="it is as wanted"),
+        pytest.param(FakeBackend(), {"started": ["w"]}, id="nothing is there"),
+        pytest.param(FakeBackend(w=(ACTIVE, RUNNING, True)), {}, id="it is as wanted"),
         pytest.param(
-            Found(w=(ACTIVE, RUNNING, False)),
+            FakeBackend(w=(ACTIVE, RUNNING, False)),
             {"joining": [{"name": "w.b", "replaces": "w"}]},
             id="the old one goes on beside the new one",
         ),
         pytest.param(
-            Found(w=("", RUNNING, False)),
+            FakeBackend(w=("", RUNNING, False)),
             {"joining": [{"name": "w.b", "replaces": "w"}]},
             id="also one from before there were slots",
         ),
         pytest.param(
-            Found(w=(RETIRED, ENDED, False), w_b=(ACTIVE, RUNNING, True)),
+            FakeBackend(w=(RETIRED, STOPPED, False), w_b=(ACTIVE, RUNNING, True)),
             {"removed": ["w"]},
             id="who has ended is swept",
         ),
         pytest.param(
-            Found(w=(RETIRED, ENDING, False), w_b=(ACTIVE, RUNNING, True)), {}, id="who ends is left alone"
+            FakeBackend(w=(RETIRED, STOPPING, False), w_b=(ACTIVE, RUNNING, True)),
+            {},
+            id="who ends is left alone",
         ),
         pytest.param(
-            Found(w=(RETIRED, RUNNING, False), w_b=(ACTIVE, RUNNING, True)),
+            FakeBackend(w=(RETIRED, RUNNING, False), w_b=(ACTIVE, RUNNING, True)),
             {"retired": ["w"]},
             id="retired, but never asked to end",
         ),
         pytest.param(
-            Found(w=(ACTIVE, RUNNING, False), w_b=(ACTIVE, RUNNING, True)),
+            FakeBackend(w=(ACTIVE, RUNNING, False), w_b=(ACTIVE, RUNNING, True)),
             {"retired": ["w"]},
             id="interrupted between the two marks",
         ),
         pytest.param(
-            Found(w=(ACTIVE, RUNNING, True), w_b=(NEW, RUNNING, False)),
+            FakeBackend(w=(ACTIVE, RUNNING, True), w_b=(NEW, RUNNING, False)),
             {"retired": ["w.b"]},
             id="the new one is not wanted any more",
         ),
     ],
 )
-def test_plans_changes_for_service_with_slots(found: Found, planned: dict[str, Any]) -> None:
+def test_plans_changes_for_service_with_slots(found: FakeBackend, planned: dict[str, Any]) -> None:
     assert plan(found, "w") == planned
 
 
 def test_removal_waits_unless_service_has_slots() -> None:
-    found = Found(a=("", RUNNING, True), b=(ACTIVE, RUNNING, True), c=("", ENDED, True))
+    found = FakeBackend(a=("", RUNNING, True), b=(ACTIVE, RUNNING, True), c=("", STOPPED, True))
     assert plan(found) == {"removed": ["a", "c"], "retired": ["b"]}
 
 
@@ -106,5 +108,5 @@ def test_removal_waits_unless_service_has_slots() -> None:
 def test_backends_implement_protocol(backend: type) -> None:
     for name, method in inspect.getmembers(Backend, inspect.isfunction):
         if not name.startswith("_"):
-            wanted, there = inspect.signature(method), inspect.signature(getattr(backend, name))
-            assert list(there.parameters.values()) == list(wanted.parameters.values()), name
+            wanted, actual = inspect.signature(method), inspect.signature(getattr(backend, name))
+            assert list(actual.parameters.values()) == list(wanted.parameters.values()), name

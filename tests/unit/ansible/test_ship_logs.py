@@ -1,6 +1,6 @@
-"""What services log gets to a collector, in the form that OpenTelemetry has for it, and nothing is left out.
+"""Tests that service logs reach a collector completely and in OpenTelemetry's format.
 
-Here a script has the journals; real ones are read in tests/cluster.
+A script fakes the journals here; real ones are read in tests/cluster.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import yaml
 from otlp import Collector, collecting
 
 FILE = Path(__file__).parents[3] / "ansible" / "roles" / "logs" / "files" / "ship.py"
-#: Prints a journal from the cursor on that is the last word.
+#: A fake journalctl that prints a journal from the cursor in its last argument.
 JOURNALCTL = """#!/bin/sh
 case "$*" in *--namespace=*) journal=apps ;; *) journal=host ;; esac
 for last; do :; done
@@ -80,10 +80,10 @@ def collector() -> Iterator[tuple[Collector, str]]:
 
 
 @pytest.fixture
-def look(
+def ship_new(
     ship: ModuleType, journals: Journals, collector: tuple[Collector, str], tmp_path: Path
 ) -> Callable[..., None]:
-    """Return a function that sends what is new."""
+    """Return a function that ships the new journal entries."""
     state = tmp_path / "state"
     state.mkdir()
 
@@ -98,14 +98,14 @@ def bodies(collector: Collector) -> list[Any]:
 
 
 def test_record_has_resource_and_attributes(
-    journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
+    journals: Journals, ship_new: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     task = {"task": "shop.pay", "task_id": "7", "root_id": "5", "traceback": "KeyError: 7"}
     about = {"service": "cpu", "host": "h4", "app": "shop", "release": "r1"}
     line = {"time": "2026-01-01T00:00:00.000+00:00", "level": "ERROR", "message": "raised", **task, **about}
     journals.log(json.dumps(line))
     journals.log("Started", unit="init.scope", UNIT="clusterkit-rabbitmq.service")
-    look()
+    ship_new()
     systemds, own = collector[0].logs
     assert own == {
         **task,
@@ -122,30 +122,30 @@ def test_record_has_resource_and_attributes(
 
 
 def test_sends_each_kit_entry_once(
-    journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
+    journals: Journals, ship_new: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     journals.log("one")
     journals.log("a login", unit="ssh.service")
-    look()
-    look()
+    ship_new()
+    ship_new()
     journals.log("two")
-    look()
+    ship_new()
     assert bodies(collector[0]) == ["one", "two"]
 
 
 def test_resumes_after_collector_outage(
-    journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
+    journals: Journals, ship_new: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     journals.log("before")
-    look()
+    ship_new()
     collector[0].answer = 503
     for number in range(2500):
         journals.log(str(number))
     for _ in range(2):
         with pytest.raises(HTTPError):
-            look()
+            ship_new()
     collector[0].answer = 200
-    look()
+    ship_new()
     assert bodies(collector[0]) == ["before", *map(str, range(2500))]
 
 
@@ -153,17 +153,17 @@ def test_resumes_after_collector_outage(
 def test_rejected_entries_do_not_block_later_ones(
     refusal: int,
     journals: Journals,
-    look: Callable[..., None],
+    ship_new: Callable[..., None],
     collector: tuple[Collector, str],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     collector[0].answer = refusal
     for _ in range(2):
         journals.log("bad")
-        look()
+        ship_new()
     collector[0].answer = 200
     journals.log("good")
-    look()
+    ship_new()
     assert bodies(collector[0]) == ["good"]
     assert (
         capsys.readouterr().err.count(
@@ -173,7 +173,7 @@ def test_rejected_entries_do_not_block_later_ones(
     )
 
 
-#: What is told of a collector that answers so.
+#: The problem that is reported for each of the collector's status codes.
 TROUBLES = {404: "is not accepting logs", 400: "permanently rejects log entries"}
 
 
@@ -181,7 +181,7 @@ TROUBLES = {404: "is not accepting logs", 400: "permanently rejects log entries"
 def test_writes_problem_file_while_collector_fails(
     answer: int,
     journals: Journals,
-    look: Callable[..., None],
+    ship_new: Callable[..., None],
     collector: tuple[Collector, str],
     tmp_path: Path,
 ) -> None:
@@ -189,12 +189,12 @@ def test_writes_problem_file_while_collector_fails(
     collector[0].answer = answer
     journals.log("one")
     with contextlib.suppress(HTTPError):
-        look()
+        ship_new()
     assert trouble.read_text().startswith(TROUBLES[answer])
     assert f"HTTP Error {answer}" in trouble.read_text()
     collector[0].answer = 200
     journals.log("two")
-    look()
+    ship_new()
     assert not trouble.exists()
 
 
@@ -216,38 +216,38 @@ def test_splits_oversized_batch(ship: ModuleType, journals: Journals, tmp_path: 
 
 
 def test_error_in_one_journal_does_not_block_the_other(
-    journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
+    journals: Journals, ship_new: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     (journals.place / "host").write_text("no JSON\n")
     journals.log("of an app")
     with pytest.raises(ValueError, match="Expecting value"):
-        look()
+        ship_new()
     assert bodies(collector[0]) == ["of an app"]
 
 
 def test_does_not_follow_redirects(
-    journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
+    journals: Journals, ship_new: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     collector[0].answer = 302
     journals.log("one")
     with pytest.raises(HTTPError, match="302"):
-        look()
+        ship_new()
     collector[0].answer = 200
-    look()
+    ship_new()
     assert bodies(collector[0]) == ["one"]
 
 
 def test_ships_arbitrary_app_output(
-    journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
+    journals: Journals, ship_new: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     deep = '{"time": ' + "[" * 20_000
     odd = '{"time": 1, "level": [], "service": {"a": 1}, "message": null}'
     half = '{"time": 1, "service": "cpu", "message": "\\ud83d"}'
     for message in (list(b"caf\xe9"), None, deep, odd, '{"time"', ["two", list(b"fields")], half):
         journals.log(message)
-    look()
-    said = ["caf\ufffd", "", deep, '{"time"', "two\nfields", "None", "?"]
-    assert sorted(bodies(collector[0])) == sorted(said)
+    ship_new()
+    expected = ["caf\ufffd", "", deep, '{"time"', "two\nfields", "None", "?"]
+    assert sorted(bodies(collector[0])) == sorted(expected)
 
 
 def test_service_user_cannot_modify_script() -> None:
@@ -257,10 +257,10 @@ def test_service_user_cannot_modify_script() -> None:
     assert "owner" not in state, "it is the service's"
 
 
-def test_the_collector_gets_the_headers_of_opentelemetrys_variable(
-    journals: Journals, look: Callable[..., None], collector: tuple[Collector, str]
+def test_sends_headers_from_otel_environment_variable(
+    journals: Journals, ship_new: Callable[..., None], collector: tuple[Collector, str]
 ) -> None:
     journals.log("one")
-    look(OTEL_EXPORTER_OTLP_HEADERS="Authorization=Basic%20YTpi,X-Scope=a=b")
+    ship_new(OTEL_EXPORTER_OTLP_HEADERS="Authorization=Basic%20YTpi,X-Scope=a=b")
     given = collector[0].headers
     assert (given["Authorization"], given["X-Scope"]) == ("Basic YTpi", "a=b")

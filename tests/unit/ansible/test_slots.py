@@ -25,11 +25,11 @@ def old(name: str, mark: str = ACTIVE) -> Member:
     return member(name, mark, current=False)
 
 
-def ending(name: str) -> Member:
+def stopping(name: str) -> Member:
     return member(name, RETIRED, running=False, current=False)
 
 
-def ended(name: str, mark: str = RETIRED) -> Member:
+def stopped(name: str, mark: str = RETIRED) -> Member:
     return member(name, mark, running=False, alive=False)
 
 
@@ -40,10 +40,12 @@ def ended(name: str, mark: str = RETIRED) -> Member:
         pytest.param([member("w")], ("w", ""), id="what is as wanted stays"),
         pytest.param([old("w")], ("w.b", "w"), id="what changed is handed over"),
         pytest.param([old("w.b")], ("w", "w.b"), id="and back to the first slot"),
-        pytest.param([old("w.b"), ending("w")], ("w.c", "w.b"), id="but not while that still ends"),
-        pytest.param([member("w.b"), ending("w")], ("w.b", ""), id="who ends is left alone"),
-        pytest.param([old("w.b"), ended("w")], ("w", "w.b"), id="the slot of who has ended is free at once"),
-        pytest.param([ended("w.b", ACTIVE)], ("w.b", ""), id="what was stopped starts where it was"),
+        pytest.param([old("w.b"), stopping("w")], ("w.c", "w.b"), id="but not while that still ends"),
+        pytest.param([member("w.b"), stopping("w")], ("w.b", ""), id="who ends is left alone"),
+        pytest.param(
+            [old("w.b"), stopped("w")], ("w", "w.b"), id="the slot of who has ended is free at once"
+        ),
+        pytest.param([stopped("w.b", ACTIVE)], ("w.b", ""), id="what was stopped starts where it was"),
         pytest.param(
             [old("w"), member("w.b", NEW)], ("w.b", "w"), id="interrupted before it took over, it goes on"
         ),
@@ -58,7 +60,7 @@ def test_chooses_slot(members: list[Member], place: tuple[str, str]) -> None:
     assert decide("w", members) == place
 
 
-def test_a_service_may_be_named_without_its_slot() -> None:
+def test_resolves_service_name_to_its_active_slot() -> None:
     marks = {"worker-cpu": RETIRED, "worker-cpu.b": ACTIVE, "flower": ""}
     assert named(["worker-cpu"], marks) == ["worker-cpu.b"]
     assert named(["worker-cpu.b", "worker-cpu"], marks) == ["worker-cpu.b"]

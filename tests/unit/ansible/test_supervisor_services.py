@@ -1,4 +1,4 @@
-"""Sets of services under a real supervisord."""
+"""Tests for service sets under a real supervisord."""
 
 from __future__ import annotations
 
@@ -52,9 +52,7 @@ def test_a_second_run_changes_nothing_and_keeps_the_processes(
     assert {n: s["pid"] for n, s in states(call, home).items()} == {n: s["pid"] for n, s in before.items()}
 
 
-def test_only_a_service_with_another_fingerprint_is_restarted(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_restarts_only_service_with_changed_fingerprint(supervised: Call, call: Call, home: Path) -> None:
     supervised([service("a", fingerprint="1"), service("b")])
     before = states(call, home)
     result = supervised([service("a", fingerprint="2"), service("b")])
@@ -98,8 +96,8 @@ def test_a_service_that_is_no_longer_listed_is_stopped_and_removed(
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_every_line_reaches_the_log_also_when_its_process_is_killed(supervised: Call, home: Path) -> None:
-    """More than a pipe holds, while supervisord pauses between its reads."""
+def test_logs_every_line_of_a_killed_process(supervised: Call, home: Path) -> None:
+    """The output exceeds the pipe buffer while supervisord pauses between reads."""
     script = "mkdir $0 2>/dev/null || exec sleep 1000; seq 100000; kill -9 $$"
     supervised([service("a", f'/bin/sh -c "{script}" {home / "once"}')])
     log = home / "log" / "a.log"
@@ -115,7 +113,7 @@ def test_an_empty_set_is_removed(supervised: Call, call: Call, home: Path) -> No
     assert supervised([])["changed"] is False
 
 
-def test_sets_do_not_touch_each_other(supervised: Call, call: Call, home: Path) -> None:
+def test_service_sets_are_independent(supervised: Call, call: Call, home: Path) -> None:
     supervised([service("a")], set_name="one")
     pid = states(call, home)["a"]["pid"]
     supervised([service("b")], set_name="two")
@@ -126,9 +124,7 @@ def test_sets_do_not_touch_each_other(supervised: Call, call: Call, home: Path) 
 
 
 @pytest.mark.parametrize("how", ["stopped by hand", "killed with its supervisor"])
-def test_a_service_that_does_not_run_is_started_again(
-    supervised: Call, call: Call, home: Path, how: str
-) -> None:
+def test_starts_service_that_is_not_running(supervised: Call, call: Call, home: Path, how: str) -> None:
     supervised([service("a"), service("b")])
     if how == "stopped by hand":
         control(call, home, "stopped", services=["a"])
@@ -150,17 +146,17 @@ def test_killed_service_restarts_automatically(supervised: Call, call: Call, hom
     wait_for(lambda: states(call, home)["a"]["pid"] not in {0, pid}, "another process")
 
 
-def test_a_service_that_does_not_stay_up_fails_with_its_log(supervised: Call) -> None:
+def test_shows_log_of_service_that_exits_at_start(supervised: Call) -> None:
     command = "/bin/sh -c 'echo what is wrong; echo ${NUMBER} >&2; exit 3'"
     result = supervised([service("a", command, start_seconds=20, environment={"NUMBER": 42})])
     assert result["failed"]
     assert "a does not stay up" in result["msg"]
     assert "  what is wrong\n  42" in result["msg"]
-    # Corrected, it is started at once and not after the pause that supervisord makes.
+    # Once fixed, the service starts at once, without supervisord's backoff.
     assert supervised([service("a", start_seconds=1)])["started"] == ["a"]
 
 
-def test_a_service_that_was_not_waited_for_fails_the_later_check_with_its_log(
+def test_later_check_shows_log_of_failed_service_started_without_waiting(
     supervised: Call, call: Call, home: Path
 ) -> None:
     assert supervised([service("a", start_seconds=1)], wait=False)["started"] == ["a"]
@@ -173,7 +169,7 @@ def test_a_service_that_was_not_waited_for_fails_the_later_check_with_its_log(
     assert "  what is wrong" in checked["msg"]
 
 
-def test_a_command_that_is_not_there_fails_with_its_path(supervised: Call) -> None:
+def test_reports_path_of_missing_command(supervised: Call) -> None:
     result = supervised([service("a", "/nowhere/program")])
     assert result["failed"]
     assert "/nowhere/program" in result["msg"]
@@ -192,13 +188,13 @@ def test_services_start_by_ascending_and_stop_by_descending_priority(
         ]
     )
     wait_for(lambda: log.exists() and len(log.read_text().splitlines()) == 2, "both listen to signals")
-    begun = {name: psutil.Process(s["pid"]).create_time() for name, s in states(call, home).items()}
-    assert begun["first"] < begun["second"]
+    started = {name: psutil.Process(s["pid"]).create_time() for name, s in states(call, home).items()}
+    assert started["first"] < started["second"]
     control(call, home, "stopped")
     assert log.read_text().splitlines()[2:] == ["stop second", "stop first"]
 
 
-def test_every_process_carries_the_home_and_nothing_of_the_callers_environment(
+def test_processes_get_the_home_variable_but_not_the_callers_environment(
     supervised: Call, call: Call, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RABBITMQ_NODENAME", "of-the-shell")
@@ -209,14 +205,12 @@ def test_every_process_carries_the_home_and_nothing_of_the_callers_environment(
     def environment() -> list[str]:
         return Path(f"/proc/{pid}/environ").read_bytes().decode().split("\0")
 
-    # Between its fork and its exec a process still has its parent's.
+    # Between fork and exec, a process still has its parent's environment.
     wait_for(lambda: wanted <= set(environment()), "it has its own environment")
     assert not [line for line in environment() if line.startswith("RABBITMQ")]
 
 
-def test_the_apps_variables_arrive_under_supervisor_as_they_were_written(
-    supervised: Call, home: Path
-) -> None:
+def test_app_environment_variables_reach_the_process_unchanged(supervised: Call, home: Path) -> None:
     seen = home / "seen"
     record = f"/bin/sh -c 'env -0 >{seen}.part && mv {seen}.part {seen} && exec sleep 1000'"
     command = f"{sys.executable} -I -m clusterkit.runtime.base.environment {record}"
@@ -233,7 +227,7 @@ def test_files_are_written_before_the_services_start_and_only_when_they_differ(
     directory, file = home / "etc", home / "etc" / "a.conf"
     more = {
         "directories": [{"path": str(directory)}],
-        # Only root could give it away.
+        # Only root can change a file's owner.
         "files": [{"path": str(file), "content": "secret-content", "owner": "nobody"}],
     }
     first = supervised([service("a", f"/usr/bin/tail -f {file}")], **more)
@@ -259,7 +253,7 @@ def test_rejects_unrepresentable_service_before_writing(supervised: Call, home: 
     assert not home.exists()
 
 
-def test_a_cluster_with_a_long_path_runs_too(tmp_path: Path, call: Call, supervised: Call) -> None:
+def test_supports_long_home_path(tmp_path: Path, call: Call, supervised: Call) -> None:
     long = tmp_path / ("x" * 110)
     socket = Layout(long).socket
     try:
@@ -272,9 +266,7 @@ def test_a_cluster_with_a_long_path_runs_too(tmp_path: Path, call: Call, supervi
     assert not socket.parent.exists()
 
 
-def test_restarting_a_service_by_name_gives_it_another_process(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_restarts_only_the_named_service(supervised: Call, call: Call, home: Path) -> None:
     supervised([service("a"), service("b")])
     before = states(call, home)
     result = control(call, home, "restarted", services=["a"])

@@ -26,7 +26,7 @@ def now() -> int:
 
 @dataclass
 class Unit:
-    """A unit as the stand-in knows it: by default one that runs for a minute already when it is started."""
+    """A unit of the fake systemd. By default, a started unit appears to have been running for a minute."""
 
     enabled: bool = False
     active: str = "inactive"
@@ -39,36 +39,36 @@ class Unit:
 
 @dataclass
 class Systemd:
-    """Answers in the place of systemctl, systemd-analyze and journalctl, and notes what it was asked."""
+    """A fake systemctl, systemd-analyze and journalctl that records its calls."""
 
     place: Path
     units: dict[str, Unit] = field(default_factory=dict)
-    asked: list[list[str]] = field(default_factory=list)
+    calls: list[list[str]] = field(default_factory=list)
     fails: dict[str, int] = field(default_factory=dict)
     """Unit -> exit status with which its program ends at once."""
     starts: int = 0
 
     @property
     def verbs(self) -> list[str]:
-        return [words[0] for words in self.asked]
+        return [words[0] for words in self.calls]
 
     def run(self, command: list[str], **_: Any) -> subprocess.CompletedProcess[Any]:
         program, *words = [word for word in command if word != "--no-pager"]
         if program == "journalctl":
             return subprocess.CompletedProcess(command, 0, "what is wrong\n", "")
         if program == "systemd-analyze":
-            self.asked.append(["verify"])
+            self.calls.append(["verify"])
             return subprocess.CompletedProcess(command, 0, "", "")
-        self.asked.append([word for word in words if not word.startswith("--")])
-        verb, *units = self.asked[-1]
-        said = getattr(self, verb.replace("-", "_"))(units) or ""
-        return subprocess.CompletedProcess(command, 0, said, "")
+        self.calls.append([word for word in words if not word.startswith("--")])
+        verb, *units = self.calls[-1]
+        output = getattr(self, verb.replace("-", "_"))(units) or ""
+        return subprocess.CompletedProcess(command, 0, output, "")
 
     def known(self, name: str) -> Unit:
         return self.units.setdefault(name, Unit())
 
     def show(self, names: list[str]) -> str:
-        """Tell how units are; what failed was tried again since."""
+        """Return the units' properties. A failed unit appears to have been retried since the last call."""
         self.restart([name for name in names if self.known(name).sub == "auto-restart"])
         return "\n\n".join(
             "\n".join(
@@ -126,12 +126,12 @@ class Systemd:
 
 @pytest.fixture
 def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Systemd:
-    """Put a stand-in in systemd's place; every user that is asked for is the present one."""
-    stand_in = Systemd(tmp_path)
+    """Install a fake systemd, and resolve every user name to the current user."""
+    fake = Systemd(tmp_path)
     account = SimpleNamespace(pw_uid=os.geteuid(), pw_gid=os.getegid())
     accounts = SimpleNamespace(getpwnam=lambda name: account)
     (tmp_path / "units").mkdir()
-    monkeypatch.setattr(clusterkit_systemd, "subprocess", SimpleNamespace(run=stand_in.run, DEVNULL=-3))
+    monkeypatch.setattr(clusterkit_systemd, "subprocess", SimpleNamespace(run=fake.run, DEVNULL=-3))
     monkeypatch.setattr(clusterkit_systemd, "_POLL", 0)
     monkeypatch.setattr(clusterkit_systemd, "pwd", accounts)
     monkeypatch.setattr(clusterkit_files, "pwd", accounts)
@@ -139,7 +139,7 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Systemd:
     monkeypatch.setattr(clusterkit_units, "ENVIRONMENTS", tmp_path / "env")
     monkeypatch.setattr(clusterkit_units, "RECORDS", tmp_path / "records")
     monkeypatch.setattr(clusterkit_units, "JOURNALS", tmp_path / "log")
-    return stand_in
+    return fake
 
 
 @pytest.fixture
@@ -147,7 +147,7 @@ def apply(systemd: Systemd, call: Call) -> Call:
     """Return a function that applies a set of services."""
 
     def run(services: list[dict[str, Any]], set_name: str = "things", **more: Any) -> dict[str, Any]:
-        systemd.asked.clear()
+        systemd.calls.clear()
         return call(
             "services",
             backend="systemd",
@@ -166,7 +166,7 @@ def control(systemd: Systemd, call: Call) -> Call:
     """Return a function that controls services."""
 
     def run(state: str, **more: Any) -> dict[str, Any]:
-        systemd.asked.clear()
+        systemd.calls.clear()
         return call(
             "service_control",
             backend="systemd",
@@ -190,13 +190,13 @@ def test_unchanged_run_calls_systemctl_once(apply: Call, systemd: Systemd) -> No
     assert systemd.verbs == ["show"]
 
 
-def test_only_a_service_with_another_fingerprint_is_restarted_and_needs_no_new_unit(
+def test_changed_fingerprint_restarts_only_that_service_without_daemon_reload(
     apply: Call, systemd: Systemd
 ) -> None:
     apply([service("a", fingerprint="1"), service("b")])
     result = apply([service("a", fingerprint="2"), service("b")])
     assert (result["restarted"], result["started"], result["removed"]) == (["a"], [], [])
-    assert systemd.asked[1:] == [["restart", "clusterkit-a.service"], systemd.asked[0]]
+    assert systemd.calls[1:] == [["restart", "clusterkit-a.service"], systemd.calls[0]]
 
 
 def test_skipped_restart_stays_pending_across_runs(apply: Call, systemd: Systemd) -> None:
@@ -217,7 +217,7 @@ def test_automatic_restart_picks_up_new_version(apply: Call, systemd: Systemd) -
     assert apply([service("a", fingerprint="2")], restart=False)["pending"] == []
 
 
-def test_a_service_that_does_not_run_is_started_also_without_restarts(apply: Call, systemd: Systemd) -> None:
+def test_starts_stopped_service_even_when_restarts_are_disabled(apply: Call, systemd: Systemd) -> None:
     apply([service("a")])
     systemd.stop(["clusterkit-a.service"])
     result = apply([service("a", fingerprint="2")], restart=False)
@@ -226,11 +226,11 @@ def test_a_service_that_does_not_run_is_started_also_without_restarts(apply: Cal
 
 def test_services_start_in_the_order_of_their_priorities(apply: Call, systemd: Systemd) -> None:
     apply([service("b", priority=20), service("a", priority=10), service("c", priority=10)])
-    restarts = [words[1:] for words in systemd.asked if words[0] == "restart"]
+    restarts = [words[1:] for words in systemd.calls if words[0] == "restart"]
     assert restarts == [["clusterkit-a.service", "clusterkit-c.service"], ["clusterkit-b.service"]]
 
 
-def test_a_service_that_left_the_set_is_stopped_and_removed_first(apply: Call, systemd: Systemd) -> None:
+def test_stops_removed_service_before_restarting_others(apply: Call, systemd: Systemd) -> None:
     apply([service("a"), service("b")])
     assert apply([service("a", fingerprint="2")])["removed"] == ["b"]
     order = [verb for verb in systemd.verbs if verb in {"stop", "restart"}]
@@ -242,7 +242,7 @@ def test_a_service_that_left_the_set_is_stopped_and_removed_first(apply: Call, s
     ]
 
 
-def test_sets_do_not_touch_each_other(apply: Call, systemd: Systemd) -> None:
+def test_service_sets_are_independent(apply: Call, systemd: Systemd) -> None:
     apply([service("a")], set_name="one")
     assert apply([service("b")], set_name="two")["removed"] == []
     refused = apply([service("a")], set_name="two")
@@ -253,13 +253,13 @@ def test_sets_do_not_touch_each_other(apply: Call, systemd: Systemd) -> None:
 @pytest.mark.parametrize(
     ("status", "looks"),
     [
-        # systemd tries again by itself.
+        # systemd restarts the service automatically.
         (3, 3),
-        # It could not even execute the program, and never will.
+        # systemd cannot execute the program, so retrying is pointless.
         (203, 1),
     ],
 )
-def test_a_service_that_does_not_stay_up_fails_with_what_it_logged(
+def test_shows_log_of_service_that_exits_at_start(
     apply: Call, systemd: Systemd, status: int, looks: int
 ) -> None:
     systemd.fails["clusterkit-a.service"] = status
@@ -271,7 +271,7 @@ def test_a_service_that_does_not_stay_up_fails_with_what_it_logged(
     assert systemd.verbs[restart + 1 :] == ["show"] * looks
 
 
-def test_a_service_that_was_not_waited_for_fails_the_later_check_with_its_log(
+def test_later_check_shows_log_of_failed_service_started_without_waiting(
     apply: Call, control: Call, systemd: Systemd
 ) -> None:
     systemd.fails["clusterkit-b.service"] = 3
@@ -289,13 +289,13 @@ def test_recently_restarted_service_must_also_stay_up(
 ) -> None:
     apply([service("a")])
     systemd.units["clusterkit-a.service"].since = now()
-    looks = itertools.count(now() / 1_000_000, 0.4)
-    monkeypatch.setattr(clusterkit_systemd.time, "clock_gettime", lambda _: next(looks))
+    clock = itertools.count(now() / 1_000_000, 0.4)
+    monkeypatch.setattr(clusterkit_systemd.time, "clock_gettime", lambda _: next(clock))
     assert apply([service("a")])["changed"] is False
-    assert len(systemd.asked) > 1
+    assert len(systemd.calls) > 1
 
 
-def test_a_service_may_write_the_directories_of_its_user_alone(apply: Call, systemd: Systemd) -> None:
+def test_service_can_write_only_to_its_users_directories(apply: Call, systemd: Systemd) -> None:
     place = str(systemd.place)
     directories = [
         {"path": f"{place}/own"},
@@ -348,7 +348,7 @@ def test_check_mode_reports_without_changing(apply: Call, systemd: Systemd) -> N
         ([service("a", environment={"A B": "1"})], "'A B' is not the name"),
     ],
 )
-def test_a_set_that_cannot_be_run_is_refused_before_anything_is_written(
+def test_rejects_invalid_set_before_writing(
     apply: Call, systemd: Systemd, services: list[dict[str, Any]], message: str
 ) -> None:
     result = apply(services)
@@ -357,13 +357,13 @@ def test_a_set_that_cannot_be_run_is_refused_before_anything_is_written(
     assert [path.name for path in systemd.place.rglob("*")] == ["units"]
 
 
-def test_everything_stops_in_the_reverse_order_and_stays_down_over_a_boot(
+def test_full_stop_uses_reverse_order_and_disables_units(
     apply: Call, control: Call, systemd: Systemd
 ) -> None:
     apply([service("first", priority=10), service("second", priority=20)])
     stopped = control("stopped")
     assert stopped["affected"] == ["first", "second"]
-    assert [words for words in systemd.asked if words[0] == "stop"] == [
+    assert [words for words in systemd.calls if words[0] == "stop"] == [
         ["stop", "clusterkit-second.service"],
         ["stop", "clusterkit-first.service"],
     ]
@@ -386,7 +386,7 @@ def test_stopping_a_set_leaves_the_others_running(apply: Call, control: Call) ->
 def test_services_restart_one_after_the_other(apply: Call, control: Call, systemd: Systemd) -> None:
     apply([service("b", priority=20), service("a", priority=10)])
     assert control("restarted")["affected"] == ["a", "b"]
-    restarts = [words[1:] for words in systemd.asked if words[0] == "restart"]
+    restarts = [words[1:] for words in systemd.calls if words[0] == "restart"]
     assert restarts == [["clusterkit-a.service"], ["clusterkit-b.service"]]
     refused = control("restarted", services=["c"])
     assert "there is no service c; available services: a, b" in refused["msg"]
@@ -410,11 +410,11 @@ def test_restart_by_name_applies_pending_definition(apply: Call, control: Call) 
 def test_removing_everything_leaves_nothing(apply: Call, control: Call, systemd: Systemd) -> None:
     apply([service("a")], set_name="one")
     apply([service("b")], set_name="two")
-    of_apps, of_the_host = (systemd.place / "log" / name for name in ("1.clusterkit", "1"))
-    of_apps.mkdir(parents=True)
-    of_the_host.mkdir()
+    app_journal, host_journal = (systemd.place / "log" / name for name in ("1.clusterkit", "1"))
+    app_journal.mkdir(parents=True)
+    host_journal.mkdir()
     assert control("removed")["affected"] == ["a", "b"]
-    assert (of_apps.exists(), of_the_host.exists()) == (False, True)
+    assert (app_journal.exists(), host_journal.exists()) == (False, True)
     left = [path for path in systemd.place.rglob("*") if fnmatch.fnmatch(path.name, "*[ab]*")]
     assert left == []
     assert not (systemd.place / "env").exists()
@@ -462,7 +462,7 @@ def test_handover_enables_new_slot_before_stopping_old(apply: Call, control: Cal
     old, new = systemd.units["clusterkit-a.service"], systemd.units["clusterkit-a.b.service"]
     assert (old.active, old.enabled, new.active, new.enabled) == ("active", True, "active", False)
     assert control("promoted", services=["a.b"])["affected"] == ["a"]
-    assert [words for words in systemd.asked if words[0] in {"enable", "disable", "stop"}] == [
+    assert [words for words in systemd.calls if words[0] in {"enable", "disable", "stop"}] == [
         ["enable", "clusterkit-a.b.service"],
         ["disable", "clusterkit-a.service"],
         ["stop", "clusterkit-a.service"],

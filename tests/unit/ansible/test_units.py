@@ -1,4 +1,4 @@
-"""Services as units: what they say, and that systemd understands it.
+"""Tests for the content of systemd unit files, and that systemd accepts them.
 
 The role is run against real hosts in tests/cluster.
 """
@@ -41,24 +41,24 @@ def options(**more: Any) -> dict[str, str]:
 
 
 def test_unit_signals_only_main_process_and_always_restarts() -> None:
-    said = options(stop_timeout=90, stop_signal="QUIT")
-    assert said["KillMode"] == "mixed"
-    assert (said["KillSignal"], said["TimeoutStopSec"]) == ("SIGQUIT", "90")
-    assert (said["Restart"], said["RestartSec"], said["StartLimitIntervalSec"]) == ("always", "5", "0")
+    unit = options(stop_timeout=90, stop_signal="QUIT")
+    assert unit["KillMode"] == "mixed"
+    assert (unit["KillSignal"], unit["TimeoutStopSec"]) == ("SIGQUIT", "90")
+    assert (unit["Restart"], unit["RestartSec"], unit["StartLimitIntervalSec"]) == ("always", "5", "0")
 
 
 def test_watchdog_service_can_extend_stop_timeout() -> None:
-    said = options(watchdog=40, stop_timeout=3630)
-    assert (said["NotifyAccess"], said["TimeoutStopSec"], said["TimeoutAbortSec"]) == ("main", "60", "10")
+    unit = options(watchdog=40, stop_timeout=3630)
+    assert (unit["NotifyAccess"], unit["TimeoutStopSec"], unit["TimeoutAbortSec"]) == ("main", "60", "10")
     assert options(watchdog=40, stop_timeout=20)["TimeoutStopSec"] == "20"
     assert "NotifyAccess" not in options(stop_timeout=3630)
 
 
-def test_a_service_writes_its_own_paths_alone() -> None:
-    said = options(writable=("/opt/demo/cpu", "/data/a b"))
-    assert said["User"] == "celery"
-    assert said["ProtectSystem"] == "strict"
-    assert said["ReadWritePaths"] == '"/opt/demo/cpu" "/data/a b"'
+def test_service_can_write_only_to_listed_paths() -> None:
+    unit = options(writable=("/opt/demo/cpu", "/data/a b"))
+    assert unit["User"] == "celery"
+    assert unit["ProtectSystem"] == "strict"
+    assert unit["ReadWritePaths"] == '"/opt/demo/cpu" "/data/a b"'
 
 
 def test_service_has_only_listed_capabilities() -> None:
@@ -69,15 +69,15 @@ def test_service_has_only_listed_capabilities() -> None:
     assert named["CapabilityBoundingSet"] == named["AmbientCapabilities"] == "CAP_NET_BIND_SERVICE"
 
 
-def test_people_s_homes_are_hidden_unless_the_cluster_is_in_one() -> None:
+def test_protects_home_directories_unless_the_cluster_is_in_one() -> None:
     assert options()["ProtectHome"] == "true"
     assert options(working_directory="/home/ann/cluster")["ProtectHome"] == "read-only"
 
 
-def test_only_limits_that_are_given_are_written() -> None:
-    said = options(cpu_quota="150%")
-    assert said["CPUQuota"] == "150%"
-    assert "MemoryMax" not in said
+def test_writes_only_configured_resource_limits() -> None:
+    unit = options(cpu_quota="150%")
+    assert unit["CPUQuota"] == "150%"
+    assert "MemoryMax" not in unit
 
 
 def test_only_app_services_get_unthrottled_journal() -> None:
@@ -86,7 +86,7 @@ def test_only_app_services_get_unthrottled_journal() -> None:
     assert not {"LogNamespace", "LogRateLimitBurst", "LogRateLimitIntervalSec"} & options().keys()
 
 
-def test_a_unit_comes_after_the_kit_s_units_that_it_names() -> None:
+def test_orders_unit_after_listed_services() -> None:
     assert options(after=("epmd",))["After"] == "network-online.target clusterkit-epmd.service"
 
 
@@ -102,12 +102,12 @@ def test_escapes_systemd_specifiers_in_command() -> None:
         {"writable": ("/a\nUser=root",)},
     ],
 )
-def test_a_line_break_cannot_bring_in_another_option(more: dict[str, Any]) -> None:
+def test_rejects_line_break_that_would_inject_an_option(more: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"cpu: .* contains a line break"):
         text(**more)
 
 
-def test_an_environment_file_holds_the_values_as_they_are() -> None:
+def test_environment_file_escapes_values() -> None:
     values = {"PLAIN": "1", "ODD": 'a "b" $c `d` \\e'}
     lines = units.environment_text(service(environment=values)).splitlines()
     assert lines[1].startswith('CLUSTERKIT_FINGERPRINT="')
@@ -126,7 +126,7 @@ def test_version_changes_with_definition(more: dict[str, Any]) -> None:
     assert units.version(service(**more)) != units.version(service())
 
 
-def test_a_secret_leaves_no_trace_in_the_unit_that_everybody_can_read() -> None:
+def test_world_readable_unit_does_not_depend_on_secrets() -> None:
     assert text(environment={"TOKEN": "xyzzy"}) == text(environment={"TOKEN": "other"})
 
 
@@ -150,7 +150,7 @@ needs_systemd_analyze = pytest.mark.skipif(
 
 @pytest.mark.integration
 @needs_systemd_analyze
-def test_systemd_finds_nothing_wrong_with_a_unit() -> None:
+def test_systemd_analyze_accepts_the_unit() -> None:
     everything = text(
         user="root",
         after=("epmd",),
@@ -175,6 +175,6 @@ def test_systemd_finds_nothing_wrong_with_a_unit() -> None:
         ({"cpu_quota": "lots"}, "CPU quota"),
     ],
 )
-def test_systemd_names_the_unit_that_is_wrong(more: dict[str, Any], message: str) -> None:
+def test_verification_error_names_the_invalid_unit(more: dict[str, Any], message: str) -> None:
     with pytest.raises(ServiceManagerError, match=f"clusterkit-cpu.service.*{message}"):
         verify({"clusterkit-cpu.service": text(user="root", **more)})

@@ -22,14 +22,14 @@ HERE, THERE, ELSEWHERE = "127.0.0.1", "127.0.0.2", "127.0.0.3"
 
 
 class Fake(socketserver.ThreadingTCPServer):
-    """Answers in Redis's protocol, with what ``answers`` has for the beginning of a command."""
+    """A fake Redis server. ``answers`` maps command prefixes to replies."""
 
     allow_reuse_address = True
     daemon_threads = True
 
     def __init__(self, address: str = HERE, port: int = 0) -> None:
         self.answers: dict[str, Any] = {"AUTH operator open-sesame": "OK", "AUTH": ValueError("WRONGPASS no")}
-        self.asked: list[str] = []
+        self.received: list[str] = []
         super().__init__((address, port), Handler)
 
     @property
@@ -37,14 +37,14 @@ class Fake(socketserver.ThreadingTCPServer):
         return int(self.server_address[1])
 
     def answer(self, words: list[str]) -> Any:
-        said = " ".join(words)
-        self.asked.append(said)
-        found = next((value for start, value in self.answers.items() if said.startswith(start)), "OK")
+        command = " ".join(words)
+        self.received.append(command)
+        found = next((value for start, value in self.answers.items() if command.startswith(start)), "OK")
         return found.pop(0) if isinstance(found, Turns) and len(found) > 1 else found
 
 
 class Turns(list[Any]):
-    """Answers given one after the other; the last one for good."""
+    """Replies that are sent in turn; the last one repeats."""
 
 
 class Handler(socketserver.StreamRequestHandler):
@@ -119,7 +119,7 @@ def server(directory: Path) -> Iterator[Fake]:
 
 @pytest.fixture
 def sentinel() -> Iterator[Fake]:
-    """Return a Sentinel of three hosts that knows everybody; the master is here."""
+    """Return a Sentinel that knows all three hosts and reports this host as the master."""
     fake = Fake()
     fake.answers |= {
         "ACL LIST": ["user default off"],
@@ -131,7 +131,7 @@ def sentinel() -> Iterator[Fake]:
 
 
 @pytest.fixture
-def ask(call: Call, directory: Path, server: Fake, monkeypatch: pytest.MonkeyPatch) -> Call:
+def run_module(call: Call, directory: Path, server: Fake, monkeypatch: pytest.MonkeyPatch) -> Call:
     """Return a function that calls the module for this host."""
     monkeypatch.setattr(importlib.import_module("valkey_cluster"), "_REPLY_TIMEOUT", 60.0)
 
@@ -151,8 +151,8 @@ def ask(call: Call, directory: Path, server: Fake, monkeypatch: pytest.MonkeyPat
     return run
 
 
-def test_single_server_reports_version_and_is_master(ask: Call) -> None:
-    result = ask()
+def test_single_server_reports_version_and_is_master(run_module: Call) -> None:
+    result = run_module()
     assert (result["failed"], result["changed"], result["version"], result["master"]) == (
         False,
         False,
@@ -161,33 +161,36 @@ def test_single_server_reports_version_and_is_master(ask: Call) -> None:
     )
 
 
-def test_a_server_that_loads_its_data_is_waited_for(ask: Call, server: Fake, directory: Path) -> None:
+def test_waits_for_server_that_is_loading_data(run_module: Call, server: Fake, directory: Path) -> None:
     server.answers["INFO"] = Turns(
         [ValueError("LOADING it is"), ValueError("LOADING it is"), info(directory)]
     )
-    assert ask(timeout=10)["version"] == "8.1.1"
+    assert run_module(timeout=10)["version"] == "8.1.1"
 
 
-def test_a_server_that_goes_on_loading_fails_with_its_log(ask: Call, server: Fake) -> None:
+def test_shows_log_of_server_that_never_finishes_loading(run_module: Call, server: Fake) -> None:
     server.answers["INFO"] = ValueError("LOADING it is")
-    message = ask()["msg"]
+    message = run_module()["msg"]
     assert "is not ready after 0 s: LOADING it is" in message
     assert "what the server says" in message
 
 
-def test_another_server_is_not_waited_for(ask: Call, server: Fake, tmp_path: Path) -> None:
-    assert "it rejected the operator's password (WRONGPASS no)" in ask(password="wrong", timeout=60)["msg"]
+def test_fails_at_once_on_foreign_server(run_module: Call, server: Fake, tmp_path: Path) -> None:
+    assert (
+        "it rejected the operator's password (WRONGPASS no)"
+        in run_module(password="wrong", timeout=60)["msg"]
+    )
     server.answers["INFO"] = info(tmp_path / "other")
-    assert "it was started with a different configuration file" in ask(timeout=60)["msg"]
+    assert "it was started with a different configuration file" in run_module(timeout=60)["msg"]
 
 
-def test_replica_of_removed_host_fails_with_advice(ask: Call, server: Fake, directory: Path) -> None:
+def test_replica_of_removed_host_fails_with_advice(run_module: Call, server: Fake, directory: Path) -> None:
     server.answers["INFO"] = info(directory, role="slave", master_host=THERE)
-    assert f"replica of {THERE}" in ask(timeout=60)["msg"]
+    assert f"replica of {THERE}" in run_module(timeout=60)["msg"]
 
 
 class Encrypted(Fake):
-    """A server that shows the certificate in a directory, as it was when it was last told to read it."""
+    """A fake TLS server that presents the certificate it last loaded from a directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -216,51 +219,53 @@ def write(directory: Path, made: pki.Pki) -> None:
         (directory / f"{name}.pem").write_text(text)
 
 
-def test_server_with_expired_certificate_reloads_new_one(ask: Call, directory: Path, tmp_path: Path) -> None:
+def test_server_with_expired_certificate_reloads_new_one(
+    run_module: Call, directory: Path, tmp_path: Path
+) -> None:
     names = {"h1": pki.Identity(("h1",), (HERE,))}
-    ended = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME - timedelta(days=2)
-    write(directory / "tls", pki.ensure(tmp_path / "pki", names, now=ended))
+    long_ago = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME - timedelta(days=2)
+    write(directory / "tls", pki.ensure(tmp_path / "pki", names, now=long_ago))
     fake = Encrypted(directory / "tls")
     fake.answers |= {"INFO": info(directory), "ACL LIST": ["user default off", "user worker on"]}
     new = pki.rotate(tmp_path / "pki", names)
     write(directory / "tls", new)
     for _ in serve(fake):
-        assert ask(port=fake.port, ca=new.ca)["failed"] is False
-        assert any(said.startswith("CONFIG SET tls-cert-file") for said in fake.asked)
+        assert run_module(port=fake.port, ca=new.ca)["failed"] is False
+        assert any(command.startswith("CONFIG SET tls-cert-file") for command in fake.received)
         other = pki.ensure(tmp_path / "other", names).ca
-        assert "is not the expected server" in ask(port=fake.port, ca=other)["msg"]
+        assert "is not the expected server" in run_module(port=fake.port, ca=other)["msg"]
 
 
-def test_reports_expired_sentinel_certificate(ask: Call, directory: Path, tmp_path: Path) -> None:
+def test_reports_expired_sentinel_certificate(run_module: Call, directory: Path, tmp_path: Path) -> None:
     names = {"h1": pki.Identity(("h1",), (HERE,))}
-    ended = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME - timedelta(days=2)
-    write(directory / "tls", pki.ensure(tmp_path / "pki", names, now=ended))
+    long_ago = datetime.now(UTC) - pki.CERTIFICATE_LIFETIME - timedelta(days=2)
+    write(directory / "tls", pki.ensure(tmp_path / "pki", names, now=long_ago))
     server, sentinel = Encrypted(directory / "tls"), Encrypted(directory / "tls")
     new = pki.rotate(tmp_path / "pki", names)
     write(directory / "tls", new)
     for _, _ in zip(serve(server), serve(sentinel), strict=True):
-        assert ask(sentinel, port=server.port, ca=new.ca, state="renewed")["ended"] is True
+        assert run_module(sentinel, port=server.port, ca=new.ca, state="renewed")["ended"] is True
         sentinel.read()  # it was restarted
-        assert ask(sentinel, port=server.port, ca=new.ca, state="renewed")["ended"] is False
+        assert run_module(sentinel, port=server.port, ca=new.ca, state="renewed")["ended"] is False
 
 
-def test_users_are_brought_up_to_date_in_the_running_server(ask: Call, server: Fake) -> None:
+def test_updates_acl_users_in_running_server(run_module: Call, server: Fake) -> None:
     before, after = ["user default off", "user gone on"], ["user default off", "user worker on"]
     server.answers["ACL LIST"] = Turns([before, after])
-    result = ask()
+    result = run_module()
     assert (result["changed"], result["updated"]) == (True, [f"users at port {server.port}"])
-    assert "ACL SETUSER worker reset on #00 ~a* +get (~b* +set)" in server.asked
-    assert "ACL DELUSER gone" in server.asked
+    assert "ACL SETUSER worker reset on #00 ~a* +get (~b* +set)" in server.received
+    assert "ACL DELUSER gone" in server.received
 
 
-def test_a_selector_is_one_argument() -> None:
+def test_joins_acl_selector_into_one_argument() -> None:
     valkey_cluster = importlib.import_module("valkey_cluster")
     rules = ["on", "~a", "(~b", "+set", "+get)", "(~c", "+del)", "+ping"]
     assert valkey_cluster.join_selectors(rules) == ["on", "~a", "(~b +set +get)", "(~c +del)", "+ping"]
 
 
-def test_a_master_that_sentinel_agrees_with_is_ready(ask: Call, sentinel: Fake) -> None:
-    result = ask(sentinel)
+def test_master_is_ready_when_sentinel_agrees(run_module: Call, sentinel: Fake) -> None:
+    result = run_module(sentinel)
     assert (result["failed"], result["changed"], result["master"]) == (False, False, HERE)
 
 
@@ -278,64 +283,64 @@ def test_a_master_that_sentinel_agrees_with_is_ready(ask: Call, sentinel: Fake) 
     ],
 )
 def test_waits_for_sentinel_to_settle(
-    ask: Call, sentinel: Fake, question: str, answer: Any, reason: str
+    run_module: Call, sentinel: Fake, question: str, answer: Any, reason: str
 ) -> None:
     sentinel.answers[question] = answer
-    assert reason in ask(sentinel)["msg"]
+    assert reason in run_module(sentinel)["msg"]
 
 
-def test_a_replica_without_the_data_is_waited_for(
-    ask: Call, server: Fake, sentinel: Fake, directory: Path
+def test_waits_for_replica_to_synchronize(
+    run_module: Call, server: Fake, sentinel: Fake, directory: Path
 ) -> None:
     sentinel.answers["SENTINEL MASTER results"] = state(THERE)
     sentinel.answers["SENTINEL REPLICAS"] = [state(HERE), state(ELSEWHERE)]
     server.answers["INFO"] = info(directory, role="slave", master_host=THERE, master_link_status="down")
-    assert f"has not synchronized with its master {THERE} yet" in ask(sentinel)["msg"]
+    assert f"has not synchronized with its master {THERE} yet" in run_module(sentinel)["msg"]
     server.answers["INFO"] = info(directory, role="slave", master_host=THERE, master_link_status="up")
-    assert ask(sentinel)["master"] == THERE
+    assert run_module(sentinel)["master"] == THERE
 
 
-def test_resets_sentinel_to_forget_removed_host(ask: Call, sentinel: Fake) -> None:
+def test_resets_sentinel_to_forget_removed_host(run_module: Call, sentinel: Fake) -> None:
     three = [state(THERE), state(ELSEWHERE), state("127.0.0.9", flags="s_down")]
     sentinel.answers["SENTINEL SENTINELS"] = Turns([three, three[:2]])
-    result = ask(sentinel, timeout=10)
+    result = run_module(sentinel, timeout=10)
     assert (result["failed"], result["changed"]) == (False, True)
-    assert "SENTINEL RESET results" in sentinel.asked
+    assert "SENTINEL RESET results" in sentinel.received
 
 
-def test_updates_quorum_of_running_sentinel(ask: Call, sentinel: Fake) -> None:
+def test_updates_quorum_of_running_sentinel(run_module: Call, sentinel: Fake) -> None:
     sentinel.answers["SENTINEL MASTER results"] = state(HERE, quorum="3")
-    assert ask(sentinel)["updated"] == ["quorum"]
-    assert "SENTINEL SET results quorum 2" in sentinel.asked
+    assert run_module(sentinel)["updated"] == ["quorum"]
+    assert "SENTINEL SET results quorum 2" in sentinel.received
 
 
-def test_falls_back_to_sentinel_conf_for_master(ask: Call, directory: Path) -> None:
+def test_falls_back_to_sentinel_conf_for_master(run_module: Call, directory: Path) -> None:
     stopped = Fake()
     stopped.server_close()
-    assert ask(stopped, state="asked")["master"] == ""
+    assert run_module(stopped, state="asked")["master"] == ""
     (directory / "sentinel" / "sentinel.conf").write_text(
         f"sentinel monitor results {THERE} 6379 2\nsentinel config-epoch results 7\n"
     )
-    result = ask(stopped, state="asked")
+    result = run_module(stopped, state="asked")
     assert (result["master"], result["epoch"], result["data"]) == (THERE, 7, False)
 
 
-def test_highest_epoch_wins(ask: Call, sentinel: Fake, directory: Path) -> None:
+def test_highest_epoch_wins(run_module: Call, sentinel: Fake, directory: Path) -> None:
     (directory / "valkey.conf").touch()
     other = Fake(THERE, sentinel.port)
     other.answers["SENTINEL MASTER results"] = {**state(ELSEWHERE), "config-epoch": "2"}
     for _ in serve(other):
-        result = ask(sentinel, state="asked")
+        result = run_module(sentinel, state="asked")
         assert (result["master"], result["epoch"], result["changed"]) == (ELSEWHERE, 2, False)
 
 
-def test_former_master_without_data_waits_for_failover(ask: Call, sentinel: Fake) -> None:
-    assert "it has no data" in ask(sentinel, state="asked")["msg"]
+def test_former_master_without_data_waits_for_failover(run_module: Call, sentinel: Fake) -> None:
+    assert "it has no data" in run_module(sentinel, state="asked")["msg"]
     sentinel.answers["SENTINEL MASTER results"] = Turns([state(HERE), state(THERE)])
-    assert ask(sentinel, state="asked", timeout=10)["master"] == THERE
+    assert run_module(sentinel, state="asked", timeout=10)["master"] == THERE
 
 
-def test_master_fails_over_after_replicas_catch_up(ask: Call, server: Fake, sentinel: Fake) -> None:
+def test_master_fails_over_after_replicas_catch_up(run_module: Call, server: Fake, sentinel: Fake) -> None:
     behind, equal = (f"master_repl_offset:9\r\nslave0:ip={THERE},offset={n},lag=0\r\n" for n in (8, 9))
     server.answers = {"INFO replication": Turns([behind, equal]), **server.answers}
     server.answers["ROLE"] = Turns([["master"], ["slave", THERE, "1", "connected"]])
@@ -344,21 +349,21 @@ def test_master_fails_over_after_replicas_catch_up(ask: Call, server: Fake, sent
     other = Fake(THERE, server.port)
     other.answers["ROLE"] = ["master"]
     for _ in serve(other):
-        result = ask(sentinel, state="replica", timeout=10)
+        result = run_module(sentinel, state="replica", timeout=10)
     assert (result["changed"], result["updated"], result["master"]) == (True, ["master"], THERE)
-    acts = [one for one in server.asked if one.startswith(("CLIENT PAUSE", "REPLICAOF", "CONFIG"))]
+    acts = [one for one in server.received if one.startswith(("CLIENT PAUSE", "REPLICAOF", "CONFIG"))]
     assert acts == [
         *("CLIENT PAUSE 10000 WRITE",) * 2,
         f"REPLICAOF {THERE} {server.port}",
         "CONFIG REWRITE",
     ]
-    assert sentinel.asked.count("SENTINEL FAILOVER results") == 1
+    assert sentinel.received.count("SENTINEL FAILOVER results") == 1
 
 
-def test_replica_needs_no_failover(ask: Call, server: Fake, sentinel: Fake) -> None:
+def test_replica_needs_no_failover(run_module: Call, server: Fake, sentinel: Fake) -> None:
     sentinel.answers["SENTINEL GET-MASTER-ADDR-BY-NAME"] = [THERE, 1]
     server.answers["ROLE"] = ["slave", THERE, "1", "connected"]
     other = Fake(THERE, server.port)
     other.answers["ROLE"] = ["master"]
     for _ in serve(other):
-        assert ask(sentinel, state="replica")["changed"] is False
+        assert run_module(sentinel, state="replica")["changed"] is False

@@ -12,12 +12,12 @@ import pytest
 import yaml
 
 ANSIBLE = Path(__file__).parents[3] / "ansible"
-#: What joins; what did not start does not.
+#: The joining nodes. A node that failed to start does not join.
 JOINING = (
     "{{ [] if failing == 'started' and inventory_hostname == 'h2'"
     " else [{'name': 'worker-cpu.b', 'replaces': '' if moved else 'worker-cpu'}] }}"
 )
-#: With `moved` no node replaces one of its name; h1 has a node that left the inventory.
+#: With `moved`, no node replaces one of the same name, and h1 has a node that left the inventory.
 LEAVING = "{{ ['worker-old'] if moved and inventory_hostname == 'h1' else [] }}"
 LOGGED = "{{ ['boom on ' ~ inventory_hostname] if service_log_starts else [] }}"
 PLAY = {
@@ -47,8 +47,8 @@ PLAY = {
 }
 
 
-def noting(what: str) -> dict[str, str]:
-    """Return a task that fails on h2 when it is what shall fail, and otherwise leaves a file."""
+def recording_task(what: str) -> dict[str, str]:
+    """Return a task that writes a marker file, or fails on h2 if `what` is the step that should fail."""
     failing = f"failing == '{what}' and inventory_hostname == 'h2'"
     file = f"{{{{ playbook_dir }}}}/{what}-{{{{ inventory_hostname }}}}"
     return {"ansible.builtin.command": f"{{{{ 'false' if {failing} else 'touch' }}}} {file}"}
@@ -56,7 +56,7 @@ def noting(what: str) -> dict[str, str]:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A folder with the play, the real role worker, and a role service that notes what it is asked for."""
+    """A directory with the play, the real `worker` role, and a fake `service` role that records its calls."""
     tasks = tmp_path / "roles" / "service" / "tasks"
     tasks.mkdir(parents=True)
     (tmp_path / "roles" / "worker").symlink_to(ANSIBLE / "roles" / "worker")
@@ -72,14 +72,14 @@ def folder(tmp_path: Path) -> Path:
                     }
                 }
             },
-            {**noting("started"), "when": "service_keep_serving | default(false)"},
-            {**noting("removed"), "when": "not service_keep_serving | default(false)"},
+            {**recording_task("started"), "when": "service_keep_serving | default(false)"},
+            {**recording_task("removed"), "when": "not service_keep_serving | default(false)"},
         ],
         "discard": [
-            noting("discarded"),
+            recording_task("discarded"),
             {"ansible.builtin.set_fact": {"service_discarded": {"logged": LOGGED}}},
         ],
-        "promote": [noting("promoted")],
+        "promote": [recording_task("promoted")],
     }
     for name, content in files.items():
         (tasks / f"{name}.yml").write_text(json.dumps(content))
@@ -90,7 +90,7 @@ def folder(tmp_path: Path) -> Path:
 def run(
     folder: Path, failing: str, *, inventory: str = "h1,h2,", **variables: object
 ) -> tuple[set[str], str]:
-    """Run the play; return what was noted, and what was said."""
+    """Run the play and return the recorded steps and the output."""
     done = subprocess.run(
         [
             str(Path(sys.executable).parent / "ansible-playbook"),
@@ -114,35 +114,35 @@ def run(
     return {path.name for path in folder.glob("*-h?")}, done.stdout
 
 
-def test_new_nodes_take_over_on_both(folder: Path) -> None:
-    noted, _ = run(folder, "nothing")
-    assert noted == {"started-h1", "started-h2", "promoted-h1", "promoted-h2"}
+def test_promotes_new_nodes_on_both_hosts(folder: Path) -> None:
+    recorded, _ = run(folder, "nothing")
+    assert recorded == {"started-h1", "started-h2", "promoted-h1", "promoted-h2"}
 
 
 def test_start_failure_on_one_host_rolls_back_the_other(folder: Path) -> None:
-    noted, said = run(folder, "started")
-    assert noted == {"started-h1", "discarded-h1"}
-    assert "boom" not in said
+    recorded, output = run(folder, "started")
+    assert recorded == {"started-h1", "discarded-h1"}
+    assert "boom" not in output
 
 
 def test_readiness_failure_rolls_back_both_and_shows_log(folder: Path) -> None:
-    noted, said = run(folder, "waited")
-    assert noted == {"started-h1", "started-h2", "discarded-h1", "discarded-h2"}
-    assert "boom on h2" in said
-    assert "boom on h1" not in said
+    recorded, output = run(folder, "waited")
+    assert recorded == {"started-h1", "started-h2", "discarded-h1", "discarded-h2"}
+    assert "boom on h2" in output
+    assert "boom on h1" not in output
 
 
 def test_promoted_nodes_are_never_rolled_back(folder: Path) -> None:
-    noted, _ = run(folder, "promoted")
-    assert noted == {"started-h1", "started-h2", "promoted-h1"}
+    recorded, _ = run(folder, "promoted")
+    assert recorded == {"started-h1", "started-h2", "promoted-h1"}
 
 
 @pytest.mark.parametrize(("failing", "removed"), [("nothing", {"removed-h1"}), ("waited", set())])
 def test_a_removed_node_is_stopped_only_after_the_new_nodes_of_all_hosts_serve(
     folder: Path, failing: str, removed: set[str]
 ) -> None:
-    noted, _ = run(folder, failing, moved=True)
-    assert {one for one in noted if one.startswith("removed")} == removed
+    recorded, _ = run(folder, failing, moved=True)
+    assert {one for one in recorded if one.startswith("removed")} == removed
 
 
 @pytest.mark.parametrize(
@@ -160,16 +160,16 @@ def test_failed_batch_aborts_rollout(
 ) -> None:
     batches, _, switch = yaml.safe_load((ANSIBLE / "playbooks/rollout.yml").read_text())
     del batches["roles"]
-    # As in the whole role, the first task on a host is outside the block that has a rescue.
+    # As in the real role, a host's first task is outside the block with the rescue section.
     batches["tasks"] = [{"ansible.builtin.raw": "true"}, {"block": PLAY["tasks"]}]
     (folder / "play.yml").write_text(json.dumps([batches, switch]))
-    later = {"hosts": "h3", "gather_facts": False, "tasks": [noting("switched")]}
+    later = {"hosts": "h3", "gather_facts": False, "tasks": [recording_task("switched")]}
     (folder / "switch.yml").write_text(json.dumps([later]))
     (folder / "ssh").write_text("#!/bin/sh\nexit 255\n")  # as ssh does when it cannot connect
     (folder / "ssh").chmod(0o755)
     ssh = f"ansible_connection=ssh ansible_ssh_executable={folder}/ssh" if failing == "unreachable" else ""
     (folder / "hosts").write_text(f"h1\nh2 {ssh}\nh3\nh4\n")
-    noted, _ = run(
+    recorded, _ = run(
         folder,
         failing,
         inventory=str(folder / "hosts"),
@@ -179,4 +179,4 @@ def test_failed_batch_aborts_rollout(
     expected = {f"promoted-{host}" for host in promoted} | (
         {"switched-h3"} if failing == "nothing" else set()
     )
-    assert {one for one in noted if not one.startswith(("started", "discarded"))} == expected
+    assert {one for one in recorded if not one.startswith(("started", "discarded"))} == expected

@@ -1,4 +1,4 @@
-"""What the role worker makes of a node of the inventory: a service with its options."""
+"""Tests for how the `worker` role turns an inventory node into a service definition."""
 
 from __future__ import annotations
 
@@ -38,32 +38,32 @@ def service_of(environment: str = "", **changes: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("option", [{"memory_max": "2G"}, {"cpu_quota": "150%"}])
-def test_a_limit_of_a_node_is_one_of_its_service(option: dict[str, Any]) -> None:
+def test_node_resource_limits_apply_to_its_service(option: dict[str, Any]) -> None:
     assert service_of().keys().isdisjoint(option)
     assert {key: str(value) for key, value in option.items()}.items() <= service_of(**option).items()
 
 
-def test_a_node_may_write_to_the_directories_that_the_inventory_gives_it() -> None:
+def test_node_writable_directories_apply_to_its_service() -> None:
     assert "writable" not in service_of()
     assert service_of(writable=("/srv/reports",))["writable"] == ["/srv/reports"]
 
 
-def test_a_node_is_told_when_it_is_to_send_no_task_events() -> None:
+def test_disabling_task_events_sets_an_environment_variable() -> None:
     assert profiles.NO_EVENTS_VARIABLE not in service_of()["environment"]
     assert profiles.NO_EVENTS_VARIABLE in service_of(task_events=False)["environment"]
 
 
-def test_a_node_is_told_how_long_tasks_may_wait_behind_others() -> None:
+def test_max_wait_sets_an_environment_variable() -> None:
     assert profiles.WAIT_VARIABLE not in service_of()["environment"]
     assert service_of(max_wait=0.02)["environment"][profiles.WAIT_VARIABLE] == "0.02"
 
 
-def test_celery_is_told_in_its_unit_how_much_memory_a_pool_process_may_have() -> None:
+def test_passes_max_memory_per_child_to_celery_in_kibibytes() -> None:
     assert "--max-memory-per-child" not in service_of()["command"]
     assert " --max-memory-per-child 204800 " in service_of(max_memory_per_child="200M")["command"]
 
 
-def test_a_node_becomes_celery_with_the_apps_variables_when_there_are_any() -> None:
+def test_wraps_celery_command_only_when_the_app_has_environment_variables() -> None:
     without, with_some = service_of(), service_of(environment="eyJhIjoiYiJ9")
     assert "secret_environment" not in without
     assert with_some["secret_environment"] == {"CLUSTERKIT_ENVIRONMENT": "eyJhIjoiYiJ9"}

@@ -1,4 +1,4 @@
-"""Benchmarks: what is refused before anything is measured, and what is said about where it was."""
+"""Tests for the benchmark command's argument validation and its description of the machine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.benchmarks.processes import MeasureError
         (["--repeats", "0"], "REPEATS has to be at least 1, not 0"),
     ],
 )
-def test_what_cannot_be_measured_is_refused(
+def test_rejects_invalid_arguments(
     arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
@@ -28,15 +28,15 @@ def test_what_cannot_be_measured_is_refused(
     assert said in capsys.readouterr().err
 
 
-def test_every_benchmark_can_be_named() -> None:
+def test_accepts_every_benchmark_name() -> None:
     assert read_options([*WORKLOADS, "--repeats", "1"]).bench == list(WORKLOADS)
     assert read_options([]).bench == []
 
 
-def test_figures_are_written_only_of_a_commit(tmp_path: Path) -> None:
+def test_results_are_written_only_for_committed_code(tmp_path: Path) -> None:
     def git(*arguments: str) -> None:
-        who = ("-c", "user.name=test", "-c", "user.email=test@example.org")
-        subprocess.run(["git", *who, *arguments], cwd=tmp_path, check=True, capture_output=True)
+        identity = ("-c", "user.name=test", "-c", "user.email=test@example.org")
+        subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True, capture_output=True)
 
     (tmp_path / "docs").mkdir()
     for name in ("code", "docs/page"):
@@ -53,6 +53,6 @@ def test_figures_are_written_only_of_a_commit(tmp_path: Path) -> None:
     assert machine.hardware(tmp_path)["kit"].endswith("-dirty")
 
 
-def test_a_table_says_when_and_on_what() -> None:
-    there = {"date": "2026-01-02", "kit": "1a2b3c4", "memory": "8 GiB"}
-    assert machine.measured(there) == "Measured: 2026-01-02; kit: 1a2b3c4; memory: 8 GiB."
+def test_caption_has_the_date_commit_and_machine() -> None:
+    facts = {"date": "2026-01-02", "kit": "1a2b3c4", "memory": "8 GiB"}
+    assert machine.measured(facts) == "Measured: 2026-01-02; kit: 1a2b3c4; memory: 8 GiB."

@@ -1,4 +1,4 @@
-"""Benchmarks: tables and pictures."""
+"""Tests for benchmark tables and charts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_percentiles_of_one_load_share_a_column() -> None:
     assert shown["30% p50 / p95"](table(**{"30% p50": 1, "30% p95": 2, "90% p50": 3}).rows[0]) == "1 / 2"
 
 
-def test_the_terminal_shows_the_same_figures() -> None:
+def test_terminal_table_shows_the_same_values() -> None:
     console = Console(width=160)
     with console.capture() as capture:
         console.print(report.terminal(table()))
@@ -43,11 +43,11 @@ def test_the_terminal_shows_the_same_figures() -> None:
     assert "1 pair of runs" in capture.get()
 
 
-def test_the_terminal_says_what_each_system_guarantees_and_how_it_was_measured() -> None:
+def test_footnotes_list_guarantees_and_method() -> None:
     assert report.footnotes(table()).splitlines() == ["kit: late", "a <peer>: early", "How."]
 
 
-def test_the_picture_is_svg_with_a_bar_per_system_and_panel() -> None:
+def test_svg_chart_has_a_bar_per_system_and_panel() -> None:
     root = ET.fromstring(report.svg(table()))  # noqa: S314 - our own picture
     bars = root.findall(f"{SVG}rect")
     assert len(bars) == 4
@@ -55,13 +55,13 @@ def test_the_picture_is_svg_with_a_bar_per_system_and_panel() -> None:
     assert "a <peer> 1,500" in root.attrib["aria-label"]
 
 
-def test_values_of_several_magnitudes_are_drawn_by_their_logarithm() -> None:
+def test_logarithmic_chart_scales_bars_by_logarithm() -> None:
     root = ET.fromstring(report.svg(replace(table(), logarithmic=True)))  # noqa: S314 - our own picture
     kit, peer = (float(bar.attrib["width"]) for bar in root.findall(f"{SVG}rect")[:2])
     assert kit / peer == pytest.approx(math.log1p(3_000) / math.log1p(1_500), rel=0.01)
 
 
-def test_several_runs_have_a_spread_and_single_ones_have_none() -> None:
+def test_shows_range_only_for_several_runs() -> None:
     assert "lowest to highest" not in report.columns(table())
     pairs = [Pair("peer", Sample(value, 4, 5), Sample(value, 8, 10)) for value in (20.0, 30.0)]
     shown = report.columns(replace(table(), rows=rows("kit", pairs)))
@@ -74,18 +74,18 @@ def test_systems_without_pairs_have_no_ratio() -> None:
     assert "Medians of 1 run;" in report.markdown(alone, "x.svg")
 
 
-def test_only_what_is_between_the_marks_is_written_anew() -> None:
+def test_replaces_only_the_text_between_markers() -> None:
     begin = "<!-- begin of bench x: written by make bench WRITE=1 -->"
     end = "<!-- end of bench x: written by make bench WRITE=1 -->"
     page = f"before\n{begin}\nold\n{end}\nafter\n"
     assert report.between_marks(page, "x", "new") == f"before\n{begin}\nnew\n{end}\nafter\n"
 
 
-def test_a_page_without_marks_is_not_written() -> None:
+def test_rejects_page_without_markers() -> None:
     with pytest.raises(ValueError, match="no marks"):
         report.between_marks("text", "x", "new")
 
 
 @pytest.mark.parametrize(("value", "said"), [(12_345.6, "12,346"), (12.34, "12.3"), (1.234, "1.23")])
-def test_figures_have_no_more_digits_than_mean_something(value: float, said: str) -> None:
+def test_rounds_numbers_to_significant_digits(value: float, said: str) -> None:
     assert report.number(value) == said

@@ -1,4 +1,4 @@
-"""Which step of a task a sample counts for."""
+"""Tests for attributing a profiler sample to a step of task processing."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import inspect
 from benchwork.sampler import step
 
 
-def test_the_innermost_frame_that_is_named_decides() -> None:
+def test_attributes_sample_to_the_innermost_known_frame() -> None:
     def unnamed() -> str:
         return step(inspect.currentframe())
 

@@ -50,6 +50,6 @@ def test_lists_overridden_settings_in_one_message() -> None:
 
 
 def test_warns_about_priorities_that_the_broker_ignores() -> None:
-    (told,) = ignored_priorities(["a", "b"], "3.10.8")
-    assert "RabbitMQ 3.10.8 ignores the priority of these tasks: a, b;" in told
+    (warning,) = ignored_priorities(["a", "b"], "3.10.8")
+    assert "RabbitMQ 3.10.8 ignores the priority of these tasks: a, b;" in warning
     assert ignored_priorities(["a", "b"], "4.0.5") == []

@@ -1,4 +1,4 @@
-"""What a fault is aimed at: a drill that misses its target proves nothing."""
+"""Tests for choosing a fault's target. A drill that misses its target proves nothing."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ monitors: {hosts: {h1: }}
 @pytest.mark.parametrize(
     ("workers", "chosen"), [("h1: , h2: , h3: ", {"h3"}), ("h1: , h2: ", {"h1", "h2"})], ids=["one", "none"]
 )
-def test_a_worker_host_is_one_without_servers_where_there_is_one(
-    inventory: Any, workers: str, chosen: set[str]
-) -> None:
+def test_prefers_worker_host_without_servers(inventory: Any, workers: str, chosen: set[str]) -> None:
     inventory.hosts(HOSTS % workers)
     nothing: Any = None
     chance = random.Random(1)  # noqa: S311 - chooses a host
@@ -31,7 +29,7 @@ def test_a_worker_host_is_one_without_servers_where_there_is_one(
     assert {context.worker_host() for _ in range(50)} == chosen
 
 
-def test_a_queue_for_what_kills_a_pool_process_has_no_consumer_with_another_pool(inventory: Any) -> None:
+def test_prefork_queue_has_only_prefork_consumers(inventory: Any) -> None:
     inventory.nodes("name: cpu, queues: [default, cpu]", "name: io, pool: threads, queues: [default, io]")
     cluster = inventory.load()
     assert prefork_queue(cluster) == "cpu"

@@ -1,4 +1,4 @@
-"""Drills: every fault says what it is, the same seed does the same, and a report needs nothing but itself."""
+"""Tests for choosing drills, their scripts and load, and their reports."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_every_fault_describes_its_action_and_expected_effect(fault: Fault) -> N
     assert Fault.of(fault.title) is fault
 
 
-def test_no_two_faults_have_one_name() -> None:
+def test_fault_names_are_unique() -> None:
     assert len({fault.title for fault in Fault}) == len(Fault)
 
 
@@ -61,7 +61,7 @@ def test_the_same_seed_chooses_the_same_faults_in_the_same_order() -> None:
     assert first != other
 
 
-def test_what_is_not_possible_is_left_out_or_refused_with_the_reason() -> None:
+def test_impossible_fault_is_skipped_or_refused_with_a_reason() -> None:
     impossible = {Fault.POISON: "needs pool processes"}
     assert Fault.POISON not in runs.chosen("all", 1, impossible)
     with pytest.raises(PreflightError, match="needs pool processes"):
@@ -75,7 +75,7 @@ def test_refuses_a_cluster_without_drills_enabled(inventory: Inventory) -> None:
     runs.refuse_unless_marked(inventory.load())
 
 
-def test_one_broker_cannot_be_cut_off_from_the_others(inventory: Inventory) -> None:
+def test_broker_partition_requires_three_brokers(inventory: Inventory) -> None:
     why = runs.obstacles(inventory.load())
     assert "three brokers" in why[Fault.BROKER_PARTITION]
     assert "lab" in why[Fault.WORKER_HOST_OFF]
@@ -93,7 +93,7 @@ def test_long_tasks_go_to_every_queue() -> None:
         assert queues == {0, 1, 2}, rate
 
 
-def test_what_a_fault_sends_holds_no_slot_for_long() -> None:
+def test_tasks_sent_by_a_fault_are_short() -> None:
     options = Options("d", "", "", queues=("a",), tasks=1, rate=9)
     assert {milliseconds(options, publish_log.SPECIAL + number) for number in range(9)} == {SHORT}
 
@@ -104,7 +104,7 @@ def test_a_partition_blocks_only_the_given_addresses(inventory: Inventory) -> No
     assert "ip6 daddr 2001:db8::1 drop" in script
 
 
-def test_no_script_is_a_template_to_ansible(inventory: Inventory) -> None:
+def test_scripts_contain_no_jinja_syntax(inventory: Inventory) -> None:
     hosts = Hosts(inventory.load())
     scripts = [
         hosts.kill("rabbitmq"),
@@ -122,7 +122,7 @@ def test_no_script_is_a_template_to_ansible(inventory: Inventory) -> None:
 def test_kills_only_the_clusters_own_dead_letter_notifier(
     inventory: Inventory, tmp_path: Path, module: str
 ) -> None:
-    # Not the usual home: this machine sees the processes of a lab's hosts, too.
+    # Use a unique home, because the processes of lab hosts are visible on this machine too.
     cluster = inventory.load().model_copy(update={"home": tmp_path / "home"})
     waits = [
         sys.executable,
@@ -150,7 +150,7 @@ def test_stock_settings_require_drills_enabled(inventory: Inventory) -> None:
     assert any("drills: true" in problem for problem in inventory.problems)
 
 
-def test_what_celerys_own_settings_do_not_have_is_not_drilled(inventory: Inventory) -> None:
+def test_skips_drills_of_features_that_stock_settings_lack(inventory: Inventory) -> None:
     impossible = runs.obstacles(inventory.load())
     inventory.settings(celery_settings="celery_settings: stock\ndrills: true")
     stock = runs.obstacles(inventory.load())
@@ -173,10 +173,10 @@ def test_stock_settings_have_classic_queues_without_dead_letters_and_a_warning(i
 
 @pytest.fixture
 def run() -> Run:
-    began = time.time()
-    sent = {number: Sent(number, "cpu", began + number, began + number + 0.1) for number in range(4)}
-    sent[3] = Sent(3, "cpu", began + 3, began + 4, "Angry<Error>", "no")
-    window = Window(began + 1, began + 2)
+    started = time.time()
+    sent = {number: Sent(number, "cpu", started + number, started + number + 0.1) for number in range(4)}
+    sent[3] = Sent(3, "cpu", started + 3, started + 4, "Angry<Error>", "no")
+    window = Window(started + 1, started + 2)
     book = make("d", sent, [], dead_letters=[task_id("d", 2)], results={}, window=window)
     made = Outcome(
         fault="poison",
@@ -189,7 +189,7 @@ def run() -> Run:
         healthy=3.0,
         problems=(),
     )
-    return Run("all", "lab", "no-loss", 4, 1.0, 7, began, "7 hosts", (made,), {"other": "not here"})
+    return Run("all", "lab", "no-loss", 4, 1.0, 7, started, "7 hosts", (made,), {"other": "not here"})
 
 
 def test_the_report_is_self_contained(run: Run) -> None:
@@ -201,17 +201,17 @@ def test_the_report_is_self_contained(run: Run) -> None:
     assert "prefers-color-scheme: dark" in page
 
 
-def test_a_run_can_be_read_again(run: Run, tmp_path: Path) -> None:
+def test_run_round_trips_through_its_directory(run: Run, tmp_path: Path) -> None:
     run.write(tmp_path)
     assert outcome.read(tmp_path) == run
     assert not run.well, "two of its tasks are lost"
 
 
 def test_a_run_that_stopped_early_fails(run: Run) -> None:
-    ended = replace(run, outcomes=(), planned=("poison", "malformed"))
-    assert ended.missing == ("poison", "malformed")
-    assert not ended.well
-    assert "but a drill failed" in report.page(ended)
+    stopped = replace(run, outcomes=(), planned=("poison", "malformed"))
+    assert stopped.missing == ("poison", "malformed")
+    assert not stopped.well
+    assert "but a drill failed" in report.page(stopped)
 
 
 @pytest.mark.parametrize("problems", [(), ("a replica is down",)])
@@ -224,8 +224,8 @@ def test_a_disk_drill_reports_problems_that_appear_when_the_data_is_moved_back(
     monkeypatch.setattr(drill, "_problems", lambda _: problems if len(scripts) == 2 else ())
     monkeypatch.setattr(drill, "_HEALTHY", 0)
     with Progress("drill", drill.PHASES, Console(quiet=True)) as progress:
-        ended = drill.run(inventory.load(), Fault.STORE_DISK_FULL, drill.Plan(1, 1, 1), ROOT, progress)
-    assert (ended.problems, ended.healthy) == (problems, None if problems else 3.0)
+        stopped = drill.run(inventory.load(), Fault.STORE_DISK_FULL, drill.Plan(1, 1, 1), ROOT, progress)
+    assert (stopped.problems, stopped.healthy) == (problems, None if problems else 3.0)
 
 
 def test_an_error_with_brackets_is_printed_as_it_is(run: Run) -> None:
@@ -240,17 +240,15 @@ def test_a_terminated_drill_undoes_its_fault() -> None:
     assert signal.getsignal(signal.SIGTERM) is not signal.default_int_handler
 
 
-def test_a_producer_is_killed_as_soon_as_a_publish_begins(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_kills_producer_as_soon_as_a_publish_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log, watched = tmp_path / "journal", tmp_path / "watched"
     is_intent = publish_log.is_intent
 
-    def look(line: bytes) -> bool:
+    def spy(line: bytes) -> bool:
         watched.touch()
         return is_intent(line)
 
-    monkeypatch.setattr(publish_log, "is_intent", look)
+    monkeypatch.setattr(publish_log, "is_intent", spy)
     with PublishLog(log) as notes:
         notes.intent(1, "cpu")
     options = Options("d", "", str(log), queues=("cpu",), tasks=1, rate=1)
@@ -271,18 +269,18 @@ def test_a_producer_is_killed_as_soon_as_a_publish_begins(
     assert unanswered(log) == {1, 2}
 
 
-def test_a_directory_that_is_no_run_is_refused(tmp_path: Path) -> None:
+def test_rejects_directory_without_drill_results(tmp_path: Path) -> None:
     with pytest.raises(BadInputError, match="cannot read drill results"):
         outcome.read(tmp_path)
 
 
-def test_two_runs_are_put_side_by_side(run: Run) -> None:
+def test_table_compares_two_runs(run: Run) -> None:
     text = tables.markdown([replace(run, settings="stock"), run])
     assert "| lost: stock | lost: no-loss |" in text
     assert "| poison | 2 | 2 |" in text
 
 
-def test_one_run_is_a_table_of_its_own(run: Run) -> None:
+def test_table_shows_a_single_run(run: Run) -> None:
     assert "| poison | 4 | 3 | 0 | 2 |" in tables.markdown([run])
 
 

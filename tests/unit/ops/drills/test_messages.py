@@ -1,4 +1,4 @@
-"""The messages of the drill `malformed`: each is refused for one field, and a stock worker takes it."""
+"""The `malformed` drill's messages each have one invalid field, and do not crash a stock worker."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from clusterkit.runtime._worker.validation import MalformedTaskError, check
 
 @pytest.fixture
 def stock() -> Iterator[Node]:
-    """Celery's own consumer, strategy, request and tracer; only the broker is not there."""
+    """Celery's own consumer, strategy, request and tracer, without a broker."""
     app = Celery("stock", broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.task_acks_late = True
 
@@ -33,13 +33,13 @@ def stock() -> Iterator[Node]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_kits_check_refuses_it(kind: str, stock: Node) -> None:
+def test_validation_rejects_the_message(kind: str, stock: Node) -> None:
     with pytest.raises(MalformedTaskError, match="must be"):
         check(stock.message(Fuzzed(*content("drill", 1, "drill-1", kind))))
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_stock_worker_refuses_it_runs_it_or_fails_its_task(kind: str, stock: Node) -> None:
+def test_stock_worker_acknowledges_or_rejects_the_message_once(kind: str, stock: Node) -> None:
     stock.receive(Fuzzed(*content("drill", 1, "drill-1", kind)))
     assert stock.outcome(1) in {"ack", "dead"}
     assert len(stock.channel.settled) == 1

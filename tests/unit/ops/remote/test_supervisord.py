@@ -1,4 +1,4 @@
-"""When supervisord pauses between two looks at its pipes."""
+"""Tests for when supervisord pauses between polls of its pipes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from clusterkit.ops.remote.supervisord import pace
     [([], 0), ([0], 0), ([150], 1), ([150, 150], 1), ([150, 65_536], 0)],
     ids=["a call", "a pipe's end", "a line", "two logs", "a full pipe"],
 )
-def test_it_pauses_once_after_a_few_lines_and_at_no_other_time(
+def test_pauses_once_and_only_after_a_small_read(
     reads: list[int], pauses: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paused: list[float] = []
