@@ -81,7 +81,7 @@ PATCHES: Final = (
         versions="CPython 3.13.5 and 3.14.8 with OpenSSL 3.5 and 3.6",
         roles=Role.PRODUCER,
         requires=("ssl:SSLSocket.do_handshake", "ssl:SSLSocket.read", "ssl:SSLSocket.unwrap"),
-        test="test_a_broken_connection_takes_no_other_with_it",
+        test="test_broken_tls_connection_does_not_affect_other_connections",
         issue="cpython #148594",
     ),
     Patch(
