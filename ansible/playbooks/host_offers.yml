@@ -1,5 +1,5 @@
 ---
-# Reports what an upgrade of hosts_asked to the Debian release host_release involves. Changes only the package lists.
+# Reports what an upgrade of hosts_to_check to the Debian release host_release involves. Changes only the package lists.
 - name: Available versions
   hosts: all
   gather_facts: false
@@ -13,4 +13,4 @@
         packages_upgrade: ""
         packages_release: "{{ host_release }}"
       # A problem on another host must not block the upgrade.
-      when: inventory_hostname in hosts_asked
+      when: inventory_hostname in hosts_to_check

@@ -66,9 +66,9 @@ def list_dead_letters(
         _print_list(shown, redact=redact)
         return
     table, number, total = _table(), 0, 0
-    for total, letter in shown:  # noqa: B007 - used after the loop
+    for total, dead_letter in shown:  # noqa: B007 - used after the loop
         number += 1
-        table.add_row(*_row(letter, redact=redact))
+        table.add_row(*_row(dead_letter, redact=redact))
     if not number:
         print_line("no dead letters" + (" match" if task or queue or reason else ""))
         return
@@ -87,15 +87,15 @@ def _table() -> Table:
     return table
 
 
-def _row(letter: DeadLetter, *, redact: bool) -> list[Text]:
-    arguments = HIDDEN if redact else letter.arguments
+def _row(dead_letter: DeadLetter, *, redact: bool) -> list[Text]:
+    arguments = HIDDEN if redact else dead_letter.arguments
     cells = (
-        letter.name[: len("01234567-89ab")],
-        f"{letter.died:%m-%d %H:%M:%S}" if letter.died else "?",
-        letter.queue or "?",
-        letter.why(redact=redact),
-        letter.task or "none",
-        str(letter.times),
+        dead_letter.name[: len("01234567-89ab")],
+        f"{dead_letter.died:%m-%d %H:%M:%S}" if dead_letter.died else "?",
+        dead_letter.queue or "?",
+        dead_letter.why(redact=redact),
+        dead_letter.task or "none",
+        str(dead_letter.times),
         arguments if len(arguments) <= _SHORT else arguments[: _SHORT - 3] + "...",
     )
     return [Text(readable(cell)) for cell in cells]
@@ -105,9 +105,9 @@ def _print_list(found: Iterable[tuple[int, DeadLetter]], *, redact: bool) -> Non
     """Stream the dead letters as one JSON document, because they may not fit in memory."""
     typer.echo('{"letters": [', nl=False)
     number, total = 0, 0
-    for total, letter in found:  # noqa: B007 - used after the loop
+    for total, dead_letter in found:  # noqa: B007 - used after the loop
         typer.echo(",\n" if number else "\n", nl=False)
-        typer.echo(json.dumps(letter.to_json(redact=redact)), nl=False)
+        typer.echo(json.dumps(dead_letter.to_json(redact=redact)), nl=False)
         number += 1
     typer.echo(f'\n], "shown": {number}, "total": {total}}}')
 
@@ -132,30 +132,32 @@ def show(
 
     found = dead_letters.show(load_deployed(cluster, containers=True), name, _warn)
     if as_json:
-        print_json({"letters": [letter.to_json(redact=redact, whole=True) for letter in found]})
+        print_json({"letters": [dead_letter.to_json(redact=redact, whole=True) for dead_letter in found]})
         return
-    for letter in found:
-        _show(letter, redact=redact)
+    for dead_letter in found:
+        _show(dead_letter, redact=redact)
 
 
-def _show(letter: DeadLetter, *, redact: bool) -> None:
+def _show(dead_letter: DeadLetter, *, redact: bool) -> None:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="bold", no_wrap=True)
     grid.add_column(overflow="fold")
-    fields = letter.to_json(redact=redact, whole=True)
+    fields = dead_letter.to_json(redact=redact, whole=True)
     lines = {
-        "id": letter.name,
-        "task": letter.task or "none",
-        "time": f"{letter.died:%Y-%m-%d %H:%M:%S} UTC, {letter.times} x" if letter.died else "?",
-        "queue": letter.queue or "?",
-        "reason": letter.why(redact=redact),
-        **({"expires": f"{letter.expires:%Y-%m-%d %H:%M:%S %Z}"} if letter.expires else {}),
+        "id": dead_letter.name,
+        "task": dead_letter.task or "none",
+        "time": f"{dead_letter.died:%Y-%m-%d %H:%M:%S} UTC, {dead_letter.times} x"
+        if dead_letter.died
+        else "?",
+        "queue": dead_letter.queue or "?",
+        "reason": dead_letter.why(redact=redact),
+        **({"expires": f"{dead_letter.expires:%Y-%m-%d %H:%M:%S %Z}"} if dead_letter.expires else {}),
         "arguments": fields["arguments"],
         **{f"property {key}": str(value) for key, value in fields["properties"].items()},
         **{
             f"header {key}": json.dumps(value, ensure_ascii=False) for key, value in fields["headers"].items()
         },
-        "body": f"{len(letter.message.body)} bytes: {fields['body']}",
+        "body": f"{len(dead_letter.message.body)} bytes: {fields['body']}",
     }
     for key, value in lines.items():
         grid.add_row(Text(key), Text(readable(value)))

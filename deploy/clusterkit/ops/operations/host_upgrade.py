@@ -94,14 +94,17 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
     ):
         if in_progress:
             playbook.run(
-                cluster, _AWAIT, {**session.base_variables(cluster), "hosts_begun": in_progress}, progress
+                cluster,
+                _AWAIT,
+                {**session.base_variables(cluster), "hosts_interrupted": in_progress},
+                progress,
             )
         else:
             _check_health(cluster)
         facts = prepare.check_hosts(cluster, progress)
         skipped = skipped_hosts(cluster, release)
         candidates = [host for host in cluster.hosts if host not in skipped]
-        variables = {**session.base_variables(cluster), "hosts_asked": candidates, "host_release": release}
+        variables = {**session.base_variables(cluster), "hosts_to_check": candidates, "host_release": release}
         found = playbook.run(cluster, _OFFERS, variables, progress).of(playbook.Task.QUERY_PACKAGE)
         due = [host for host in candidates if found[host]["order"] != "same" or host in in_progress]
         reasons = problems(

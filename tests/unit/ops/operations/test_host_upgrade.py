@@ -140,7 +140,7 @@ def test_does_not_query_skipped_hosts(
     found["h4"] |= {"version": "trixie", "order": "same"}
     found["h5"] |= {"version": "bookworm"}
     assert [turn.host for turn in host_upgrade.plan(five, "trixie", QUIET).turns] == ["h5"]
-    assert [given["hosts_asked"] for name, given in handed.runs if name == "host_offers"] == [["h4", "h5"]]
+    assert [given["hosts_to_check"] for name, given in handed.runs if name == "host_offers"] == [["h4", "h5"]]
 
 
 def test_plan_is_empty_if_all_hosts_are_upgraded(five: Cluster, found: dict[str, dict[str, Any]]) -> None:
@@ -212,7 +212,7 @@ def test_failed_host_stays_drained_and_is_resumed_first(
     monkeypatch.setattr(host_upgrade, "_check_health", refuse)
     again = host_upgrade.plan(five, "forky", QUIET)
     assert [turn.host for turn in again.turns][:2] == ["h2", "h4"]
-    assert [given["hosts_begun"] for name, given in handed.runs if name == "host_await"] == [("h2",)]
+    assert [given["hosts_interrupted"] for name, given in handed.runs if name == "host_await"] == [("h2",)]
     host_upgrade.upgrade(five, again, QUIET)
     assert drain_marks.marks(five) == ()
 
