@@ -65,25 +65,24 @@ _UNIT = """\
 Description=clusterkit {set}: {name}
 After={after}
 Wants=network-online.target
-# Never given up: what it depends on may be away for a long time.
+# No start limit: a dependency may be down for a long time.
 StartLimitIntervalSec=0
 X-ClusterkitSet={set}
 X-ClusterkitPriority={priority}
 X-ClusterkitStartSeconds={start_seconds}
 {slot}
 [Service]
-# Started counts only when the program could be executed.
+# The start succeeds only if the program could be executed.
 Type=exec
 User={user}
 WorkingDirectory={working_directory}
 EnvironmentFile={environment_file}
-# Tells the role later which version of the service runs. As root, outside of what holds the service in.
+# Records the running version for the role. Runs as root, outside the sandbox.
 ExecStartPre=-+/bin/sh -c 'mkdir -p {records} && echo "$${fingerprint}" >{records}/{name}'
 ExecStart={command}
 Restart=always
 RestartSec=5
-# Only the main process is asked to end (a worker's children then finish their tasks); after the time-out all
-# are killed.
+# Only the main process gets the stop signal, so tasks can finish. After the timeout, all are killed.
 KillMode=mixed
 KillSignal=SIG{stop_signal}
 TimeoutStopSec={stop_timeout}
@@ -91,7 +90,7 @@ TimeoutStopSec={stop_timeout}
 SyslogIdentifier={name}
 {journal}LimitNOFILE=65536
 {limits}UMask=0077
-# It can read the system, write its own directories, and gain nothing.
+# The system is read-only except for the service's directories, and privileges cannot be gained.
 NoNewPrivileges=true
 CapabilityBoundingSet={capabilities}
 AmbientCapabilities={capabilities}
@@ -113,7 +112,7 @@ RestrictSUIDSGID=true
 LockPersonality=true
 SystemCallArchitectures=native
 SystemCallFilter=@system-service
-# A program that tries another call is refused, not killed.
+# Other system calls fail with an error instead of killing the process.
 SystemCallErrorNumber=EPERM
 # AF_NETLINK: programs list the host's addresses through it.
 RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK
@@ -125,18 +124,18 @@ WantedBy=multi-user.target
 
 # Added for services with `own_journal`.
 _OWN_JOURNAL = f"""\
-# In a journal of its own an app pushes out nobody else's lines, and a busy one may log many at once. Its size
+# A separate journal keeps a busy app from displacing other services' lines, and allows bursts. Its size
 # is journald's default: a tenth of the disk, 4 GB at most (/etc/systemd/journald@{JOURNAL}.conf).
 LogNamespace={JOURNAL}
-# Lines that it may log in a second. With 0 journald's own limit would hold, not none (systemd #22034).
+# Lines allowed per second. With 0, journald's own limit would apply (systemd #22034).
 LogRateLimitIntervalSec=1s
 LogRateLimitBurst=100000000
 """
 
 # Added for services with a `watchdog`.
 _WATCHED = """\
-# It says when it is alive, and from when on that shall be watched: one that stands still is ended, and writes
-# down where it stood. Asked to stop, it gets the time it asks for as long as it says that tasks run.
+# The service enables the watchdog once it has started. If it hangs, it dumps its stacks and is killed.
+# While stopping, it extends the timeout for as long as tasks are running.
 NotifyAccess=main
 TimeoutAbortSec={last_words}
 """

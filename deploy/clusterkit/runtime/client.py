@@ -68,7 +68,7 @@ class ScriptApp(Celery):
     """A Celery app that has no tasks of its own and sends tasks by name."""
 
     #: Keep the results of tasks that workers send for this app, too, such as the last task of a chain.
-    asks_for_results = True
+    requests_results = True
 
     def send_task(self, name: str, *args: Any, **options: Any) -> AsyncResult:
         """Send a task with `ignore_result=False` by default, because the task's own setting is unknown."""

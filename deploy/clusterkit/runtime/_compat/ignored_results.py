@@ -51,7 +51,7 @@ def _freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncR
     if task_options.get("chord"):
         # The worker that sends a chord's body may wait for the results of the header's parts.
         task_options["ignore_result"] = False
-    elif getattr(app, "asks_for_results", False):
+    elif getattr(app, "requests_results", False):
         task_options.setdefault("ignore_result", False)
     task = app.tasks.get(signature.task)  # None: sent by name
     result.ignored = bool(task_options.get("ignore_result", getattr(task, "ignore_result", False)))
