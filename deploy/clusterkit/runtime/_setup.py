@@ -39,7 +39,7 @@ PUBLISH_DEADLINE: Final = 15.0
 
 
 class PatchStep(bootsteps.Step):
-    """Bootstep that applies the worker's patches before the pool forks, whatever the cluster file's role."""
+    """Bootstep that applies clusterkit's worker patches to Celery before the pool forks."""
 
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
@@ -49,9 +49,9 @@ class PatchStep(bootsteps.Step):
 def configure(app: Celery) -> Celery:
     """Prepare ``app`` to run on a cluster, and return it.
 
-    Call it before or after the app's own configuration. If ``$CLUSTERKIT_CONFIG`` is set, the app connects to
-    that cluster. If not, as in tests and development, the app only gains clusterkit's built-in tasks: its
-    settings, routing, worker and scheduler stay Celery's own.
+    Call this function before or after the app's own configuration. If ``$CLUSTERKIT_CONFIG`` names a cluster
+    file (addresses and credentials), the app connects to that cluster. If the variable is unset, as in tests,
+    the app only gains clusterkit's built-in tasks and keeps Celery's settings, routing and worker.
 
     Raises:
         NoClusterError: ``$CLUSTERKIT_CONFIG`` names a file that does not exist.
@@ -73,10 +73,10 @@ def configure(app: Celery) -> Celery:
 
 
 def protect(app: Celery) -> Celery:
-    """Apply the settings, classes and producer patches that every cluster needs, and return ``app``.
+    """Apply the Celery settings, classes and patches that prevent task loss to ``app``, and return ``app``.
 
-    They assume the cluster's RabbitMQ topology and result store. A setting that the app has assigned since
-    `configure` keeps its value, so the result does not depend on when the app joins a cluster.
+    The settings require a cluster's RabbitMQ topology and result store. If the user's code has changed a
+    setting since `configure` was called, the user's value is kept.
     """
     registry.apply(Role.PRODUCER)
     app.steps["worker"].add(PatchStep)
@@ -95,7 +95,7 @@ def protect(app: Celery) -> Celery:
 
 
 def join(app: Celery, cluster: ClusterFile) -> Celery:
-    """Connect ``app`` to ``cluster`` in the role that the cluster file was written for, and return it."""
+    """Configure ``app`` with the addresses and credentials in the file ``cluster``, and return ``app``."""
     _connect(protect(app), cluster)
     if not cluster.producer:  # services and the operator's command may compute due times
         registry.apply(Role.SCHEDULER)

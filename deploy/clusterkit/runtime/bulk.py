@@ -5,7 +5,8 @@ submission = submit_many(is_prime, range(1_000_000))
 submission[41].get()
 ```
 
-The messages equal those of `apply_async`. Confirms are pipelined, and shared parts are encoded only once.
+The messages are the same as those of `apply_async`. The speed comes from sending without waiting for each
+confirm, and from encoding the parts that all messages share only once.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _COUNTER_DIGITS: Final = 12
 
 
 class arguments:  # noqa: N801 - used like a function
-    """An item for `submit_many` that has keyword arguments: `arguments(5, base=2)`."""
+    """Wraps the positional and keyword arguments of one task for `submit_many`: `arguments(5, base=2)`."""
 
     __slots__ = ("args", "kwargs")
 
@@ -68,9 +69,9 @@ class Refused:
 
 
 class Submission:
-    """The outcome of a `submit_many` call, in constant memory.
+    """The return value of `submit_many`: counts of the tasks, and access to their results.
 
-    `submission[n]` returns the `AsyncResult` of item `n`, iteration yields all of them, and `len` is `sent`.
+    `submission[n]` is the `AsyncResult` of item `n`. Iteration yields the `AsyncResult` of every sent item.
     """
 
     def __init__(self, result_class: Callable[..., AsyncResult], *, ignored: bool = False) -> None:
@@ -113,21 +114,19 @@ class Submission:
 
 
 class SubmissionTimeoutError(PublishTimeoutError):
-    """The broker stopped confirming messages. `submission` has the confirmed count and the unknown items."""
+    """The broker stopped confirming messages. The `submission` attribute says which are unconfirmed."""
 
     submission: Submission
 
 
 class SubmissionRefusedError(RefusedError):
-    """The broker refused the task `first`, and no `on_refused` was given. `submission` has the counts."""
+    """The broker refused a task. The attribute `first` is that task, and `submission` has the counts."""
 
     submission: Submission
     first: Refused
 
 
 class _Counter:
-    """Counts the confirmed and refused messages of a submission."""
-
     def __init__(self, submission: Submission, on_refused: Callable[[Refused], None] | None) -> None:
         self._submission = submission
         self._on_refused = on_refused
@@ -159,26 +158,28 @@ def submit_many(  # noqa: PLR0913
     """Submit `task` once for each item of `iterable`, and return when the broker has confirmed every message.
 
     If the connection is lost, or one of several brokers confirms nothing for 4 s, the unconfirmed messages
-    are resent to the next broker. A task may then run twice with the same id. Results are not subscribed to
-    or recorded as children of a calling task, and no `task-sent` event is sent.
+    are resent to the next broker. A task may then run twice with the same id. Unlike `apply_async`, this
+    function does not subscribe to results, record the tasks as children of a calling task, or send
+    `task-sent` events.
 
-    Celery builds each message, which is ten times slower, if the app has a `before_task_publish` or
-    `after_task_publish` receiver, `task_send_sent_event`, a router function or a custom `apply_async`. The
-    signals fire before the confirm. Without a cluster, an eager or non-AMQP app loops over `apply_async`.
+    Sending is ten times slower if the app has a `before_task_publish` or `after_task_publish` receiver,
+    `task_send_sent_event`, a router function or a custom `apply_async`, because Celery must then build each
+    message. Both signals fire before the broker confirms. If the app is not connected to a cluster, and is
+    eager or has a non-AMQP broker, this function simply calls `apply_async` for each item.
 
     Any exception during sending, including Ctrl-C, gets a `submission` attribute and a note with its counts.
 
     Args:
         task: A task or a task name.
-        iterable: The items, consumed lazily. A tuple holds positional arguments, `arguments(...)` also
-            keyword arguments, and any other item is the task's only argument.
+        iterable: The items, consumed lazily. A tuple is unpacked as positional arguments. `arguments(...)`
+            can also hold keyword arguments. Any other item becomes the task's only argument.
         app: The app to send with. Default: the task's app, or the current app.
-        window: The maximum number of unconfirmed messages. They are also limited to 16 MiB.
+        window: The maximum number of unconfirmed messages. Their total size is also limited to 16 MiB.
         timeout: Seconds to wait for the next confirm. Default: 15 in a producer, no limit in a worker.
         on_progress: Called with `(confirmed, sent)` five times a second and at the end. `progress` is a
             deprecated alias.
         on_refused: Called for each task that is unroutable or whose queue is still full after `timeout`.
-            Without it, the first such task stops the submission.
+            Without this callback, the first such task stops the submission.
         **options: Options of `apply_async`, applied to every task.
 
     Raises:
@@ -235,7 +236,6 @@ def submit_many(  # noqa: PLR0913
 
 
 def _is_development(app: Celery) -> bool:
-    """Return whether `app` has no cluster and is eager or uses a non-AMQP broker."""
     return not isinstance(app.amqp, AMQP) and (
         app.conf.task_always_eager or app.connection_for_write().transport.driver_type != "amqp"
     )

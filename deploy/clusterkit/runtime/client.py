@@ -71,7 +71,7 @@ class ScriptApp(Celery):
     requests_results = True
 
     def send_task(self, name: str, *args: Any, **options: Any) -> AsyncResult:
-        """Send a task with `ignore_result=False` by default, because the task's own setting is unknown."""
+        """Send a task by name. `ignore_result` defaults to False, so that the script can get the result."""
         return super().send_task(name, *args, **{"ignore_result": False, **options})
 
 
@@ -84,12 +84,13 @@ def connect(
 ) -> Celery:
     """Connect a Celery app to a cluster and make it the current and default app.
 
-    The default cluster is the one in the file `$CLUSTERKIT_CONFIG`, else `$CLUSTER`, else `local`.
+    If neither `cluster` nor `path` is given, use the cluster file that `$CLUSTERKIT_CONFIG` names. If that
+    variable is unset, use the cluster named in `$CLUSTER`, or the cluster named "local".
 
     Args:
         app: An app that was passed to `configure`. Default: a new `ScriptApp`.
         cluster: The name of a cluster that was deployed from this checkout.
-        path: A cluster file. It takes precedence over `cluster`.
+        path: A cluster file (addresses and credentials). It takes precedence over `cluster`.
         timeout: Seconds to wait for the broker, and again for the result store.
 
     Raises:
@@ -110,7 +111,7 @@ def connect(
 
 
 def _check_tasks(app: Celery, file: ClusterFile) -> None:
-    """Raise if the cluster runs none of the tasks of `app`, because no worker would ever run them."""
+    """Raise `UnknownTaskError` if `app` has tasks of its own and none of them is deployed on the cluster."""
     app.loader.import_default_modules()
     own = {name for name in app.tasks if not name.startswith(("celery.", "clusterkit."))}
     if own and not own & file.tasks.keys():
@@ -122,7 +123,9 @@ def _check_tasks(app: Celery, file: ClusterFile) -> None:
 
 
 def find_file(cluster: str) -> Path:
-    """Find `.cluster/<cluster>/client.json` in or above the working directory or the script's directory.
+    """Return the path of `.cluster/<cluster>/client.json`, the cluster's connection settings for scripts.
+
+    The search covers the working directory, the script's directory, and the parents of both.
 
     Raises:
         NoClusterError: There is no such file, or another user can write to the first one found.
@@ -143,7 +146,7 @@ def find_file(cluster: str) -> Path:
 
 
 def _check_trusted(file: Path) -> None:
-    """Refuse a client file that another user could have planted, as in `/tmp`, to redirect tasks."""
+    """Raise `NoClusterError` if another user could have written `file` to redirect tasks, as in `/tmp`."""
     for path in (file.parent.parent, file.parent, file):
         found = path.stat()
         if not {found.st_uid, path.lstat().st_uid} <= {os.geteuid(), 0}:
@@ -159,7 +162,7 @@ def _check_trusted(file: Path) -> None:
 
 
 def _has_private_group(found: os.stat_result) -> bool:
-    """Return whether a file's group is its owner's private group, to which umask 002 grants writing."""
+    """Return whether the file belongs to its owner's private group, which has no other members."""
     import grp  # noqa: PLC0415 - missing on Windows, where a producer may run
     import pwd  # noqa: PLC0415
 
@@ -216,7 +219,7 @@ def _make(target: str, app: Celery) -> str:
 
 
 def known_tasks(app: Celery) -> dict[str, str]:
-    """Return the queue of each deployed task, by task name. `app` must come from `connect`."""
+    """Return a mapping of each deployed task's name to its queue name. `app` must come from `connect`."""
     file: ClusterFile = app.conf.clusterkit_cluster_file
     return {name: queue or file.default_queue for name, queue in sorted(file.tasks.items())}
 
@@ -257,17 +260,17 @@ def wait(
     on_progress: Callable[[int, int], None] | None = None,
     resume: str = "",
 ) -> Any:
-    """Wait for a task and return its value, or for a group and return its values in the order sent.
+    """Wait for a task and return its result. For a group, return a list of results in the order sent.
 
     Args:
         result: The task or group to wait for.
         timeout: Seconds for the whole wait. Default: no limit.
         on_progress: Called with `(done, total)` each time a task of a group finishes.
-        resume: A command that fetches the result later, shown as the next step of errors.
+        resume: A shell command that fetches the result later. Error messages suggest it to the user.
 
     Raises:
         BadInputError: The task was sent with `ignore_result=True`.
-        TaskFailedError: The task, or any task of the group, raised the exception in `__cause__`.
+        TaskFailedError: The task, or any task of the group, raised an exception (see `__cause__`).
         WaitTimeoutError: The timeout expired. The task is not cancelled.
         InterruptedByUserError: The user pressed Ctrl-C. The task is not cancelled.
         ClusterUnreachableError: The connection to the result store was lost.
@@ -313,7 +316,7 @@ def wait(
 def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> bool:
     """Return whether `error` was raised by the task, by a task in its group, or by a parent task.
 
-    Celery raises the same object that it has cached. Its public properties would query the store again.
+    This compares `error` with the exceptions cached on the results, to avoid querying the store again.
     """
     waiting, seen = [result], set()
     while waiting:
@@ -358,7 +361,7 @@ def _in_order(group: ResultSet, values: dict[str, Any]) -> list[Any]:
 
 
 def _raise_if_never_started(group: ResultSet) -> None:
-    """Raise the error of a failed parent of `group` or of a nested group, whose tasks stay PENDING."""
+    """If a task before `group` or a nested group has failed, raise its error: the group will never run."""
     parent = getattr(group, "parent", None)
     while parent is not None:
         parent.maybe_throw()

@@ -1,4 +1,4 @@
-"""The exceptions that clusterkit raises. Scripts and the `clusterkit` command share their exit codes."""
+"""The exceptions that clusterkit raises. Each error class sets the exit code of a command that fails."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ClusterkitError(Exception):
     """Base class of clusterkit's errors.
 
     Attributes:
-        next_step (str): How to fix the problem, or an empty string. Also the last line of a traceback.
+        next_step (str): How to fix the problem, or an empty string. Tracebacks end with this text.
         exit_code (int): The exit code of a command that fails with this error.
     """
 
@@ -58,14 +58,14 @@ class BadInputError(ClusterkitError):
 class MessageTooLargeError(BadInputError, EncodeError):
     """A message exceeds the broker's size limit and was not sent.
 
-    As a kombu `EncodeError`, it fails a task whose result is too large for the next task of its chain.
+    This is also a kombu `EncodeError`, so Celery fails a task whose result is too large to pass down a chain.
     """
 
 
 class ResultTooLargeError(BadInputError, EncodeError):
     """A task's return value exceeds the result size limit and was not stored.
 
-    As a kombu `EncodeError`, it fails the task, so the caller receives this error.
+    This is also a kombu `EncodeError`, so Celery marks the task as failed and the caller receives this error.
     """
 
 
@@ -143,7 +143,6 @@ def report(error: ClusterkitError) -> int:
 
 
 def _without_make(advice: str) -> str:
-    """Replace each `make` target in `advice` with the `clusterkit` command that it runs."""
 
     def command(found: re.Match[str]) -> str:
         options = re.sub("|".join(_OPTIONS), lambda name: _OPTIONS[name[0]], found[2])

@@ -5,8 +5,9 @@ with ClusterExecutor() as executor:
     images = list(executor.map(render, pages))
 ```
 
-Functions are sent by name, so the app must list their module in `clusterkit_callables`. Arguments and
-results are sent as JSON. Calls are grouped into chunks, sized by the measured duration of a call.
+Functions are sent by name, so their module must be listed in the Celery setting `clusterkit_callables`.
+Arguments and results are sent as JSON. Calls are grouped into chunks, sized by the measured duration of a
+call.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ _SMOOTHING: Final = 0.3
 class CallFuture(Future[T]):
     """The future of one call. It can be cancelled until a worker process starts the call.
 
-    A call that was sent in a chunk with other calls counts as started.
+    A call that was sent in one message together with other calls can no longer be cancelled.
     """
 
     #: Revokes the task. Set once the call has been sent in a message of its own.
@@ -83,11 +84,11 @@ class _Batch:
         raise NotImplementedError
 
     def take(self, count: int) -> Chunk | None:
-        """Return a chunk of at most `count` calls, or None if they were all cancelled."""
+        """Remove up to `count` calls and return them as a chunk, or None if all of them were cancelled."""
         raise NotImplementedError
 
     def fail(self, error: BaseException) -> None:
-        """Fail all unsent calls with `error`."""
+        """Set `error` as the outcome of all unsent calls."""
         raise NotImplementedError
 
     def cancel(self) -> None:
@@ -126,7 +127,6 @@ class _Submitted(_Batch):
         )
 
     def _pop_calls(self, count: int) -> list[tuple[str, CallFuture[Any]]]:
-        """Remove and return up to `count` calls that fit in one message."""
         taken: list[tuple[str, CallFuture[Any]]] = []
         free = calls.CHUNK_SIZE
         while self.waiting and len(taken) < count:
@@ -160,9 +160,10 @@ def _settle(futures: list[CallFuture[Any]], values: list[Any], errors: dict[int,
 
 
 class _Calls:
-    """The unsent calls of a `map`: `chunks` are already JSON, `items` are encoded when they are sent.
+    """The unsent calls of one `ClusterExecutor.map`.
 
-    With `flat`, each item is its call's only argument. `common` is JSON of the shared arguments.
+    `items` holds arguments that are not encoded yet, and `chunks` holds (JSON text, call count) pairs. If
+    `flat` is true, each item is its call's only argument. `common` is the JSON of arguments for every call.
     """
 
     def __init__(
@@ -182,10 +183,10 @@ class _Calls:
         return len(self._items) - self._next + self._ready
 
     def take(self, count: int) -> tuple[str, int]:
-        """Return the JSON and the number of the next calls: `count`, or fewer if the message is full.
+        """Remove up to `count` calls that fit in one message. Return their JSON and their number.
 
         Raises:
-            BadInputError: A call is no longer JSON-serializable, or is too large for a message.
+            BadInputError: A call's arguments are not JSON-serializable, or are too large for a message.
         """
         if not self._chunks:
             taken = self._items[self._next : self._next + count]
@@ -254,7 +255,7 @@ class _Mapped(_Batch):
         self.fail(CancelledError())
 
     def results(self, timeout: float | None) -> Iterator[Any]:
-        """Return an iterator over the results in order. `timeout` is in seconds from now, for all of them."""
+        """Return an iterator over the results, in order. All must arrive within `timeout` seconds."""
         return self._results(None if timeout is None else time.monotonic() + timeout)
 
     def _results(self, deadline: float | None) -> Iterator[Any]:
@@ -272,7 +273,6 @@ class _Mapped(_Batch):
                 self._left, self._finished = _Calls([]), True
 
     def _chunk(self, deadline: float | None) -> Future[Any] | None:
-        """Wait for the next chunk's future and return it, or None after the last chunk."""
         with self._changed:
             while not self._chunks:
                 if self._finished or not len(self):
@@ -292,7 +292,7 @@ def _remaining(deadline: float | None) -> float | None:
 
 
 class _Work:
-    """The queue of unsent batches, shared by all threads. It chooses the chunk sizes."""
+    """The thread-safe queue of an executor's unsent calls. It decides how many calls each message holds."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -308,7 +308,7 @@ class _Work:
             return not any(len(batch) for batch in self.batches)
 
     def close_if_idle(self) -> bool:
-        """Stop accepting calls if every call has been sent, and return whether that is the case."""
+        """If every call has been sent, stop accepting calls and return True. Otherwise return False."""
         with self.lock:
             if any(len(batch) for batch in self.batches):
                 return False
@@ -329,10 +329,10 @@ class _Work:
         self._seconds[function] = each if before is None else before + (each - before) * _SMOOTHING
 
     def next_chunk(self, in_flight: int, processes: int, waited: float) -> Chunk | None:
-        """Return the next chunk, or None if nothing should be sent now.
+        """Return the next chunk of calls to send, or None if nothing should be sent now.
 
-        `in_flight` chunks have no result yet, and the oldest was sent `waited` seconds ago. `processes` is
-        the number of worker processes that have returned results.
+        `in_flight` is the number of sent chunks without a result, and `waited` is the age in seconds of the
+        oldest of them. `processes` is the number of worker processes that have returned results.
         """
         with self.lock:
             while self.batches:
@@ -370,12 +370,13 @@ class _Work:
 class ClusterExecutor(Executor):
     """An executor that runs calls on a cluster's worker nodes.
 
-    Calls are confirmed and stored in quorum queues. A call runs again if its process dies, so functions
+    Calls are published with confirms to a quorum queue. A call runs again if its process dies, so functions
     should be idempotent. After ten unsuccessful deliveries, a call fails with `BrokenExecutor`.
 
     Args:
         max_workers: Ignored; accepted for compatibility. The inventory sets the number of processes.
-        app: An app that is connected to a cluster. Default: the current app if it is, else `connect()`.
+        app: An app that is connected to a cluster. Default: the current app if it is connected, otherwise a
+            new app from `connect()`.
         queue: The queue for the calls. Default: the cluster's default queue.
 
     Raises:
@@ -427,14 +428,14 @@ class ClusterExecutor(Executor):
     ) -> Iterator[T]:
         """Run `map(fn, *iterables)` in parallel and return an iterator over the results, in order.
 
-        The errors of `submit` are raised before any call is sent.
+        This method raises the same errors as `submit`, and does so before any call is sent.
 
         Args:
             fn: The function to call.
             *iterables: One iterable per argument of `fn`. They are consumed immediately.
             timeout: Seconds from now for all results. When it expires, the iterator raises `TimeoutError`.
-            chunksize: Calls per chunk, at least 1. Default: as many as take 0.1 s. Chunks of 100 calls or
-                more share a message if they take at most 5 ms together.
+            chunksize: Calls per message, at least 1. Default: the number of calls that run in about 0.1 s. If
+                `chunksize` is 100 or more, chunks that together run for at most 5 ms share a message.
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
@@ -456,7 +457,7 @@ class ClusterExecutor(Executor):
         return batch.results(timeout)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
-        """Stop accepting calls. `cancel_futures` cancels unstarted calls; `wait` waits for the rest."""
+        """Stop accepting calls, optionally cancel unstarted ones, and if `wait`, wait for the rest."""
         with self._work.lock:
             self._work.closed = True
         if cancel_futures:

@@ -1,4 +1,4 @@
-"""Stable command name of `clusterkit.runtime.services.exporter`."""
+"""Runs the metrics exporter (`services.exporter`) under a module name that is the same in every version."""
 
 from clusterkit.runtime.services.exporter import main
 

@@ -1,4 +1,4 @@
-"""Stable command name of `clusterkit.runtime._deploy.manifest`. `make dev` imports `manifest` from here."""
+"""Exposes `_deploy.manifest` under a module name that is the same in every version of clusterkit."""
 
 from clusterkit.runtime._deploy.manifest import main, manifest
 

@@ -64,8 +64,8 @@ def read_arguments(text: str) -> tuple[list[Any], dict[str, Any]]:
 def run(main: Callable[[], int | None]) -> NoReturn:
     """Call `main` and exit with its return value, skipping `atexit` handlers.
 
-    A `ClusterkitError`, a broker or result store error, or Ctrl-C is printed without a traceback and sets
-    the exit code. A closed standard output, as in `script | head`, is not an error.
+    On a `ClusterkitError`, a broker or result store error, or Ctrl-C, print a message without a traceback and
+    exit with that error's code. If standard output is closed, as in `script | head`, exit with 0.
     """
     stdout = os.dup(1)  # rich replaces descriptor 1 after a broken pipe, then exits with 1
     try:

@@ -1,4 +1,4 @@
-"""The features of each RabbitMQ version. No other module compares versions to find them.
+"""The features of each RabbitMQ version. Other modules ask here instead of comparing versions.
 
 Take the version from the broker node, not from the inventory: they differ during an upgrade. Ansible modules
 import this file through the link ``module_utils/clusterkit_capabilities``, so it must not import clusterkit.
@@ -15,7 +15,7 @@ _VERSION = re.compile(r"(?:\d+:)?(\d+)\.(\d+)(?:\.(\d+))?")
 
 @dataclass(frozen=True)
 class Capabilities:
-    """The differences between the supported RabbitMQ versions."""
+    """The features and quirks of one RabbitMQ version, where the supported versions differ."""
 
     khepri: bool = False
     """Whether the metadata store is always Khepri instead of Mnesia.
@@ -70,7 +70,7 @@ TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
 
 
 def of(version: str) -> Capabilities:
-    """Return the capabilities of a server or package version. Raise ValueError if it is invalid."""
+    """Return the capabilities of a RabbitMQ server or package version. Raise ValueError if it is invalid."""
     numbers = parts(version)
     return next(found for since, found in TABLE if numbers >= since)
 

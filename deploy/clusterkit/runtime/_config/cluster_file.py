@@ -3,7 +3,7 @@
 A deployment writes one file per role (worker, scheduler, flower, producer) with mode 0600. A process finds
 its file through ``$CLUSTERKIT_CONFIG``.
 
-Other versions of the kit read the file too: after a rollback, during an upgrade, and in clients. Versions up
+Other clusterkit versions read the file too: after a rollback, during an upgrade, and in clients. Versions up
 to 0.2.0 reject unknown keys, so the top-level keys are frozen (``_TOP_LEVEL``). Any other field is written to
 the fragment of ``result_url``, which those versions ignore: ``redis://host/0#log_format=%22json%22``.
 """
@@ -44,11 +44,11 @@ class ClusterFile:
 
     ``broker_url`` and ``result_url`` are lists of URLs separated by ``;``. A replicated result store has the
     scheme ``sentinel``, and ``result_master`` is its Sentinel master name. ``ca_file`` is the CA certificate;
-    without one, TLS is off. ``broker_name`` is the name in the brokers' certificates; the result store's are
-    checked against its addresses. ``tasks`` maps task names to queues (None: the default queue).
+    if it is empty, TLS is off. ``broker_name`` is the name in the brokers' certificates; the result store's
+    certificates must match its addresses. ``tasks`` maps task names to queues (None: the default queue).
     ``result_expires`` is in seconds, ``log_format`` is ``text`` or ``json``, and ``traces`` is the URL of the
-    trace collector. ``stock`` selects Celery's defaults, which lose tasks, for comparisons. ``drills``
-    registers the drill task.
+    trace collector. ``stock`` selects Celery's default settings, which can lose tasks, for comparison tests.
+    ``drills`` registers the task that failure drills use.
     """
 
     cluster: str
@@ -70,7 +70,7 @@ class ClusterFile:
 
     @classmethod
     def load(cls, path: str | Path) -> ClusterFile:
-        """Read the file at ``path``, ignoring unknown keys. A relative ``ca_file`` is relative to it.
+        """Read the file at ``path``, ignoring unknown keys. ``ca_file`` is resolved against its directory.
 
         Raises:
             NoClusterError: the file does not exist.
@@ -97,7 +97,7 @@ class ClusterFile:
             ) from error
 
     def to_json(self) -> dict[str, Any]:
-        """Return the content of the file as JSON-safe values, in a form that every version of the kit reads.
+        """Return the file's content as JSON-safe values, in a form that every clusterkit version can read.
 
         A field outside ``_TOP_LEVEL`` is omitted when it has its default value.
         """
@@ -115,18 +115,18 @@ class ClusterFile:
 
     @property
     def producer(self) -> str:
-        """The producer's name in the inventory, or "" if the file is a service's or the operator's."""
+        """The inventory name of the producer that this file is for, or "" for any other role."""
         own = {user: name for name, user in OWN_PRODUCERS.items()}
         return own.get(self.role) or self.role.partition(PRODUCER)[2]
 
     @property
     def who(self) -> str:
-        """The file's user as error messages name it, such as ``producer 'web'``."""
+        """A description of this file's user for error messages, such as ``producer 'web'``."""
         return f"producer {self.producer!r}" if self.producer else f"user {self.role!r}"
 
     @property
     def renewal(self) -> str:
-        """The advice to give when the passwords in this file are rejected."""
+        """The advice on getting a new cluster file, shown when the passwords in this file are rejected."""
         if self.producer in {"", *OWN_PRODUCERS}:
             return "run make cluster-up to rewrite the cluster file; if this is a copy, copy it again"
         return f"run make producer-export NAME={self.producer}, and copy the exported files to this machine"

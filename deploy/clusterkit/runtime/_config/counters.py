@@ -44,7 +44,7 @@ OTHER: Final = "other"
 
 
 def _known(kind: type[Any], data: dict[str, Any]) -> dict[str, Any]:
-    """Drop the keys that the dataclass ``kind`` lacks: a newer worker may write more."""
+    """Return ``data`` without the keys that the dataclass ``kind`` lacks, which newer workers may write."""
     return {one.name: data[one.name] for one in fields(kind) if one.name in data}
 
 
@@ -78,7 +78,7 @@ class Counts:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Counts:
-        """Parse the stored form."""
+        """Build the counters from their JSON form in the result store."""
         histograms = {name: Histogram(**_known(Histogram, data[name])) for name in ("waited", "ran")}
         return cls(**{**_known(cls, data), **histograms})
 
@@ -91,7 +91,7 @@ class Counters:
         self._lock = threading.Lock()
 
     def expect(self, tasks: Iterable[str]) -> None:
-        """Create zero counters for ``tasks``, unless they would exceed `MAX_NAMES`.
+        """Create counters at 0 for the task names in ``tasks``, unless there are more than `MAX_NAMES`.
 
         Prometheus misses the first increase of a counter that it has not seen at 0.
         """
@@ -152,7 +152,7 @@ counters = Counters()
 
 @dataclass(frozen=True)
 class Report:
-    """A worker node's periodic report. The field names are stored, so do not rename them."""
+    """The metrics that a worker node periodically stores. Field names are JSON keys: do not rename them."""
 
     pool: str
     release: str
@@ -172,7 +172,7 @@ class Report:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:
-        """Parse the stored form."""
+        """Build a report from its JSON form in the result store."""
         tasks = {task: Counts.from_json(counts) for task, counts in data["tasks"].items()}
         return cls(**{**_known(cls, data), "queues": tuple(data["queues"]), "tasks": tasks})
 

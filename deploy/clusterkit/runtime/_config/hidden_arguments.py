@@ -1,7 +1,7 @@
-"""Find the arguments that a caller hid with ``argsrepr`` or ``kwargsrepr``.
+"""Detects whether a caller masked a task's arguments by passing ``argsrepr`` or ``kwargsrepr``.
 
-A message does not say whether the caller set these texts or Celery generated them. So arguments count as
-hidden unless the text is the one Celery would generate. That also works for producers without the kit.
+A message does not say whether the caller set these texts or Celery generated them. Arguments therefore count
+as masked if the text differs from what Celery would generate. This also works for plain Celery producers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _PUNCTUATION: Final = str.maketrans("", "", "()[],'")
 
 
 def text(app: Celery, request: Any, field: str) -> str | None:
-    """Return the text that hides ``field`` ("args" or "kwargs") of ``request``; None if it is not hidden."""
+    """Return the caller's masking text for ``field`` ("args" or "kwargs"), or None if it is not masked."""
     value, shown = request.get(field), request.get(f"{field}repr")
     if not value or not isinstance(shown, str):
         return None

@@ -31,8 +31,8 @@ def attach(app: Celery) -> None:
 class JsonLines(logging.Formatter):
     """Formats each record as one JSON object, omitting empty values.
 
-    ``time`` is in UTC. A record from a task has ``task``, ``task_id`` and ``root_id``. A record from the
-    worker about a task has the first two.
+    ``time`` is in UTC. A record logged by a task has ``task``, ``task_id`` and ``root_id``. A record that the
+    worker logs about a task has only ``task`` and ``task_id``.
     """
 
     def __init__(self, app: str | None) -> None:

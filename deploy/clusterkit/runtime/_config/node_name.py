@@ -1,7 +1,7 @@
 """Converts Celery's node and pool names to the inventory's.
 
-During a release the new node runs as `cpu.b@h4` next to `cpu@h4`, and the one after as `cpu@h4` or
-`cpu.c@h4`. All are the inventory's `cpu@h4`; an inventory node name has no dot.
+During a release, the old and the new worker run side by side, so their Celery node names differ by a suffix:
+`cpu@h4`, `cpu.b@h4`, `cpu.c@h4`. The inventory calls all of them `cpu@h4`; its node names have no dot.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ SLOT_PATTERN: Final = r"(\.[b-z])?"
 
 
 def logical(name: str) -> str:
-    """Return the inventory's name for a Celery node name: cpu@h4 for cpu.b@h4."""
+    """Return a Celery node name without the suffix that a release adds: `cpu.b@h4` becomes `cpu@h4`."""
     node, at, host = name.partition("@")
     return f"{node.partition('.')[0]}{at}{host}"
 
 
 def pool_of(implementation: str) -> str:
-    """Return the inventory's name for Celery's pool class, such as celery.concurrency.prefork:TaskPool."""
+    """Return the short name of a Celery pool class: "prefork" for celery.concurrency.prefork:TaskPool."""
     module = implementation.partition(":")[0].rpartition(".")[2]
     return {"thread": "threads", "asynpool": "prefork"}.get(module, module)

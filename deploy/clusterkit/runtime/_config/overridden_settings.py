@@ -37,7 +37,7 @@ def non_default(app: Celery) -> dict[str, str]:
 
 
 def replaced(own: dict[str, str], app: Celery) -> dict[str, tuple[str, str]]:
-    """Return name -> (own value, effective value) for each of the ``own`` settings that ``app`` overrides."""
+    """Return name -> (user's value, effective value) for the ``own`` settings that the cluster overrides."""
     now = {name: _text(app.conf.get(name)) for name in own}
     return {
         name: (value, _INSTEAD.get(name, now[name]))

@@ -30,7 +30,7 @@ Name = Literal["default", "throughput", "long-tasks"]
 
 @dataclass(frozen=True)
 class Profile:
-    """The worker settings of one profile."""
+    """A named preset of worker settings: prefetch, time limit, batch size and task logging."""
 
     prefetch_multiplier: int
     """Messages prefetched per slot. The inventory can override it."""
@@ -42,12 +42,12 @@ class Profile:
     """Whether to log each task that is received or succeeds."""
 
     def adapts_prefetch(self, pool: str, prefetch_multiplier: int) -> bool:
-        """Return whether a node with these settings uses `_worker.adaptive_prefetch`."""
+        """Return whether a worker with these settings adapts its prefetch count to the task duration."""
         return pool == "prefork" and self.batch > 1 and may_requeue_prefetched(prefetch_multiplier)
 
 
 def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
-    """Return whether this node may requeue prefetched messages: only without an explicit prefetch."""
+    """Return whether this worker may requeue prefetched messages, which a fixed prefetch setting forbids."""
     return prefetch_multiplier == 1 and FIXED_VARIABLE not in os.environ
 
 
@@ -75,14 +75,14 @@ def current() -> Profile:
 
 
 def max_wait() -> float:
-    """Return this node's `max_wait` in seconds."""
+    """Return `max_wait`: the most seconds that a prefetched task should wait behind other tasks."""
     return float(os.environ.get(WAIT_VARIABLE, DEFAULT_MAX_WAIT))
 
 
 def apply(profile: Profile, app: Celery) -> None:
     """Turn off task events and per-task log lines as configured. Call this before the pool forks.
 
-    Events are turned off on each task, because Flower can enable a node's events at any time.
+    Events are turned off per task, not per worker, because Flower can turn a worker's events back on.
     """
     if NO_EVENTS_VARIABLE in os.environ:
         for task in app.tasks.values():

@@ -1,4 +1,4 @@
-"""Distinguish the publishes of one task id.
+"""Tells apart messages that were sent with the same task id.
 
 Callers may reuse a task id, so a stored success does not prove that a given message has run. Every message
 from a kit producer carries its publish time (``SENT``), and the worker copies that into the result. Messages
@@ -21,23 +21,23 @@ FIRST_SENT: Final = "clusterkit-first-sent"
 
 
 def marks(request: Any) -> dict[str, float]:
-    """Return the fields that identify the publish of ``request`` in a stored result."""
+    """Return the publish-time headers of ``request``. Stored in a result, they identify its message."""
     return {name: value for name in (SENT, FIRST_SENT) if (value := request.get(name)) is not None}
 
 
 def called_at(request: Any) -> float | None:
-    """Return when the call was first published, in seconds since the epoch; None if unknown."""
+    """Return when the task was first sent, before any retry, in seconds since the epoch; None if unknown."""
     first: float | None = request.get(FIRST_SENT) or request.get(SENT)
     return first
 
 
 def succeeded(request: Any, result: Any) -> bool:
-    """Return whether ``result`` is a success of the very publish that ``request`` came from."""
+    """Return whether ``result`` is a success of this same message, not of another with the same task id."""
     sent = request.get(SENT)
     return sent is not None and result.get(SENT) == sent and result.get("status") == states.SUCCESS
 
 
 def supersedes(request: Any, result: Any) -> bool:
-    """Return whether ``request`` is known to be a later call than the one that stored ``result``."""
+    """Return whether ``request`` was sent later than the task with the same id that stored ``result``."""
     new, old = called_at(request), called_at(result)
     return new is not None and old is not None and new > old

@@ -1,4 +1,4 @@
-"""Celery's view of the queues and the exchange, which ``clusterkit.ops.config.topology`` declares."""
+"""The kombu definitions of the cluster's task queues and exchange. The deployment creates them."""
 
 from __future__ import annotations
 

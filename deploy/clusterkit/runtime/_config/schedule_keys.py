@@ -20,14 +20,15 @@ CLOCK_TOLERANCE: Final = timedelta(seconds=60)
 class ClockCheck:
     """Decides when a scheduler checks for last-run times that a fast clock has left in the future.
 
-    It checks at the first tick, after the clock was set back, and every minute: a standby writes times too.
+    A check is due at the first tick and after the clock was set back. It is also due every minute, because
+    another scheduler may have written such times.
     """
 
     def __init__(self) -> None:
         self.last = datetime.min.replace(tzinfo=UTC)
 
     def is_due(self, now: datetime) -> bool:
-        """Return whether to check at ``now``, a time in UTC."""
+        """Return whether a check for last-run times in the future is due at ``now`` (UTC)."""
         if self.last <= now < self.last + timedelta(minutes=1):
             return False
         self.last = now

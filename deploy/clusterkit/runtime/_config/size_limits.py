@@ -48,7 +48,7 @@ def shortened(text: str) -> str:
 
 
 def short_arguments(arguments: Iterable[Any]) -> list[Any]:
-    """Return an exception's ``arguments`` with long strings cut; all become strings above 1 MiB of JSON."""
+    """Truncate long strings in an exception's ``arguments``. If over 1 MiB remains, stringify and cut all."""
     short = [shortened(one) if isinstance(one, str) else one for one in arguments]
     if len(json.dumps(short)) <= _MAX_ARGUMENTS_JSON:
         return short

@@ -34,9 +34,9 @@ def times(headers: dict[str, Any]) -> int:
 
 
 def identity(task_id: str, headers: dict[str, Any]) -> str:
-    """Return a key for this dead-lettering that both copies of the message share, but not a reused id.
+    """Return a key that identifies one dead-lettering of a message, even if its task id is reused.
 
-    A message from a stock producer has only the broker's timestamp, with a resolution of 1 s.
+    The key includes clusterkit's publish-time header, if present, and the broker's dead-lettering time.
     """
     sent = headers.get(SENT)
     return f"{task_id}:{sent if isinstance(sent, float) else ''}:{last_death(headers).get('time')}"

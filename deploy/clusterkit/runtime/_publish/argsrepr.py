@@ -11,7 +11,7 @@ _PLAIN: Final = frozenset({int, float, bool, str, type(None)})
 def plain(arguments: Any, longest: int) -> str | None:
     """Return the same text as Celery's `saferepr` at a tenth of the cost, or None if it might differ.
 
-    It might differ for nested values, for escaped characters, and from ``longest`` characters on.
+    The text might differ if it has nested values, escaped characters, or at least ``longest`` characters.
     """
     kind = type(arguments)
     values = (*arguments, *arguments.values()) if kind is dict else arguments

@@ -1,6 +1,6 @@
 """Applies one deadline to connecting to the broker and waiting for its replies.
 
-kombu 5.7 has a timeout per broker node, and py-amqp 5.4 one per frame: a 15 s timeout took 19 s.
+kombu 5.7 applies a timeout to each broker node, and py-amqp 5.4 to each frame, so the waits add up.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ def connect(connection: kombu.Connection, seconds: float | None) -> None:
 def until(
     connection: kombu.Connection, give_up_at: float | None, node_timeout: float = math.inf
 ) -> Iterator[None]:
-    """Limit all waits on ``connection`` to the monotonic time ``give_up_at``.
+    """Make every wait on ``connection`` inside the block time out at the monotonic time ``give_up_at``.
 
-    Also limit them to ``node_timeout`` seconds from now, unless the broker blocks publishers. An alarm blocks
-    all nodes, so sending the message to another node would only duplicate it.
+    Waits also time out ``node_timeout`` seconds from now, so that the caller can try another broker node.
+    That shorter limit is lifted during a resource alarm, which blocks publishers on every node.
     """
     amqp: Any = connection.connection
     transport: Any = getattr(amqp, "transport", None)

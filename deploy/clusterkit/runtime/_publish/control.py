@@ -41,11 +41,11 @@ _REVOKE_BATCH = 5_000
 
 
 class Mailbox(kombu.pidbox.Mailbox):
-    """Celery's mailbox with replicated queues."""
+    """Celery's mailbox for control commands, changed to give each worker a quorum queue."""
 
     @property
     def node_cls(self) -> Any:
-        """The worker's end of the mailbox. Importing it replaces Celery's revoke commands."""
+        """The class that handles control commands in a worker. Its import overrides Celery's revokes."""
         return symbol_by_name("clusterkit.runtime._worker.control:Node")
 
     def get_queue(self, hostname: str) -> Queue:
@@ -151,7 +151,7 @@ class Control(celery.app.control.Control):
         return self._send_revoke("revoke_by_stamped_headers", arguments, destination, options)
 
     def _store_revokes(self, names: list[str], longest_delay: int) -> bool:
-        """Record revokes in the result store. Return False if the app has not joined a cluster."""
+        """Record revokes in the result store. Return False if the app is not connected to a cluster."""
         backend = self.app.backend
         if not isinstance(backend, Backend):
             return False
@@ -159,9 +159,9 @@ class Control(celery.app.control.Control):
         return True
 
     def _longest_delay(self) -> int:
-        """Return an upper bound in seconds for the delay of any waiting task, or 0 if it is under 6 days.
+        """Return the most seconds that any delayed task may still wait, or 0 if that is under 6 days.
 
-        The delay queue of level n holds a task for 2^n s and then passes it to the lower levels.
+        Celery's delay queue of level n holds a task for 2^n s and then passes the task to the lower levels.
         """
         if not isinstance(self.app.backend, Backend):
             return 0

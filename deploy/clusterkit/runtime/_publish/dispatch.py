@@ -70,8 +70,8 @@ class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
 class Chunk:
     """``count`` calls that are sent in one message, with their arguments as JSON in ``calls``.
 
-    ``settle(values, errors)`` receives the outcomes, with errors keyed by call index. A chunk of one call has
-    a ``future``, which with ``claim`` can be cancelled until a worker starts it.
+    The callback ``settle(values, errors)`` receives the outcomes, with errors keyed by call index. A chunk of
+    one call has a ``future``. If ``claim`` is true, that future can be cancelled until a worker starts it.
     """
 
     function: str
@@ -104,20 +104,20 @@ class Work(Protocol):
         """Whether no call is waiting to be sent."""
 
     def close_if_idle(self) -> bool:
-        """Stop accepting calls if none is waiting. Return whether none was."""
+        """If every call has been sent, stop accepting calls and return True. Otherwise return False."""
 
     def take_all(self) -> list[Any]:
         """Remove and return all waiting batches, each of which has a ``fail`` method."""
 
     def next_chunk(self, in_flight: int, processes: int, waited: float, /) -> Chunk | None:
-        """Return the next chunk to send, or None. ``waited`` is the age of the oldest chunk in flight."""
+        """Return the next chunk to send, or None. The oldest unfinished chunk is ``waited`` seconds old."""
 
     def measured(self, function: str, count: int, seconds: float) -> None:
         """Record that ``count`` calls of ``function`` took ``seconds``."""
 
 
 class Dispatcher:
-    """Sends the chunks of a `Work` from a thread that starts with the first call."""
+    """Sends an executor's calls and collects their results, in a thread that starts with the first call."""
 
     def __init__(self, app: Celery, work: Work, *, queue: str | None) -> None:
         self._app, self._work = app, work
@@ -181,7 +181,7 @@ class Dispatcher:
             self.wake()
 
     def _revoke(self, task_id: str) -> bool:
-        """Claim a chunk as cancelled. Return False if a worker may run it anyway."""
+        """Mark a sent chunk as cancelled in the result store. Return False if a worker may still run it."""
         try:
             revoked = self._backend.claim(calls.CLAIM + task_id, calls.CANCELLED, task_id, "")
         except _STORE_ERRORS:
@@ -294,7 +294,7 @@ class Dispatcher:
             self._pipeline.poll()
 
     def _publish(self, act: Callable[..., Any], *args: Any) -> None:
-        """Call ``act``. On an error, fail the affected chunks and keep the executor running."""
+        """Call ``act(*args)``. If it raises, fail the affected chunks and keep the executor running."""
         try:
             act(*args)
         except Exception as error:  # noqa: BLE001 - passed to the futures
@@ -313,7 +313,7 @@ class Dispatcher:
                 self._fail_waiting(error)
 
     def confirmed(self, message: Message) -> None:
-        """Ignore a confirm; only the result matters."""
+        """Do nothing when the broker confirms a message, because the executor waits for the result."""
 
     def refused(self, message: Message, reason: str) -> None:
         """Fail the calls of a message that the broker refused."""
@@ -380,7 +380,6 @@ class Dispatcher:
                 listener.close()
 
     def _take(self, data: bytes) -> None:
-        """Handle a state or result that a worker stored for a chunk."""
         try:
             meta = _decode(data)
             task_id, status = meta["task_id"], meta["status"]
@@ -442,7 +441,7 @@ class Dispatcher:
 
 
 def _decode(data: bytes) -> dict[str, Any]:
-    """Decode a worker's message. If the result has an unknown type, the error becomes the result."""
+    """Decode a result message. If its value cannot be decoded, use the decoding error as the result."""
     try:
         meta: dict[str, Any] = kombu_json.loads(data)
     except Exception as error:  # noqa: BLE001 - decoders of an app's own types may raise anything
@@ -451,5 +450,5 @@ def _decode(data: bytes) -> dict[str, Any]:
 
 
 def _cancelled(result: Any) -> bool:
-    """Return whether the chunk was cancelled. Its claim must then stay, in case of a redelivery."""
+    """Return whether a worker's ``result`` says that the chunk of calls was cancelled and did not run."""
     return isinstance(result, dict) and "cancelled" in result

@@ -118,8 +118,6 @@ class CapturingProducer(BaseProducer):
 
 
 class _OneProducer:
-    """A producer pool that always returns the same `CapturingProducer`."""
-
     def __init__(self, app: Celery) -> None:
         self.connections = app.pool
         self.producer = CapturingProducer(self.connections.connection)
@@ -214,7 +212,7 @@ class Maker:
 
 
 def _can_use_template(app: Celery, task: celery.Task | str) -> bool:
-    """Return whether a template works: no signal, event, router or override needs to see each call."""
+    """Return whether messages can be copied from a template, because no hook needs to see each call."""
     watched = any(
         signal.receivers
         for signal in (signals.before_task_publish, signals.after_task_publish, signals.task_sent)
@@ -234,7 +232,7 @@ def _can_use_template(app: Celery, task: celery.Task | str) -> bool:
 
 
 class _Template:
-    """An encoded message, split at the places where the id and the argument texts go."""
+    """An encoded task message that is reused for other calls by replacing its id and arguments."""
 
     def __init__(self, app: Celery, captured: Captured, options: Mapping[str, Any]) -> None:
         content = captured.content

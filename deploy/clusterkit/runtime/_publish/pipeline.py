@@ -1,8 +1,8 @@
 """Publishes with confirms, without waiting for each confirm before sending the next message.
 
-py-amqp waits for each one, and reaches 1,500 messages/s where the broker can take 23,000. A pipeline keeps a
-window of unconfirmed messages. After a lost connection it resends them with the same ids, so a task may run
-twice but is never lost.
+py-amqp waits for each confirm, and so reaches 1,500 messages/s where the broker can take 23,000. A pipeline
+allows a limited number of unconfirmed messages. After a lost connection, the pipeline resends them with the
+same ids, so a task may run twice but is never lost.
 """
 
 from __future__ import annotations
@@ -71,13 +71,13 @@ class Message:
 
 
 class Outcomes(Protocol):
-    """Callbacks, one of which is called once per message. Their exceptions reach the pipeline's caller."""
+    """The callbacks of a `Pipeline`. Each message causes exactly one call, whose exceptions propagate."""
 
     def confirmed(self, message: Message) -> None:
         """Handle a message that is on disk on a majority of the queue's members."""
 
     def refused(self, message: Message, reason: str) -> None:
-        """Handle a message that the broker has rejected for good."""
+        """Handle a message that the broker has refused and that will not be resent."""
 
 
 def target(exchange: str, routing_key: str, *, mandatory: bool, immediate: bool = False) -> bytes:
@@ -106,7 +106,7 @@ def frames(message: Message, channel: int, frame_max: int) -> bytes:
 
 
 class Pipeline:
-    """A dedicated connection with a window of unconfirmed messages. Not thread-safe.
+    """Publishes on its own connection, with up to ``window`` messages unconfirmed. Not thread-safe.
 
     ``timeout`` is the longest wait for any confirm, in seconds (None: unlimited). It bounds the wait during
     an alarm or an outage, and for a full queue.
@@ -140,16 +140,16 @@ class Pipeline:
 
     @property
     def unconfirmed(self) -> list[Message]:
-        """The messages that the broker may or may not have."""
+        """The messages that the broker has not confirmed yet, and so may or may not have received."""
         return [*self._pending.values(), *self._resend]
 
     @property
     def socket(self) -> Any:
-        """The socket to poll for confirms, or None if none is expected."""
+        """The socket to poll for confirms, or None if no confirm is expected."""
         return self._amqp.transport.sock if self._channel is not None and self._pending else None
 
     def declare(self, entities: Iterable[Any]) -> None:
-        """Declare queues and exchanges, on this connection and on every later one."""
+        """Declare queues and exchanges now, and again after every reconnect."""
         for entity in entities:
             if entity not in self._declared:
                 self._declared.append(entity)
@@ -157,7 +157,7 @@ class Pipeline:
                     self._guarded(maybe_declare, entity, self._channel)
 
     def send(self, message: Message) -> None:
-        """Send a message. Block while the window or the queue is full.
+        """Send a message. Block while too many messages are unconfirmed or the broker's queue is full.
 
         Raises:
             PublishTimeoutError: nothing was confirmed for ``timeout`` seconds.
@@ -177,7 +177,7 @@ class Pipeline:
     def poll(self, seconds: float = _POLL_TIMEOUT) -> None:
         """Process the confirms that arrive within ``seconds``. Raises the same errors as `send`.
 
-        Unlike with `send`, the time since the previous call counts towards the timeout.
+        The time since the previous call counts towards the pipeline's timeout, whereas `send` excludes it.
         """
         if self._pending or self._resend:
             self._step(seconds)
@@ -204,7 +204,6 @@ class Pipeline:
             self._step(RETRY_INTERVAL)
 
     def _step(self, seconds: float) -> None:
-        """Connect if necessary, resend what is due, and read for up to ``seconds``."""
         if self._resend:
             seconds = min(seconds, max(self._resend_at - time.monotonic(), _POLL_TIMEOUT))
         self._guarded(self._exchange, seconds)
@@ -228,7 +227,7 @@ class Pipeline:
             raise TimeoutError("the broker node has stopped confirming messages")
 
     def _is_unresponsive(self) -> bool:
-        """Return whether to try another node, because this one confirms nothing and has no alarm."""
+        """Return whether the broker node has stopped confirming without an alarm, and another node exists."""
         since = max(self._progress_at, self._connected_at)
         return self._has_other_nodes() and not self._blocked and time.monotonic() - since > self._node_timeout
 
@@ -357,7 +356,6 @@ class Pipeline:
         )
 
     def _take(self, tag: int, *, multiple: bool) -> list[Message]:
-        """Remove and return the pending messages that an ack or nack covers."""
         self._progress_at = time.monotonic()
         self._node_timeout = NODE_TIMEOUT
         self._problem = None

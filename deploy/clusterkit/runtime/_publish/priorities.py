@@ -14,8 +14,8 @@ from clusterkit.runtime._config.queues import DELAY
 def fitted(priority: int | None, connection: Any, routing_key: str) -> int | None:
     """Return the priority to publish with on the py-amqp ``connection``.
 
-    Return None for a delayed message if its priority would block other delayed messages. Warn once per
-    process if the broker ignores priorities.
+    Return None for a delayed message if, on this RabbitMQ version, a priority would hold up other delayed
+    messages. Warn once per process if the broker ignores priorities.
     """
     version = getattr(connection, "server_properties", {}).get("version", "")
     if not priority or not version:
@@ -28,7 +28,7 @@ def fitted(priority: int | None, connection: Any, routing_key: str) -> int | Non
 
 
 def without(head: bytes) -> bytes:
-    """Return encoded message properties with the priority removed."""
+    """Return the encoded AMQP properties ``head`` with the priority property removed."""
     message = internals.decode_properties(head)
     del message.properties["priority"]
     return internals.encode_properties(message)

@@ -1,9 +1,9 @@
 """A producer whose publish is either confirmed or fails within a deadline.
 
-py-amqp waits forever for a confirm, and so does a clean close, while a memory or disk alarm blocks publishers
-(celery #5410). ``confirm_timeout`` and ``read_timeout`` do not help, because kombu then retries. This
-producer does its own retries, and drops the connection after an error. Otherwise py-amqp would take a late
-confirm as that of the next message, which the broker may never have received.
+While a memory or disk alarm blocks publishers, py-amqp waits forever for a confirm or a clean close (celery
+#5410). ``confirm_timeout`` and ``read_timeout`` do not help, because kombu then retries. This producer does
+its own retries, and drops the connection after an error. Otherwise py-amqp would mistake a late confirm for
+the confirm of the next message, which the broker may never have received.
 """
 
 from __future__ import annotations
@@ -139,11 +139,11 @@ def _describe(problem: Exception, seconds: float | None, *, of_task: bool) -> st
 
 
 class CapturableAMQP(celery.app.amqp.AMQP):
-    """``app.amqp`` without a cluster: Celery's own, except that the outbox can capture its messages."""
+    """The ``app.amqp`` class outside a cluster: like Celery's, but messages can be captured, not sent."""
 
     @property
     def producer_pool(self) -> Any:
-        """The pool in `other_pool` if there is one, otherwise Celery's."""
+        """Celery's producer pool, or the substitute pool while `frames.captured` captures messages."""
         return other_pool.get() or super().producer_pool
 
 
@@ -154,12 +154,12 @@ class AMQP(CapturableAMQP, BaseAMQP):
 
     @property
     def Producer(self) -> Callable[..., Producer]:  # noqa: N802 - Celery's name; beat calls it
-        """A factory for producers with the deadline of this process's role."""
+        """A factory for producers that use the app's ``clusterkit_publish_deadline`` as their timeout."""
         return functools.partial(Producer, deadline=self.app.conf.get("clusterkit_publish_deadline"))
 
     @property
     def producer_pool(self) -> Any:
-        """The pool in `other_pool` if there is one, otherwise the app's own."""
+        """The app's producer pool, or the substitute pool while `frames.captured` captures messages."""
         return other_pool.get() or self.own_producer_pool()
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
@@ -183,7 +183,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         return super().as_task_v2(task_id, name, args, kwargs, *more, **options)
 
     def flush_routes(self) -> None:
-        """Load the app's routes, and fall back to those of the deployed release."""
+        """Reload the app's routes. A task without a route goes to its queue in the deployed release."""
         super().flush_routes()
         cluster: ClusterFile | None = self.app.conf.get("clusterkit_cluster_file")
         if cluster:

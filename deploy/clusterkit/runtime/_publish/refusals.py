@@ -22,7 +22,7 @@ _LOGIN: Final = "Login was refused"
 
 
 def explained(error: AccessRefused, app: Celery) -> NotAllowedError:
-    """Return an error that names the user, the denied action and the fix."""
+    """Convert the broker's ACCESS_REFUSED to an error that names the user, the denied action and the fix."""
     cluster: ClusterFile | None = app.conf.get("clusterkit_cluster_file")
     if cluster is None:
         return NotAllowedError(f"the broker denied access: {error}")

@@ -2,7 +2,7 @@
 
 Celery's routing guide gives each queue its own exchange and routing key, but a cluster has one exchange, and
 each queue's routing key is its name. Celery 5.7 also forgets the queue of a task that retries with a delay.
-A producer's cluster file may be older than a queue, so a producer lets the broker reject unknown queues.
+A producer's list of queues may be outdated, so it sends to unknown queues and lets the broker refuse them.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Router(celery.app.routes.Router):
         """Return the publish options for ``route``, which is a queue name or a dict of options.
 
         Raises:
-            UnknownQueueError: this process is not a producer, and its cluster file lacks the queue.
+            UnknownQueueError: the queue is not in the cluster file. Producers skip this check.
         """
         queue = named(route)
         if queue and queue not in self.queues and self._cluster and self._cluster.producer:

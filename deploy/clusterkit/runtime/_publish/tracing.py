@@ -1,4 +1,4 @@
-"""Propagates the sender's OpenTelemetry trace in the `traceparent` header, for `_worker.tracing`."""
+"""Passes the sender's OpenTelemetry trace context to the worker in the `traceparent` message header."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 def sending(task: str, task_id: str, headers: dict[str, Any]) -> Iterator[None]:
     """Open a producer span and inject its context into ``headers``, if the app has set up OpenTelemetry.
 
-    A mere import does not count: redis-py 8.1 imports OpenTelemetry if it is installed, and an unused span
-    adds a sixth to the cost of a message.
+    The app must have set a tracer provider. Checking for the import is not enough, because redis-py 8.1
+    imports OpenTelemetry if it is installed, and an unused span makes sending a message a sixth slower.
     """
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):

@@ -1,8 +1,8 @@
 """The Celery result backend for the cluster's result store.
 
-Celery 5.7's backends are not safe across a failover: a command outside their retry loop fails the task, a
-chord whose last header task was counted on the dead master never runs its body, and a waiting client misses
-results that are stored before it has resubscribed.
+Celery 5.7's own backends are not safe during a Redis failover. A command outside their retry loop fails the
+task. A chord never runs its body if its last header task was counted on the failed master. A waiting client
+misses the results that are stored while it is resubscribing.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def store_settings(cluster: ClusterFile) -> dict[str, Any]:
 
 
 def attach(app: Celery, cluster: ClusterFile) -> None:
-    """Point the result backend and the schedule of ``app`` at the cluster's result store."""
+    """Configure ``app`` to keep its results and its RedBeat schedule in the cluster's result store."""
     apps.hold(app, **store_settings(cluster))
     # RedBeat 2.4 keeps its client in this attribute. Its own Sentinel client would reconnect for every
     # schedule entry, and give up during a failover.
@@ -71,31 +71,31 @@ def tasks_of(result: Any) -> Iterator[Any]:
 
 
 class Backend(ChordBackend):
-    """Stores task states and revokes. A write counts only once a replica has confirmed it."""
+    """Result backend for task states and revokes. With Sentinel, each write waits for a replica."""
 
     ResultConsumer = ResultConsumer
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
-        """Subscribe to the result of a task that is about to be sent, unless the producer opts out."""
+        """Subscribe to the result of a task about to be sent, unless ``producer.subscribes`` is false."""
         if getattr(producer, "subscribes", True):
             super().on_task_call(producer, task_id)
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[Any]:
-        """Yield a group's results as they arrive. An ignored result is None at once, as for one task."""
+        """Yield a group's results as they arrive, without waiting for tasks that ignore their result."""
         for one in tasks_of(result):
             if one.ignored:
                 one.on_ready(one)
         return super().iter_native(result, **options)  # type: ignore[no-any-return]
 
     def mget(self, keys: list[Any]) -> Any:
-        """Return the values of ``keys`` without retrying: the callers poll."""
+        """Return the values of ``keys``. Errors are not retried, because the callers poll anyway."""
         return self.fail_fast_client.mget(keys)
 
     def store_result(self, task_id: Any, result: Any, state: str, *args: Any, **options: Any) -> Any:
-        """Store a state. A soft time limit that expires during the wait for the store does not replace it.
+        """Store a task's state. If the soft time limit interrupts the write of an outcome, write it again.
 
         Raises:
-            Reject: the limit expired before the task could start; its message is requeued.
+            Reject: the soft time limit expired before the task could start. The message is requeued.
         """
         try:
             return super().store_result(task_id, result, state, *args, **options)
@@ -108,9 +108,10 @@ class Backend(ChordBackend):
             return super().store_result(task_id, result, state, *args, **options)  # the limit fires only once
 
     def write_state(self, task_id: Any, result: Any, state: str, traceback: Any, request: Any) -> Any:
-        """Store a task state. Only another success, or a later call with the same id, replaces a success.
+        """Store a task's state. A stored SUCCESS is overwritten only by a SUCCESS or by a newer call.
 
-        Unlike Celery, this does not read before it stores a success, which saves a round trip per task.
+        A newer call is a task that was sent later with the same id. Unlike Celery, this method does not read
+        the old state before it stores SUCCESS, which saves a round trip per task.
 
         Raises:
             ResultTooLargeError: the result exceeds the limit. Celery stores this as the task's failure.
@@ -135,7 +136,7 @@ class Backend(ChordBackend):
         return result
 
     def _set_unless_succeeded(self, key: Any, value: Any, request: Any) -> None:
-        """Store a state by compare-and-set: a success may arrive while this write waits for the store."""
+        """Store ``value`` unless the task has succeeded. Compare-and-set guards against a late success."""
         while True:
             found = self.client.get(key)
             before = self.decode(found) if found else {"status": states.PENDING}
@@ -153,7 +154,7 @@ class Backend(ChordBackend):
     def result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any
     ) -> dict[str, Any]:
-        """Return the fields to store, with the publish time and without hidden arguments."""
+        """Return the result fields to store. Add the publish time, and mask arguments as `argsrepr` does."""
         meta: dict[str, Any] = super().result_meta(result, state, traceback, request, **options)
         if request:
             meta |= publish_ids.marks(request)
@@ -175,7 +176,7 @@ class Backend(ChordBackend):
         return super().exception_to_python(with_current_module(exc))
 
     def read_state(self, task_id: str) -> dict[str, Any]:
-        """Return the stored state of a task, or REVOKED or ABORTED if that applies."""
+        """Return a task's stored state, replaced by REVOKED or ABORTED if the store records either."""
         task_id = bytes_to_str(task_id)
         with self.client.pipeline(transaction=False) as pipe:
             pipe.get(self.get_key_for_task(task_id))
@@ -188,7 +189,7 @@ class Backend(ChordBackend):
         return {**meta, **revokes.outcome(task_id, meta["status"], times)}
 
     def revoked_of(self, unfinished: dict[str, str]) -> Iterator[dict[str, Any]]:
-        """Yield a REVOKED result for each revoked task of ``unfinished`` (id -> state) that no node runs."""
+        """Yield a REVOKED result for each task in ``unfinished`` (id -> state) revoked before it ran."""
         store, ids = self.fail_fast_client, list(unfinished)
         if not ids or not store.exists(revokes.KEY):
             return
@@ -201,7 +202,7 @@ class Backend(ChordBackend):
                     yield meta
 
     def record_revokes(self, names: list[str], seconds: int = 0) -> None:
-        """Record ``names`` (task ids or stamps) as revoked, and keep them ``seconds`` longer than usual.
+        """Record ``names`` (task ids or stamps) as revoked for 12 days plus ``seconds``.
 
         Raises:
             NotAllowedError: this process's user may not revoke tasks.
@@ -233,9 +234,9 @@ class Backend(ChordBackend):
         self.ensure(self.write_and_publish, (self.get_key_for_task(request.id), meta, None, channel))
 
     def claim(self, key: str, claimed_as: bytes, task_id: str, channel: str) -> bool:
-        """Set ``key`` unless it exists, and return whether it now holds ``claimed_as``.
+        """Set ``key`` to ``claimed_as`` unless the key exists. Return whether the key now has that value.
 
-        Also publish the state STARTED on ``channel``, unless that is empty.
+        If ``channel`` is not empty, also publish the state STARTED for ``task_id`` on that channel.
         """
         return bool(self.ensure(self._claim, (key, claimed_as, task_id, channel)))
 

@@ -1,4 +1,4 @@
-"""Chord accounting that survives a failover, a lost worker process, nesting and repeated application."""
+"""Counts finished chord tasks correctly after a failover or crash, and in nested or resent chords."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ class ChordBackend(ReplicatedBackend):
     """The part of the result backend that counts the header tasks of chords."""
 
     def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
-        """Reset the chord's counters, because a frozen chord has the same ids each time it is applied.
+        """Start a chord, first resetting its counters: a frozen chord that is sent again has the same ids.
 
-        Celery resets them only before it sends the last header task, and so misses faster tasks. After a
-        failure it does not reset them, so the next run fails with the old error.
+        Celery resets the counters only just before it sends the last header task, which loses the count of
+        tasks that have already finished. After a failure, Celery keeps them, so the next run fails too.
 
-        Also remove the error callbacks of an enclosing chord, which Celery copies to this one. They would run
-        twice, because `chord_error_from_stack` fails the enclosing chord too.
+        Also remove the error callbacks that Celery copies from an enclosing chord to the inner chord. They
+        would run twice, because `chord_error_from_stack` fails the enclosing chord too.
         """
         for part in _final_tasks(body):
             outer = maybe_signature(part.options.get("chord"))
@@ -68,16 +68,15 @@ class ChordBackend(ReplicatedBackend):
                     self.on_chord_part_return(request, states.FAILURE, exc)
 
     def write_chord_key(self, key: Any, value: Any) -> None:
-        """Store a chord's size or its header's results."""
+        """Store a chord's size or header results under ``key``, and wait for a replica to confirm."""
         self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
 
     def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
-        """Count a finished header task. The last item returned is 1 if the caller must send the body.
+        """Count a finished header task. Return a list that ends in 1 if the caller must send the body.
 
-        Celery's script lets one caller claim the body. If the master dies before replying, the retry finds
-        the caller's own claim, which still counts. A redelivered task that finds another process's claim
-        waits until that process has sent the body or the claim has expired: after 6 s, or 21 s once
-        publishing has started (Celery 5.7's defaults).
+        Celery's Lua script gives one process the claim to send the chord's body. If the Redis master dies
+        before replying, the retry recognizes this process's own claim. If another process holds the claim,
+        wait until that process has sent the body or the claim has expired (6 to 21 s in Celery 5.7).
         """
 
         def count(pipe: Any) -> None:

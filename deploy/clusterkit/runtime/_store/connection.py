@@ -1,6 +1,6 @@
 """Clients of the result store, which is either one server or a master that Sentinel elects.
 
-Every command goes to the current master, and is retried until it succeeds or the caller's time is up.
+Every command goes to the current master, and is retried until it succeeds or a timeout expires.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def describe_store(cluster: ClusterFile) -> str:
 class RetryPolicy(Retry):
     """A redis-py retry policy that is limited by ``seconds`` (None: unlimited), not by attempts.
 
-    With ``cluster``, permission errors name the user and the inventory key that grants the permission.
+    If ``cluster`` is given, permission errors name the user and the inventory key that grants the permission.
     """
 
     def __init__(self, seconds: float | None, cluster: ClusterFile | None = None) -> None:
@@ -164,7 +164,7 @@ def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAll
 
 
 def _translated(do: Callable[[], Any], cluster: ClusterFile | None) -> Any:
-    """Call ``do``. Raise a transient error reply as a connection error, so the retry finds the master."""
+    """Call ``do``. Convert temporary error replies to connection errors, so that redis-py reconnects."""
     try:
         return do()
     except (redis.exceptions.AuthenticationError, redis.exceptions.NoPermissionError) as error:
@@ -255,7 +255,7 @@ def _master_pool(
 
 
 def ping_store(cluster: ClusterFile, timeout: float) -> None:
-    """Ping the result store with a ``timeout`` in seconds. With Sentinel, also wait for a failover.
+    """Ping the result store, with ``timeout`` in seconds. With Sentinel, retry long enough for a failover.
 
     Raises:
         redis.exceptions.RedisError: the store is unreachable, or rejected the credentials.
@@ -269,5 +269,5 @@ def ping_store(cluster: ClusterFile, timeout: float) -> None:
 
 
 def retry_timeout_of(cluster: ClusterFile) -> float | None:
-    """Return the seconds for which the role of ``cluster`` retries a command; None means forever."""
+    """Return how many seconds this process retries a store command: None (forever) in workers and beat."""
     return None if cluster.may_wait_for_broker else RETRY_TIMEOUT

@@ -1,7 +1,7 @@
-"""Keep the stored module names of the kit's exceptions as they were before version 0.3.0 moved the modules.
+"""Stores clusterkit's exceptions under the module names that they had before clusterkit 0.3.0.
 
-Celery stores an exception as module and class name, and rebuilds an unknown one as a plain `Exception`. With
-the old names, `except` clauses still match when the client and the worker run different versions.
+Celery stores an exception as module and class name, and rebuilds an unknown class as a plain `Exception`.
+With the old names, `except` clauses still match when the client and the worker run different versions.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def stored_module(module: str, name: str) -> str:
 
 
 def with_current_module(stored: Any) -> Any:
-    """Return a stored exception with the module that defines its class now, if that module is imported."""
+    """Return a serialized exception with its old module name replaced by the current one, if imported."""
     name = str(stored.get("exc_type")) if isinstance(stored, dict) else ""
     if name in STORED_MODULES and stored.get("exc_module") == STORED_MODULES[name]:
         for module_name, module in sys.modules.copy().items():

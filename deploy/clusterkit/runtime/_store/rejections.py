@@ -1,7 +1,7 @@
 """Records in the result store why a worker rejected a message, for `dlq list` to show.
 
-RabbitMQ records only that a message was rejected, and a worker cannot add to it (docs/decisions/0010). The
-main process writes these records, so they are best effort: with a short timeout, backoff and a rate limit.
+RabbitMQ records only that a message was rejected, and a worker cannot attach a reason (docs/decisions/0010).
+Writing must not stall the worker's main process, so it has a short timeout, backoff and a rate limit.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def _encoded(body: str, encoding: str) -> bytes:
 
 
 class Recorder:
-    """Writes rejection records. Logs the store's errors instead of raising them."""
+    """Writes to the result store why messages were rejected. Store errors are logged, not raised."""
 
     def __init__(self, app: Celery, node: str) -> None:
         self._node = node
@@ -94,7 +94,7 @@ class Recorder:
         self._written = 0
 
     def write(self, message: Message, error: BaseException, *, ran: bool = False) -> None:
-        """Record that ``message`` is rejected because of ``error``; ``ran`` means its task raised it."""
+        """Record that ``error`` caused ``message`` to be rejected. Set ``ran`` if the task raised it."""
         if self._cluster is None or not self._may_write(time.monotonic()):
             return
         rejection = Rejection(type(error).__name__, str(error)[:LONGEST_REASON], self._node, ran)
@@ -102,7 +102,7 @@ class Recorder:
         self.flush()
 
     def flush(self) -> None:
-        """Write the buffered records, unless backing off after a failure."""
+        """Write the buffered records to the store, unless the backoff after a failed write is running."""
         if not self._waiting or not self._backoff.is_over():
             return
         try:
@@ -139,12 +139,12 @@ class Recorder:
 
 @functools.cache
 def recorder(app: Celery, node: str) -> Recorder:
-    """Return the shared recorder of the worker node ``node``."""
+    """Return the `Recorder` of rejected messages for the worker node ``node``, creating it on first use."""
     return Recorder(app, node)
 
 
 def read(store: redis.Redis, fingerprints: Iterable[str]) -> dict[str, Rejection]:
-    """Return the records that exist for these message fingerprints."""
+    """Return the stored `Rejection` for each message fingerprint, omitting fingerprints that have none."""
     wanted = list(fingerprints)
     found: list[Any] = store.mget([PREFIX + one for one in wanted]) if wanted else []
     return {one: Rejection(**json.loads(record)) for one, record in zip(wanted, found, strict=True) if record}

@@ -29,7 +29,7 @@ class ReplicatedBackend(BaseBackend):
 
     @cached_property
     def cluster(self) -> ClusterFile:
-        """The cluster file of this process."""
+        """The cluster file (addresses and credentials) that this process uses."""
         cluster: ClusterFile = self.app.conf.clusterkit_cluster_file
         return cluster
 
@@ -48,7 +48,7 @@ class ReplicatedBackend(BaseBackend):
         return store_client(self.cluster, retry_for=self.retry_timeout)
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:  # noqa: ARG002 - Celery's signature
-        """Return False: the client has already retried."""
+        """Return False, so that Celery does not retry: the Redis client has already done so."""
         return False
 
     def ensure(self, fun: Callable[..., Any], args: tuple[Any, ...], **_: Any) -> Any:
@@ -56,7 +56,7 @@ class ReplicatedBackend(BaseBackend):
         return RetryPolicy(self.retry_timeout).call_with_retry(lambda: fun(*args), lambda *_: None)
 
     def replicated(self, write: Callable[[Any], object]) -> Any:
-        """Run the one command that ``write`` adds to a pipeline, wait for a replica; return the reply."""
+        """Run the command that ``write(pipeline)`` queues, wait for a replica, and return the reply."""
         with self.client.pipeline(transaction=False) as pipe:
             write(pipe)
             self.request_confirmation(pipe)
@@ -70,6 +70,6 @@ class ReplicatedBackend(BaseBackend):
             pipe.execute_command("WAIT", 1, _CONFIRM_TIMEOUT)
 
     def check_confirmation(self, replies: list[Any]) -> None:
-        """Raise `NotConfirmedError` unless the second reply, that of WAIT, counts a replica."""
+        """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, says that no replica has the write."""
         if self.cluster.result_master and not replies[1]:
             raise NotConfirmedError("no replica of the result store has confirmed a write")

@@ -39,7 +39,7 @@ def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
 
 
 def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
-    """Return the members and scores that revoke ``names``, kept ``seconds`` longer than usual."""
+    """Return the sorted-set members and scores that revoke ``names`` for 12 days plus ``seconds``."""
     now = time.time()
     return {
         member: at
@@ -49,12 +49,12 @@ def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
 
 
 def add(scores: dict[str, float], store: Any) -> None:
-    """Store the result of `entries`, without shortening the life of an existing entry."""
+    """Add ``scores`` (from `entries`) to the set of revokes, never shortening an existing entry's life."""
     store.zadd(KEY, scores, gt=True)
 
 
 def forget(store: Any) -> None:
-    """Delete expired entries."""
+    """Delete the revokes that have expired from the result store."""
     store.zremrangebyscore(KEY, "-inf", time.time() - KEPT)
 
 
@@ -71,14 +71,14 @@ def has(store: Any, wanted: list[str]) -> bool:
 
 
 def members_of(task_id: str) -> list[str]:
-    """Return the members whose scores `outcome` needs."""
+    """Return the sorted-set members that can record a revoke or an abort of the task, for `outcome`."""
     return [prefix + task_id for prefix in ("", _LONG, RUNS, ABORT)]
 
 
 def outcome(task_id: str, status: str, times: list[float | None]) -> dict[str, Any]:
-    """Return the fields that override a task's stored ``status``, given the scores of `members_of`.
+    """Return the result fields that report a task as REVOKED or ABORTED, or {} if neither applies.
 
-    A task counts as revoked only if no node runs it. Otherwise that node stores the final state.
+    ``times`` holds the scores of `members_of`. A running task is not reported as REVOKED; its worker does so.
     """
     score, kept_longer, runs, aborted = times
     is_certain = kept_longer is not None if score is None else score < time.time() - _REPORT_WINDOW

@@ -1,7 +1,7 @@
 """Tracks which dead-letterings are settled, meaning reported to the caller or undone by a replay.
 
-A message can be dead-lettered again after a replay, and a notification can arrive late or twice. So each
-dead-lettering has a record, checked atomically with each change of the result (docs/decisions/0010).
+A message can be dead-lettered again after a replay, and a notification can arrive late or twice. The result
+store therefore has a record per dead-lettering, checked whenever the task's result changes (decision 0010).
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ class Death(NamedTuple):
 
 
 def is_settled(store: redis.Redis, death: Death) -> bool:
-    """Return whether ``death`` was reported to the caller, or replayed."""
+    """Return whether the dead-lettering ``death`` was reported to the task's caller or undone by a replay."""
     return int(store.get(PREFIX + death.identity) or 0) >= death.number
 
 
 def settle(store: redis.Redis, death: Death) -> None:
-    """Record that ``death`` is settled."""
+    """Record that the dead-lettering ``death`` has been handled, so that it is not reported again."""
     store.set(PREFIX + death.identity, death.number, ex=KEEP)
 
 
 def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
-    """Store ``value`` as the result of ``death``. Return False if the call already has another outcome."""
+    """Store ``value`` as a dead-lettered task's result. Return False if the task has another outcome."""
     key, number = _key(death.task_id), death.number
     while True:
         found: Any = store.get(key) or b""
@@ -83,9 +83,9 @@ def result(store: redis.Redis, task_id: str) -> bytes | None:
 
 
 def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
-    """Settle ``death`` after a replay, and delete the failure so that the task is PENDING again.
+    """Record that a dead-lettered message was resent, and delete its failure so that the task is PENDING.
 
-    ``before`` is the stored result from before the replay. It is deleted too if the task itself had raised.
+    ``before`` is the result read before resending. If it is an exception and still stored, it is deleted too.
     """
     found = result(store, death.task_id) or b""
     is_stale = _death_number(found) or (
@@ -110,11 +110,10 @@ def _meta(value: bytes) -> dict[str, Any]:
 
 
 def _is_final(value: bytes, number: int) -> bool:
-    """Return whether the result is final, and not from a dead-lettering earlier than ``number``."""
+    """Return whether ``value`` is a final result that dead-lettering number ``number`` must not replace."""
     return _meta(value).get("status") in states.READY_STATES and not 0 < _death_number(value) < number
 
 
 def _death_number(value: bytes) -> int:
-    """Return the number of the dead-lettering that produced this result, or 0."""
     number = _meta(value).get(MARK) if value else 0
     return number if isinstance(number, int) else 0
