@@ -51,7 +51,7 @@ class App:
 
 
 def make(source: AppSource, name: str, target: Path) -> App:
-    """Build the app in the folder ``target``, or raise `ReleaseError`. ``name`` is its ``celery_app``."""
+    """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the `celery_app` value."""
     if source.kind == "wheel":
         return App(Path(source.location), source.extras)
     folder = Path(source.location)
@@ -71,7 +71,7 @@ def make(source: AppSource, name: str, target: Path) -> App:
 
 
 def _check_module(module: str, folder: Path, wheel: Path) -> None:
-    """Reject an app module outside the package: `celery -A` finds it locally, but it is not deployed."""
+    """Raise `ReleaseError` if the app's module is in ``folder`` but was not packed into ``wheel``."""
     with zipfile.ZipFile(wheel) as archive:
         packed = {PurePosixPath(name).parts[0] for name in archive.namelist()}
     if (folder / f"{module}.py").exists() and not packed & {module, f"{module}.py"}:
@@ -95,7 +95,6 @@ def _check_passwords(wheel: Path) -> None:
 
 
 def _read_build_file(archive: zipfile.ZipFile, name: str) -> str:
-    """Return the text of a build file, without the README that follows the headers in METADATA."""
     text = archive.read(name).decode(errors="replace")
     return text.partition("\n\n")[0] if name.endswith("/METADATA") else text
 
@@ -136,7 +135,7 @@ def _has_build_requirements(folder: Path) -> bool:
 
 
 def _uses_uv(folder: Path) -> bool:
-    """Return whether the project may use package sources that only uv knows, such as a sibling folder."""
+    """Return whether the project has uv settings or a uv.lock, and so may need uv-only package sources."""
     found = lock(folder)
     return "uv" in plain_folder.pyproject(folder).get("tool", {}) or (
         found is not None and found.name == "uv.lock"

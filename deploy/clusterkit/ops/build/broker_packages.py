@@ -1,6 +1,6 @@
-"""Pack the inventory's `rabbitmq_packages`, which replace Debian's RabbitMQ on the brokers.
+"""Pack the RabbitMQ packages or apt source that the `rabbitmq_packages` setting names into an archive.
 
-The archive is deployed like a bundle, and is used in addition to the host's own package sources.
+Broker hosts use the archive in addition to their apt sources, to get a newer RabbitMQ than Debian's.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def pack(cluster: Cluster) -> str:
-    """Write the `rabbitmq_packages` archive and return its path, or an empty string if there are none."""
+    """Archive the RabbitMQ packages for the brokers. Return the path, or "" if the setting is empty."""
     source = cluster.rabbitmq_packages
     if not source:
         return ""

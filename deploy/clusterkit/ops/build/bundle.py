@@ -66,7 +66,7 @@ tar --create --numeric-owner --owner=0 --group=0 --mode=u=rwX,go=rX bundle.json 
 
 @dataclass(frozen=True)
 class Bundle:
-    """A bundle's path, its Debian release and architecture, and the packages that were requested."""
+    """An archive of Debian packages for offline hosts. ``packages`` omits the included dependencies."""
 
     path: Path
     release: str
@@ -119,7 +119,7 @@ def _run(command: list[str], output: Path, what: str) -> None:
 
 
 def read(path: Path) -> Bundle:
-    """Read the metadata of the bundle at ``path``. Raise `PreflightError` if it is missing or invalid."""
+    """Read the metadata of a Debian package bundle. Raise `PreflightError` if it is missing or invalid."""
     try:
         with tarfile.open(path) as tar:
             # The metadata is the first member, so the rest of the archive need not be read.

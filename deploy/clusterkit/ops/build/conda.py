@@ -48,7 +48,7 @@ class UnavailableError(Exception):
 
 
 def pinned(lock: Path) -> dict[str, str]:
-    """Return this machine's packages from a lock file, as path in the channel -> SHA-256 in hex.
+    """Return the packages that ``lock`` pins for this platform, as a map of channel path to SHA-256.
 
     Raises:
         UnavailableError: the lock has no packages for this processor or C library.
@@ -81,9 +81,9 @@ def is_installed(prefix: Path) -> bool:
 
 
 def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], None]) -> None:
-    """Install ``packages`` into ``prefix`` unless they are installed, and pass each step to ``report``.
+    """Install ``packages`` into ``prefix`` unless already installed. ``report`` gets progress messages.
 
-    Concurrent calls wait for the first one. An interrupted installation is removed and repeated.
+    Concurrent calls wait for the first call. An interrupted installation is removed and repeated.
 
     Raises:
         UnavailableError: a download failed, or the cache is not writable.
@@ -114,7 +114,6 @@ def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], N
 
 
 def _channel() -> str:
-    """Return the channel's URL, without a trailing slash."""
     import rattler  # noqa: PLC0415 - a 90 MB library that a warm cache does not need
 
     return (os.environ.get(MIRROR) or rattler.Channel(_CHANNEL).base_url).rstrip("/")
@@ -162,7 +161,7 @@ def _download(client: httpx.Client, folder: Path, package: tuple[str, str]) -> t
 
 
 async def _link(archives: Mapping[Path, str], prefix: Path, work: Path) -> None:
-    """Unpack ``archives`` into ``prefix``, and replace the build path in their files with it."""
+    """Unpack ``archives`` into ``prefix``, and rewrite the paths embedded in their files to ``prefix``."""
     import rattler  # noqa: PLC0415 - as above
     from rattler.exceptions import InstallerError  # noqa: PLC0415
 
@@ -182,7 +181,6 @@ async def _link(archives: Mapping[Path, str], prefix: Path, work: Path) -> None:
 
 
 async def _solve(specs: list[str], subdir: str) -> dict[str, str]:
-    """Return the newest packages for ``specs`` on the platform ``subdir``, as in the lock file."""
     import rattler  # noqa: PLC0415 - as above
 
     system = [
@@ -201,7 +199,7 @@ async def _solve(specs: list[str], subdir: str) -> dict[str, str]:
 
 
 def _pin(specs_file: Path, lock: Path) -> None:
-    """Update ``lock``. A platform that it does not have yet is added if the channel has packages for it."""
+    """Resolve the package specs in ``specs_file`` for each platform, and write the result to ``lock``."""
     from rattler.exceptions import SolverError  # noqa: PLC0415 - as above
 
     lines = (line.partition("#")[0].strip() for line in specs_file.read_text(encoding="utf-8").splitlines())

@@ -25,7 +25,7 @@ _INCLUDE: Final = re.compile(r"(?:-r|--requirement)[\s=]*(\S+)")
 
 
 def advice(message: str, target: Target, app: App, pins: Iterable[str]) -> str:
-    """Return advice for uv's resolution error ``message``. ``pins`` are clusterkit's pinned versions."""
+    """Suggest a fix for uv's dependency resolution error. ``pins`` are the versions clusterkit requires."""
     text = " ".join(message.split())  # uv breaks lines
     if newer := _NEWER_PYTHON.search(text):
         package, python = newer.groups()

@@ -1,4 +1,4 @@
-"""Set up the Docker engine, and pull or build the images for the lab, bundles and `compose/`."""
+"""Set up the Docker engine, and pull or build images for test hosts, package downloads and Compose."""
 
 from __future__ import annotations
 
@@ -122,10 +122,10 @@ def ensure_image(root: Path, name: str, release: str, report: Report) -> str:
 
 
 def ensure_base(release: str, report: Report) -> str:
-    """Return the tag of Debian's slim image for ``release``, pulling it or creating it with debootstrap.
+    """Return the tag of Debian's slim image for ``release``. Pull a missing image, or else debootstrap it.
 
     Raises:
-        PreflightError: both methods failed.
+        PreflightError: the image can be neither pulled nor created with debootstrap.
     """
     tag = f"debian:{release}-slim"
     if _image_exists(tag):
@@ -231,7 +231,6 @@ def _image_exists(tag: str) -> bool:
 
 
 def _digest(context: Path, base: str) -> str:
-    """Return 12 hexadecimal digits that change with any file of ``context``, its mode, or the base image."""
     digest = hashlib.sha256(base.encode())
     for file in sorted(path for path in context.rglob("*") if path.is_file()):
         content = file.read_bytes()

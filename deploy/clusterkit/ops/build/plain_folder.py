@@ -38,7 +38,7 @@ data.purelib = "lib"
 
 
 def is_package(folder: Path) -> bool:
-    """Return whether ``folder`` is a buildable package. A ``pyproject.toml`` may hold only tool settings."""
+    """Return whether ``folder`` is a buildable Python package. A ``pyproject.toml`` alone is not enough."""
     settings = pyproject(folder)
     tools = settings.get("tool", {})
     if tools.get("poetry", {}).get("package-mode") is False:
@@ -68,7 +68,6 @@ def requirements(folder: Path) -> Path:
 
 
 def _advice(folder: Path) -> str:
-    """Suggest a fix for a folder that does not declare its dependencies."""
     inside = [
         place.name for place in _folders(folder) if is_package(place) or (place / "requirements.txt").exists()
     ]
@@ -90,7 +89,7 @@ def _folders(folder: Path) -> Iterator[Path]:
 
 
 def ignored(folder: Path) -> frozenset[Path]:
-    """Return the paths in ``folder`` that git ignores, such as databases and uploads. Empty without git."""
+    """Return the paths in ``folder`` that git ignores; an empty set if git cannot list them."""
     # make may run as a user who does not own the repository, which is harmless for a listing.
     command = ["git", "-c", "safe.directory=*", "-C", str(folder), "ls-files", "-z", "--others", "--ignored"]
     try:
@@ -102,7 +101,7 @@ def ignored(folder: Path) -> frozenset[Path]:
 
 
 def left_out(folder: Path) -> list[str]:
-    """Return the paths that `wheel` excludes but the app may need, relative to ``folder``."""
+    """Return the git-ignored paths and `.env` files in ``folder``, which are left out of the app's wheel."""
     paths = {*ignored(folder), *folder.glob(".env"), *folder.glob("*/.env")}
     return sorted(
         f"{path.relative_to(folder)}{'/' * path.is_dir()}"
@@ -115,7 +114,7 @@ def left_out(folder: Path) -> list[str]:
 
 
 def wheel(folder: Path, module: str, target: Path) -> Path:
-    """Build a wheel of ``folder`` in ``target``. The wheel adds the parent of ``module`` to ``sys.path``."""
+    """Pack ``folder`` as a wheel in ``target``. Once installed, the wheel makes ``module`` importable."""
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary) / "lib" / NAME
         project.copy(folder, copy, ignored(folder))

@@ -1,4 +1,4 @@
-"""Find a project's source files, and those that are missing from its wheel."""
+"""List and copy a project's source files, and find source files that are missing from its wheel."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _IMPORT: Final = re.compile(r"^[ \t]*(?:from|import)[ \t]+(\w+)", re.MULTILINE)
 
 
 def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
-    """Return the ``names`` in ``folder`` that are not source files. ``top`` marks the project's root.
+    """Return the ``names`` in ``folder`` that are not source files. Set ``top`` for the project's root.
 
-    ``.env`` files are excluded: they hold local settings, and passwords that any user on a host could read.
+    ``.env`` files do not count as source: they hold local settings and passwords, which must not be deployed.
     """
     known = _ARTIFACTS | _TOP_LEVEL_ARTIFACTS if top else _ARTIFACTS
     return {
@@ -84,6 +84,5 @@ def left_out(project: Path, wheel: Path) -> list[str]:
 
 
 def _outermost_missing(path: PurePosixPath, present: set[PurePosixPath]) -> str:
-    """Return the outermost parent of ``path`` that is not in ``present``, or else ``path`` itself."""
     absent = [folder for folder in path.parents if folder not in present]
     return f"{absent[-1]}/" if absent else str(path)

@@ -36,7 +36,7 @@ RUNTIME: Final = Path(__file__).parents[2] / "runtime"
 
 @dataclass(frozen=True)
 class Release:
-    """A built release: its id and, per target, a tar archive of wheels and ``requirements.txt``.
+    """A built version of the app: its id, and an archive of wheels per Python version and architecture.
 
     ``remarks`` are warnings from the build. They are empty if the release came from the cache.
     """
@@ -47,10 +47,10 @@ class Release:
 
 
 def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda _: None) -> Release:
-    """Build the release of the cluster's app for ``targets``, or return it from the cache.
+    """Build a release of the app for the platforms ``targets``, or return the release from the cache.
 
-    ``report`` receives progress messages. The runtime and its dependencies are cached for all clusters in
-    ``.cluster/wheels``, and releases in the cluster's state directory.
+    ``report`` receives progress messages. clusterkit's runtime library and its dependencies are cached for
+    all clusters in ``.cluster/wheels``. Releases are cached in the cluster's state directory.
 
     Raises:
         ReleaseError: the app cannot be found or built, or its dependencies are unavailable.
@@ -108,7 +108,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
 
 
 def runtime_wheel(root: Path) -> Path:
-    """Return the runtime's wheel, building it if its source changed. Raise `ReleaseError` on failure."""
+    """Return the wheel of clusterkit's runtime library, rebuilt if outdated. May raise `ReleaseError`."""
     cache = root / ".cluster" / "wheels"
     folder = cache / f"runtime-{tree_digest(RUNTIME)}"
     if not folder.exists():
@@ -125,7 +125,7 @@ def runtime_wheel(root: Path) -> Path:
 
 
 def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
-    """Return the release recorded in ``known`` if its archives exist and no sibling project has changed."""
+    """Return the release that the cache file ``known`` names, or None if it is missing or outdated."""
     if not known.exists():
         return None
     recorded = json.loads(known.read_text())
@@ -136,7 +136,10 @@ def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
 
 
 def _same_siblings(resolved: Path, app: App) -> bool:
-    """Return whether the sibling projects recorded in ``resolved``, if any, belong to ``app``."""
+    """Return whether the dependency resolution cached in the file ``resolved`` can apply to ``app``.
+
+    It cannot if it includes other local projects and was made for an app in a different folder.
+    """
     recorded = json.loads(resolved.read_text()) if resolved.exists() else {}
     return not recorded.get("beside") or recorded.get("app") == str(app.folder)
 
@@ -158,7 +161,7 @@ def existing(cluster: Cluster, release_id: str, targets: Collection[Target]) -> 
 
 
 def targets_of(cluster: Cluster, release_id: str) -> set[Target]:
-    """Return the targets for which the release ``release_id`` has an archive."""
+    """Return the platforms (Python version and architecture) that ``release_id`` has been built for."""
     names = (path.name for path in (cluster.state_dir / "builds").glob(f"{release_id}-cp*.tar"))
     found = (re.search(r"-cp(\d)(\d+)-(\w+)\.tar$", name) for name in names)
     return {Target(f"{one[1]}.{one[2]}", one[3]) for one in found if one}
@@ -168,7 +171,7 @@ _TWIN: Final = "-twin"
 
 
 def twin(cluster: Cluster, release_id: str) -> str:
-    """Link a release under a second id, which hosts treat as a new release, and return that id.
+    """Copy a release under a second id and return that id, so that a test can redeploy the same code.
 
     Raises:
         ReleaseError: the release has no archive.
@@ -191,13 +194,11 @@ def _release(builds: Path, release_id: str, targets: Collection[Target]) -> Rele
 
 
 def _contents(app: App) -> list[str]:
-    """Return the app's contribution to the release id."""
     files = [path for path in (app.requirements, app.lock) if path]
     return [_wheel_digest(app.wheel), *([app.extras] if app.extras else []), *map(_file_digest, files)]
 
 
 def _check_source(source: AppSource, targets: Collection[Target]) -> None:
-    """Reject an obviously unusable app source before building or downloading anything."""
     path = Path(source.location)
     if source.kind == "git":
         return
@@ -217,7 +218,6 @@ def _check_source(source: AppSource, targets: Collection[Target]) -> None:
 
 
 def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
-    """Reject a compiled wheel that does not match the hosts' Python version or architecture."""
     incompatible = [
         f"Python {target.python} on {target.machine}" for target in sorted(targets) if not target.takes(wheel)
     ]

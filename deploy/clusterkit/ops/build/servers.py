@@ -1,4 +1,4 @@
-"""Provide RabbitMQ and Valkey for a local cluster, without root.
+"""Install RabbitMQ and Valkey without root, for a cluster that runs on this machine under supervisord.
 
 See ``docs/decisions/0019-upgrades.md``.
 """
@@ -33,10 +33,10 @@ _RETRY: Final = f"check the network, or set {conda.MIRROR} to a mirror of conda-
 
 @contextlib.contextmanager
 def prefetched(cluster: Cluster) -> Iterator[None]:
-    """Download a new local cluster's servers in the background, for a call to `provide` inside the block.
+    """Download RabbitMQ and Valkey in the background while the block runs, to speed up `provide`.
 
-    This uses a process rather than a thread, so that an error or Ctrl-C does not wait for the download.
-    Failures are ignored: `provide` retries and reports them.
+    Only a new cluster under supervisord needs the download. It runs in a separate process, so that an error
+    or Ctrl-C does not wait for it. Failures are ignored: `provide` retries the download and reports them.
     """
     packages: dict[str, str] = {}
     if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
@@ -54,11 +54,11 @@ def prefetched(cluster: Cluster) -> Iterator[None]:
 
 
 def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
-    """Choose and install the servers of a local cluster, and return warnings for the operator.
+    """Install RabbitMQ and Valkey if the cluster runs under supervisord. Return warnings for the operator.
 
-    A new cluster gets the pinned packages from conda-forge, or the machine's own if that fails. A cluster
-    that has data keeps its servers. Other kinds of cluster are left alone. Call it before the playbooks'
-    variables are computed.
+    A new cluster gets pinned packages from conda-forge. If that fails, it uses the operating system's
+    packages. A cluster that already has data keeps the servers that wrote the data. Call this function before
+    computing the playbooks' variables, which contain the servers' paths.
 
     Raises:
         PreflightError: no servers are available, or a download has the wrong hash.
@@ -80,9 +80,9 @@ def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
 
 
 def role_variables(cluster: Cluster) -> dict[str, str]:
-    """Return the paths of a local cluster's broker as variables for the `rabbitmq` role.
+    """Return the paths of RabbitMQ and Erlang on this machine, as variables for the `rabbitmq` role.
 
-    Hosts, and packages that are yet to be installed, use the role's defaults.
+    The result is empty if the role's defaults apply: on remote hosts, or if apt provides RabbitMQ.
 
     Raises:
         PreflightError: the servers were deleted and cannot be reinstalled.
@@ -97,7 +97,7 @@ def role_variables(cluster: Cluster) -> dict[str, str]:
 
 
 def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
-    """Return the cluster's conda-forge servers, if any, and reinstall them if they were deleted."""
+    """Return the RabbitMQ and Valkey installed from conda-forge, if any. Reinstall them if deleted."""
     installed = Servers.load(cluster)
     if installed and not conda.is_installed(installed.prefix):
         try:
@@ -113,10 +113,10 @@ def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
 
 
 def cached(packages: dict[str, str], report: Callable[[str], None]) -> Servers:
-    """Return the servers in ``packages`` from the user's cache; install them first if they are missing.
+    """Return the RabbitMQ and Valkey installation in the user's cache; install ``packages`` if missing.
 
     Raises:
-        conda.UnavailableError: they cannot be installed, or do not run on this machine.
+        conda.UnavailableError: the servers cannot be installed, or do not run on this machine.
         PreflightError: a download has the wrong hash.
     """
     installed = Servers(conda.prefix_of(packages), packages)
@@ -132,7 +132,7 @@ def cached(packages: dict[str, str], report: Callable[[str], None]) -> Servers:
 
 
 def _check_system(reason: str, alternative: str) -> None:
-    """Raise unless the machine has its own servers, or the role `packages` can install them."""
+    """Raise `PreflightError` unless RabbitMQ and Valkey are installed system-wide or apt can add them."""
     missing = " and ".join(name for name, path in servers.system_programs().items() if not path)
     if missing and not (shutil.which("apt-get") and (os.geteuid() == 0 or _succeeds("sudo", "-n", "true"))):
         raise PreflightError(

@@ -1,7 +1,7 @@
-"""Resolve the app's dependencies with uv, and pack them with the app and the runtime as wheels.
+"""Resolve the app's dependencies with uv, and pack them as wheels with the app and clusterkit's runtime.
 
-Packages whose internals clusterkit patches are pinned exactly. Other packages follow the app's requirements,
-preferring the versions in the app's lock file, then those in clusterkit's.
+Packages whose internals clusterkit patches are pinned exactly. Other packages follow the app's requirements.
+For those, uv prefers the versions in the app's lock file, then the versions in clusterkit's lock file.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Resolved:
 def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> Resolved:
     """Write ``archive``: a tar of all wheels for ``target``, ``requirements.txt`` and ``app.txt``.
 
-    ``runtime`` is the runtime's wheel, and ``kit`` a folder of the wheels that it was tested with.
+    ``runtime`` is the wheel of clusterkit's runtime library; the folder ``kit`` has its pinned dependencies.
 
     Raises:
         ReleaseError: a dependency is unavailable for ``target``, or conflicts with clusterkit's pins.
@@ -80,7 +80,7 @@ def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> R
 
 
 def repack(archive: Path, app: App, earlier: Path) -> None:
-    """Write ``archive``, reusing the dependencies in ``earlier``, whose app had the same `requirements`."""
+    """Write ``archive`` with the app's new wheel and the dependency wheels of the archive ``earlier``."""
     with tempfile.TemporaryDirectory(dir=archive.parent) as temporary, tarfile.open(earlier) as tar:
         folder = Path(temporary)
         for member in tar:
@@ -127,7 +127,7 @@ def requirements(app: App) -> str:
 
 
 def _complete(folder: Path, app: App, runtime: str, target: Target) -> Resolved:
-    """Download the wheels that ``folder`` lacks, and delete versions that the app cannot use."""
+    """Add the app's missing dependencies to ``folder``, replacing wheels that have the wrong version."""
     present = {_name(wheel): wheel for wheel in folder.glob("*.whl")}
     missing, siblings = [], set()
     for line in _resolve(present, app, runtime, target):
@@ -148,7 +148,6 @@ def _complete(folder: Path, app: App, runtime: str, target: Target) -> Resolved:
 
 
 def _resolve(present: dict[str, Path], app: App, runtime: str, target: Target) -> list[str]:
-    """Resolve the dependencies of the app and the runtime, and return them as ``requirements.txt`` lines."""
     built = {_name(app.wheel): app.extras, runtime: ""}
     kit = {name: str(_version(wheel)) for name, wheel in present.items() if name not in built}
     pins = [f"{name}=={kit[name]}" for name in _PINNED if name in kit]

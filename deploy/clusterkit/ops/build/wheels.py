@@ -91,12 +91,12 @@ class Target:
 
 
 def own_target() -> Target:
-    """Return the target of the running interpreter."""
+    """Return the Python version and CPU architecture of the running interpreter."""
     return Target(f"{sys.version_info.major}.{sys.version_info.minor}", platform.machine())
 
 
 def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
-    """Return a folder with the wheels in ``lock``, downloading them once per lock file and target.
+    """Return a folder in ``cache`` with the wheels that ``lock`` pins for ``target``; download if missing.
 
     Raises:
         ReleaseError: the download failed.
@@ -162,7 +162,6 @@ def _kit_folder(lock: Path, cache: Path, target: Target) -> Path:
 
 
 def _locked(lock: Path, target: Target) -> Iterator[str]:
-    """Yield the requirements in ``lock`` that apply to ``target``, with hashes and without markers."""
     for line in lock.read_text().replace("\\\n", " ").splitlines():
         pin, *hashes = line.split(" --hash=")
         if not pin.strip() or pin.lstrip().startswith("#"):
@@ -177,7 +176,6 @@ def _locked(lock: Path, target: Target) -> Iterator[str]:
 def _download(
     arguments: list[str], folder: Path, target: Target, action: str, source: Path | None = None
 ) -> None:
-    """Download ``arguments`` (pins or pip options) into ``folder`` for ``target``, without dependencies."""
     platforms = [option for tag in target.platforms for option in ("--platform", tag)]
     python = ["--python-version", target.python, "--implementation", "cp", *platforms]
     command = [sys.executable, "-m", "pip", "download", "--no-deps", "--only-binary=:all:", *python]
@@ -185,7 +183,7 @@ def _download(
 
 
 def fetch(wanted: list[str], folder: Path, target: Target, source: Path | None) -> None:
-    """Download wheels for ``target`` into ``folder``, and build those that are not published.
+    """Download wheels for ``target`` into ``folder``. Build a package from source if it has no wheel.
 
     ``wanted`` holds ``requirements.txt`` lines. Relative paths in them are relative to ``source``.
 

@@ -189,7 +189,7 @@ def _node_alerts(cluster: Cluster) -> Iterator[Alert]:
 def _unconsumed(queues: str, workers: str) -> str:
     """Return PromQL for queues that have messages but no consumers.
 
-    Fully busy ``workers`` are exempt: adaptive prefetch stops consuming while every slot runs a long task.
+    It does not match while ``workers`` are fully busy, since a worker full of long tasks pauses consuming.
     """
     return (
         f"clusterkit_queue_messages_ready{queues} > 0 and clusterkit_queue_consumers{queues} == 0"
@@ -198,7 +198,7 @@ def _unconsumed(queues: str, workers: str) -> str:
 
 
 def _stuck(workers: str, longest: str) -> str:
-    """Return PromQL for workers that had no free slot and started no task during ``longest``."""
+    """Return PromQL for workers that were fully busy and started no task for the duration ``longest``."""
     return (
         f"min_over_time(clusterkit_worker_busy_slots{workers}[{longest}]) >= clusterkit_worker_slots{workers}"
         f" and clusterkit_worker_slots{workers} offset {longest}"
@@ -208,9 +208,9 @@ def _stuck(workers: str, longest: str) -> str:
 
 
 def _idle(workers: str, queues: str) -> str:
-    """Return PromQL for nodes that start no tasks despite free slots and waiting messages.
+    """Return PromQL for worker nodes that start no tasks despite spare capacity and waiting messages.
 
-    During a release a node has two workers: the old one no longer consumes, and the new one may be full.
+    During a release a node has an old and a new worker, so both must have spare capacity for a match.
     """
     return (
         f"min by (node) (clusterkit_worker_slots{workers} - clusterkit_worker_busy_slots{workers}) > 0"
@@ -306,7 +306,7 @@ def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
 
 
 def _filling(free: str, of_size: str = "") -> str:
-    """Return PromQL for disks that will soon fill, by both the 2-hour and the 10-minute trend.
+    """Return PromQL for disks that both the 2-hour and the 10-minute trend predict to fill in 4 hours.
 
     The 10-minute trend prevents a single large write from firing the alert.
     """
@@ -387,7 +387,6 @@ def _service_alerts(cluster: Cluster, job: str) -> Iterator[Alert]:
 
 
 def _group_by_value(pairs: Iterable[tuple[Value, str]]) -> list[tuple[Value, str]]:
-    """Group (value, name) pairs by value, joining the names into a regular expression."""
     names: dict[Value, list[str]] = defaultdict(list)
     for value, name in pairs:
         names[value].append(name)

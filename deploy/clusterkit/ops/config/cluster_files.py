@@ -1,4 +1,4 @@
-"""Build and write cluster files, which hold a role's connection settings and credentials."""
+"""Build and write cluster files: JSON files with the connection settings and credentials of one user."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CA_FILE: Final = "ca.pem"
 def cluster_file(
     cluster: Cluster, secrets: Secrets, role: str, tasks: dict[str, str | None] | None = None
 ) -> ClusterFile:
-    """Return the cluster file for ``role``, which is a service role or the user name of a producer."""
+    """Return the connection settings of ``role``: a service such as `worker`, or a producer's user name."""
     return ClusterFile(
         cluster=cluster.name,
         role=role,
@@ -57,11 +57,11 @@ def _broker_url(cluster: Cluster, secrets: Secrets, role: str) -> str:
 
 
 def _broker_addresses(cluster: Cluster, role: str) -> list[str]:
-    """Return the broker addresses for ``role``.
+    """Return the broker addresses that the user ``role`` connects to.
 
-    Hosts get one name that resolves to all brokers: py-amqp tries each address within milliseconds, whereas
-    a Celery worker given a list of URLs stalls on a dead one. The control machine cannot resolve that name
-    and runs no workers, so it gets the list.
+    Services on hosts get one DNS name that resolves to all brokers: py-amqp tries each address within
+    milliseconds, whereas a Celery worker given a list of URLs stalls on a dead broker. The control machine
+    cannot resolve that name and runs no workers, so its users get a list of addresses.
     """
     if cluster.tls and role in ROLES_ON_HOSTS:
         return [cluster.internal_name("brokers")]
@@ -88,13 +88,13 @@ def to_json(file: ClusterFile) -> dict[str, Any]:
 
 
 def path_of(cluster: Cluster, producer: str) -> Path:
-    """Return the path of a producer's cluster file on the control machine."""
+    """Return the path of the file with a producer's connection settings, on the control machine."""
     folder = cluster.state_dir if producer in OWN_PRODUCERS else cluster.state_dir / _PRODUCERS
     return folder / f"{producer}.json"
 
 
 def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None]) -> None:
-    """Write the producer and operator files on the control machine, and delete those of removed producers."""
+    """Write each producer's and the operator's connection file on this machine; delete obsolete files."""
     files = {path_of(cluster, one.name): one.user for one in cluster.all_producers}
     (cluster.state_dir / _PRODUCERS).mkdir(mode=0o700, exist_ok=True)
     for old in (cluster.state_dir / _PRODUCERS).iterdir():

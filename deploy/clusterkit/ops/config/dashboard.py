@@ -14,7 +14,7 @@ from clusterkit.ops.config import alerts
 
 
 def load() -> dict[str, Any]:
-    """Return the dashboard with the alert runbook in its text panel, for users without a checkout."""
+    """Return the Grafana dashboard, with the alert runbook copied into its text panel."""
     dashboard: dict[str, Any] = json.loads(Path(__file__).with_suffix(".json").read_text(encoding="utf-8"))
     page = (Path(__file__).parents[4] / alerts.PAGE).read_text(encoding="utf-8")
     (panel,) = (panel for panel in dashboard["panels"] if panel["type"] == "text")

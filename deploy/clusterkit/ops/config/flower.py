@@ -1,4 +1,4 @@
-"""Flower instances: one for a private cluster, or a read-only and an admin one behind a TLS proxy."""
+"""Configure Flower: one instance without TLS, or a read-only and an admin instance behind a TLS proxy."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def to_ansible(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
 
 
 def services(cluster: Cluster) -> list[str]:
-    """Return the names of the exporter and Flower services on a monitor host."""
+    """Return the service names of the metrics exporter and Flower on a host in the `monitors` group."""
     return ["metrics", "flower", "flower-admin"] if cluster.tls else ["metrics", "flower"]
 
 

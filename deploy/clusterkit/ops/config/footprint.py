@@ -40,10 +40,10 @@ _SKEW: Final = 2
 
 
 def command(cluster: Cluster) -> str:
-    """Return the shell command, which prints one `path: fingerprint` line per entry.
+    """Return a shell command that prints a `path: fingerprint` line per deployed file or directory.
 
-    A file's fingerprint is its inode and ctime, which also changes with mode or owner and cannot be set.
-    A directory's fingerprint is only its mode and owner, because services write to some directories.
+    A file's fingerprint is its inode and ctime. The ctime reflects content, mode and owner, and cannot be
+    faked. A directory's fingerprint is only its mode and owner, because services write to some directories.
     """
     skipped = " -o ".join(f"-name {quote(name)}" for name in _EXCLUDED)
     places = f"{join(_MANAGED)} {_OUTSIDE if cluster.tls else ''} {_PACKAGES}"
@@ -63,10 +63,10 @@ def command(cluster: Cluster) -> str:
 def manual_changes(
     before: Iterable[str], now: Iterable[str], commands: Sequence[tuple[float, float]]
 ) -> list[str]:
-    """Return the differences between two listings of a host that clusterkit did not cause.
+    """Return the changes between two file listings of a host that were not made by clusterkit.
 
-    ``commands`` holds the (start, end) Unix times of clusterkit's own commands. Deleted paths and new
-    directories have no timestamp, so they are reported only if ``commands`` is empty.
+    ``commands`` holds the (start, end) Unix times of clusterkit's own commands; changes at those times are
+    ignored. Deletions and new directories have no timestamp, so are reported only if ``commands`` is empty.
     """
     old, new = (dict(line.rpartition(": ")[::2] for line in lines) for lines in (before, now))
     found = []

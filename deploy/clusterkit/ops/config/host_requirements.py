@@ -50,7 +50,7 @@ class HostFacts:
         return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return the facts that a deployment does not change, for JSON output."""
+        """Return the facts as a dict, without ``running``, whose value a deployment changes."""
         return {name: value for name, value in asdict(self).items() if name != "running"}
 
 
@@ -77,7 +77,7 @@ def packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
 
 
 def preflight_packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
-    """Return `packages`, except for a private cluster's servers, which `build.servers` checks."""
+    """Return the apt packages to check on each host. Under supervisord, omit RabbitMQ and Valkey."""
     if cluster.service_backend != "supervisor":
         return packages(cluster)
     return {name: list(_others(cluster, host)) for name, host in cluster.hosts.items()}
@@ -111,7 +111,7 @@ def alternatives(cluster: Cluster) -> list[list[str]]:
 
 
 def writable(cluster: Cluster) -> dict[str, list[str]]:
-    """Return the `writable` directories of each host's worker nodes."""
+    """Return, for each host, the directories that the inventory lets its worker nodes write to."""
     return {
         name: sorted({path for node in cluster.nodes_on(name) for path in cluster.writable_by(node)})
         for name in cluster.hosts

@@ -1,6 +1,6 @@
-"""Prometheus and Alertmanager configuration.
+"""Generate the Prometheus and Alertmanager configuration.
 
-All monitor hosts get identical files, so their alerts have the same labels and Alertmanager deduplicates.
+All `monitors` hosts get identical files, so they raise identical alerts, which Alertmanager deduplicates.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Listening ports, firewall rules and /etc/hosts entries of the hosts, and the ports reference page."""
+"""Compute each host's ports, firewall rules and /etc/hosts entries, and generate the docs on ports."""
 
 from __future__ import annotations
 
@@ -122,7 +122,6 @@ def openings(cluster: Cluster, host: Host) -> Iterator[Opening]:
 
 
 def _addresses(cluster: Cluster, host: Host, sources: tuple[Source, ...]) -> tuple[str, ...]:
-    """Return the addresses and networks of ``sources``, except ``host`` itself, which uses loopback."""
     groups = [group for group in GROUPS if group in sources]
     allowed = {name for group in groups for name in cluster.group(group)} - {host.name}
     return (
@@ -164,11 +163,11 @@ def _lines(cluster: Cluster, host: Host) -> Iterator[dict[str, str]]:
 
 
 def _rotated(host: Host, addresses: list[str]) -> list[str]:
-    """Rotate ``addresses`` so that ``host`` tries its own first, or else so that hosts spread evenly.
+    """Rotate the list of server ``addresses`` to choose which server ``host`` connects to first.
 
-    The offset depends on the host's address, not its position in the inventory, so adding hosts does not
-    change the order. glibc's getaddrinfo may re-sort the result: addresses that share a longer prefix with
-    the host's own come first (RFC 3484, rule 9).
+    If ``host`` is one of the servers, its own address comes first. Otherwise the offset is derived from its
+    IP address, which spreads hosts evenly and stays the same when hosts are added. glibc's getaddrinfo may
+    still move addresses that share a longer prefix with the host's address to the front (RFC 3484, rule 9).
     """
     if host.address in addresses:
         start = addresses.index(host.address)

@@ -109,9 +109,9 @@ work with these files. After a rotation of the passwords or the certificate auth
 
 
 def texts(producer: Producer, file: ClusterFile, wheel: str) -> dict[str, str]:
-    """Return the contents of the README and the environment file, by file name.
+    """Return the contents of a producer's README and environment file, by file name.
 
-    ``file`` is the producer's cluster file, and ``wheel`` the file name of the client library's wheel.
+    ``file`` has the producer's connection settings. ``wheel`` is the file name of the client library's wheel.
     """
     own = {task: queue for task, queue in file.tasks.items() if not task.startswith("clusterkit.")}
     usable = [task for task, queue in own.items() if (queue or file.default_queue) in producer.queues]

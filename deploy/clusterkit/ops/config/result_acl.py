@@ -52,7 +52,7 @@ _REVOKER: Final = f"(~{_REVOKED} +zadd)"
 
 @dataclass(frozen=True)
 class ResultAcl:
-    """The ACL rules of one user on the servers and on the Sentinels ("" if it has no Sentinel login)."""
+    """One user's ACL: ``rules`` on the Redis servers, ``sentinel`` on the Sentinels ("" for no access)."""
 
     role: str
     """User name: a service role or a producer."""

@@ -28,7 +28,7 @@ _VARIABLES: Final = (
 
 
 class RoleValues:
-    """Renders the roles of a checkout with a deployment's ``variables``."""
+    """Evaluates the container definitions of the Ansible roles in ``root``, using ``variables``."""
 
     def __init__(self, root: Path, variables: dict[str, Any]) -> None:
         self._ansible = root / "ansible"
@@ -74,7 +74,6 @@ class RoleValues:
 
 @functools.cache
 def _loader(configuration: Path) -> DataLoader:
-    """Return Ansible's YAML loader, after initializing the plugins that templates use."""
     os.environ["ANSIBLE_CONFIG"] = str(configuration)  # read when Ansible is imported
 
     from ansible.parsing.dataloader import DataLoader  # noqa: PLC0415 - the import takes 0.3 s

@@ -18,9 +18,9 @@ CORRECT_APP: Final = (
 
 
 def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
-    """Return an error if the release routes tasks to queues that ``cluster`` lacks, otherwise None.
+    """Return an error if the app routes tasks to queues that ``cluster`` lacks, otherwise None.
 
-    ``manifest`` is the output of `clusterkit.runtime.manifest`. The `release` role makes the same check.
+    ``manifest`` lists the app's tasks, schedule and queues, as printed by `clusterkit.runtime.manifest`.
     """
     tasks = manifest["tasks"]
     schedule = {f"schedule entry {name!r}": queue for name, queue in manifest.get("schedule", {}).items()}
@@ -62,7 +62,7 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
 
 
 def ignored_priorities(urgent: list[str], version: str) -> list[str]:
-    """Return a warning about the ``urgent`` tasks if this RabbitMQ version ignores priorities."""
+    """Return a warning if RabbitMQ ``version`` ignores priorities. ``urgent`` names tasks that set one."""
     if capabilities.of(version).priorities:
         return []
     what = f"RabbitMQ {version} ignores the priority of these tasks: {', '.join(urgent)}"

@@ -1,9 +1,9 @@
 """The RabbitMQ definitions of a cluster: users, permissions, exchanges, queues, bindings and policies.
 
-The document targets the newest RabbitMQ; callers remove what an older broker rejects with
-`capabilities.fitted`. A task queue's only argument is its type, as in the workers' own declaration. All
-tuning is done with policies, which can change while a queue holds messages (a changed argument would make
-the workers' declaration fail with error 406).
+The definitions target the newest RabbitMQ; `capabilities.fitted` removes what an older broker rejects.
+A task queue is declared with only its type as an argument, exactly as Celery workers declare it. All other
+queue settings are policies, which can change while a queue holds messages. A changed argument would instead
+make the workers' declaration fail with error 406.
 """
 
 from __future__ import annotations
@@ -246,10 +246,10 @@ def members(cluster: Cluster) -> list[dict[str, str]]:
 def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
     """Return RabbitMQ's `consumer_timeout` in milliseconds, for ``queue`` or for the whole cluster.
 
-    The broker requeues a message that stays unacknowledged for longer. Workers acknowledge late, and a
-    prefetched message may wait for all others in its slot, so the timeout is the largest
-    ``queues * prefetch_multiplier * time_limit`` of the consuming nodes plus 300 s, and at least RabbitMQ's
-    default of 30 minutes. If a task sets a longer time limit of its own, raise the node's ``time_limit``.
+    The broker requeues a message that stays unacknowledged for longer. Workers acknowledge late, so a worker
+    node can hold a prefetched message for ``number of queues * prefetch_multiplier * time_limit`` seconds.
+    The timeout is the largest such value among the consuming nodes plus 300 s, and at least 30 minutes.
+    If a task sets a longer time limit of its own, raise the node's ``time_limit``.
 
     From RabbitMQ 4.3 a policy sets the timeout per queue. Older versions use the cluster-wide value.
     """
@@ -311,7 +311,6 @@ def _queue(name: str, arguments: dict[str, Any] | None = None) -> dict[str, Any]
 
 
 def _classic_queue(name: str) -> dict[str, Any]:
-    """Return a queue as stock Celery declares it."""
     return {**_queue(name), "arguments": {}}
 
 
@@ -359,7 +358,7 @@ def _queue_policy(cluster: Cluster, name: str) -> dict[str, Any]:
 
 
 def _task_bindings(cluster: Cluster) -> list[dict[str, Any]]:
-    """Bind each task queue by its name and, for delayed tasks, by its name with any delay prefix."""
+    """Return the bindings that route immediate tasks, delayed tasks and dead letters to their queues."""
     bindings = [_binding(DEAD_LETTERS, queue, "#") for queue in (DEAD_LETTERS, NOTIFICATIONS)]
     for queue in cluster.queues:
         delayed = f"#.{queue}"
@@ -393,7 +392,7 @@ def _delay_arguments(level: int) -> dict[str, Any]:
 
 
 def _delay_bindings() -> list[dict[str, Any]]:
-    """Bind the delay levels. Each bit of the routing key decides whether a message waits at that level.
+    """Return the bindings of the delay queues. A message waits 2^n s if bit n of its routing key is 1.
 
     This mirrors kombu's ``declare_native_delayed_delivery_exchanges_and_queues``; a unit test compares them.
     """

@@ -19,7 +19,7 @@ def pages(cluster: Cluster) -> dict[str, str]:
 
 
 def flower_pages(cluster: Cluster) -> dict[str, str]:
-    """Return Flower's URL for each user. Only clusters with systemd have the read-only `viewer`."""
+    """Return Flower's URLs by user name: `admin`, and on systemd clusters also the read-only `viewer`."""
     place = f"{cluster.listen_address(cluster.group('monitors')[0])}:{cluster.ports.flower}"
     page = f"{_scheme(cluster)}://{place.removesuffix(':443')}/"
     return {"viewer": page, "admin": f"{page}{flower.ADMIN_PREFIX}/"} if cluster.tls else {"admin": page}

@@ -1,4 +1,4 @@
-"""Validators for the `system_packages` and `writable` settings."""
+"""Validate the apt package names (`system_packages`) and directories (`writable`) that an app needs."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ class HostGroups:
     scaled: tuple[str, ...] = ()
 
     def add_scaled(self, document: Document) -> None:
-        """Add the worker hosts that `cluster-autoscale` recorded in ``document``."""
+        """Add the worker hosts listed in ``document``, the inventory file that the autoscaler writes."""
         reader = _Reader(document)
         if not document.problems:
             reader.read()
@@ -73,7 +73,7 @@ def parse(document: Document) -> HostGroups:
 def only_ansible_variables(
     document: Document, value: Any, path: KeyPath, place: str, besides: tuple[str, ...] = ()
 ) -> Iterator[Problem]:
-    """Yield a problem for each variable below ``path`` that is not Ansible's own (`ansible_*`)."""
+    """Yield a problem for each variable in ``value`` that is neither `ansible_*` nor in ``besides``."""
     if value is None:
         return
     if not isinstance(value, dict):
@@ -119,8 +119,6 @@ def _address(variables: dict[str, Any]) -> Any:
 
 
 class _Reader:
-    """Parses one hosts file and collects its problems."""
-
     def __init__(self, document: Document) -> None:
         self.document = document
         self.problems: list[Problem] = list(document.problems)
@@ -186,7 +184,6 @@ class _Reader:
                 self.addresses[name] = address
 
     def resolve(self) -> tuple[dict[str, tuple[str, ...]], dict[str, Host]]:
-        """Return the members of each group (including child groups) and all hosts by name."""
         members = {group: self._members(group, ()) for group in GROUPS}
         if isinstance(self.document.data, dict):
             for group in GROUPS:

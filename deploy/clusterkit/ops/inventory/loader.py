@@ -81,8 +81,6 @@ def _find(cluster: str | Path, root: Path) -> Path:
 
 
 class _Loader:
-    """Loads one inventory and collects its problems and warnings."""
-
     def __init__(self, directory: Path, root: Path) -> None:
         self.directory = directory
         self.root = root
@@ -125,7 +123,6 @@ class _Loader:
         return groups
 
     def _all_files(self) -> list[Path]:
-        """Return the files that Ansible reads for the group all, in its order."""
         folder = self.directory / "group_vars"
         found = [path for suffix in _VARIABLE_FILE_SUFFIXES if (path := folder / f"all{suffix}").exists()]
         if not found:
@@ -214,7 +211,6 @@ class _Loader:
         return settings
 
     def _with_home(self, raw: dict[str, Any]) -> dict[str, Any]:
-        """Return the settings with ``home`` resolved against the checkout."""
         home = raw.get("home", f".cluster/{self.directory.name}")
         if raw.get("service_backend") != "supervisor" or not isinstance(home, str):
             return raw
@@ -247,13 +243,12 @@ class _Loader:
         )
 
     def _ports_place(self) -> str:
-        """Return the `file:line` of the port settings, or only the file if there are none."""
         path: KeyPath = ("ports",) if ("ports",) in self.positions else ("port_base",)
         written = path in self.positions
         return self._place(self._position(path) if written else Position(self._position(()).file))
 
     def _add(self, findings: Iterable[rules.Finding]) -> None:
-        """Record at most one problem per key: later ones are usually consequences of the first."""
+        """Record only the first problem of each inventory key; later problems usually follow from it."""
         for path, message in findings:
             if path not in self.reported:
                 self.reported.add(path)
@@ -293,7 +288,6 @@ class _Loader:
 
 
 def _display_path(file: Path, root: Path) -> Path:
-    """Return ``file`` relative to the current directory or the checkout, if it is inside either."""
     for base in (Path.cwd(), root):
         if file.is_relative_to(base):
             return file.relative_to(base)

@@ -63,7 +63,7 @@ def describe(error: ErrorDetails) -> tuple[KeyPath, str]:
 
 
 def is_consequence(error: ErrorDetails) -> bool:
-    """Return whether ``error`` is a side effect: Pydantic calls a list empty if every entry is invalid."""
+    """Return whether ``error`` is a false "empty list" error, caused by every entry being invalid."""
     return error["type"] == "too_short" and bool(error["input"])
 
 

@@ -44,7 +44,7 @@ _PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "max_wait
 
 @dataclass(frozen=True)
 class RawSettings:
-    """Unvalidated settings, with the hosts and checkout they belong to."""
+    """Inventory settings as read from YAML, before validation, with the hosts and the repository root."""
 
     raw: dict[str, Any]
     members: dict[str, tuple[str, ...]]
@@ -52,7 +52,7 @@ class RawSettings:
     root: Path
 
     def get(self, key: str, kind: type) -> Any:
-        """Return the value of ``key`` or its default; None when it is missing or not of ``kind``."""
+        """Return the setting ``key``, or its default if unset. Return None if that is not a ``kind``."""
         value = self.raw.get(key, Settings.model_fields[key].default)
         return value if isinstance(value, kind) and not isinstance(value, bool) else None
 
@@ -62,11 +62,11 @@ class RawSettings:
         return self.get("queues", dict) or None
 
     def nodes(self) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
-        """Yield each worker node that is a mapping, with its path."""
+        """Yield (key path, settings) for each entry of `worker_nodes`, skipping malformed entries."""
         return self._entries("worker_nodes")
 
     def producers(self) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
-        """Yield each producer that is a mapping, with its path."""
+        """Yield (key path, settings) for each entry of `producers`, skipping malformed entries."""
         return self._entries("producers")
 
     def _entries(self, key: str) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
@@ -133,7 +133,6 @@ def _names_differ(written: RawSettings) -> Iterator[Finding]:
 def _taken_names(
     entries: Iterator[tuple[KeyPath, dict[str, Any]]], taken: dict[str, str]
 ) -> Iterator[Finding]:
-    """Yield an error for each name used by an earlier entry or listed in ``taken`` (name -> owner)."""
     for path, entry in entries:
         name = entry.get("name")
         if not isinstance(name, str):

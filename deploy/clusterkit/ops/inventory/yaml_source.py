@@ -120,8 +120,6 @@ def _other_base(written: str, value: float) -> str:
 
 
 class _Builder:
-    """Converts PyYAML nodes to plain Python values and records their positions."""
-
     def __init__(self, file: Path) -> None:
         self.file = file
         self.positions: dict[KeyPath, Position] = {}

@@ -70,11 +70,11 @@ class Certificates:
         return expiries
 
     def untrusted(self) -> list[ServedCertificate]:
-        """Return the certificates from an untrusted CA; their servers have missed a rotation."""
+        """Return the certificates not issued by a current cluster CA, as after a missed CA rotation."""
         return [one for one in self.served if not one.trusted]
 
     def problems(self) -> list[str]:
-        """Return a message with the fix for each certificate that is untrusted or expires within 60 days."""
+        """Return a message for each certificate that is untrusted or expires within 60 days."""
         found, command = [], self.command
         if self.ca_expiry and self.ca_expiry - self.now < RENEW_BEFORE:
             command += " AUTHORITY=1"  # no certificate outlives its CA, so renewing only those would not help
@@ -89,7 +89,6 @@ class Certificates:
         return found
 
     def _names(self, certificates: Iterable[ServedCertificate]) -> str:
-        """List the hosts of ``certificates``, naming the servers if not all of a host's are affected."""
         servers = defaultdict(list)
         for one in certificates:
             servers[one.host].append(one.server)
@@ -135,7 +134,7 @@ class Certificates:
 
 @dataclass(frozen=True)
 class Due:
-    """The certificates due for renewal at ``now``; ``subject`` is the first to expire, at ``expiry``."""
+    """The hosts whose certificates need renewal. ``subject`` names the certificate that expires first."""
 
     hosts: tuple[str, ...]
     ca: bool
@@ -148,7 +147,7 @@ class Due:
         return bool(self.hosts) or self.ca
 
     def line(self) -> str:
-        """Return a one-line summary."""
+        """Return one line that says which certificates need renewal, or else which expires first."""
         if self.ca:
             return "due: the certificate authority and every certificate"
         if self.hosts:
@@ -158,9 +157,9 @@ class Due:
 
 
 def due(found: Certificates, stored: Pki) -> Due:
-    """Return the certificates that are untrusted or expire within ``DUE_BEFORE``, as served or as stored.
+    """Return the certificates that need renewal because they are untrusted or expire within 90 days.
 
-    Certificates of hosts that run no server are not deployed, and are ignored.
+    Both the servers' certificates (``found``) and the control machine's copies (``stored``) are checked.
     """
     expiries = found.expiries()
     for host in {one.host for one in found.served} & stored.hosts.keys():
@@ -175,7 +174,7 @@ def due(found: Certificates, stored: Pki) -> Due:
 
 
 def require(cluster: Cluster) -> None:
-    """Raise PreflightError if ``cluster`` is private to this machine, and so has no certificates."""
+    """Raise PreflightError if ``cluster`` does not use TLS, and so has no certificates."""
     if not cluster.tls:
         raise PreflightError(
             f"cluster {cluster.name!r} is private to this machine and has no certificates",
@@ -184,10 +183,10 @@ def require(cluster: Cluster) -> None:
 
 
 def due_of(cluster: Cluster) -> Due:
-    """Return the certificates of ``cluster`` that are due for renewal. Needs neither Ansible nor the lock.
+    """Query the servers and return the certificates that need renewal. Does not lock the cluster.
 
-    The key file is always read, so that a timer without the vault password fails in its first week rather
-    than a year later.
+    The key file is read even if nothing needs renewal. A scheduled renewal job that lacks the
+    Ansible Vault password thus fails on its first run, not when the certificates are about to expire.
 
     Raises:
         PreflightError: the cluster has no certificates, or its keys cannot be read.
@@ -197,7 +196,7 @@ def due_of(cluster: Cluster) -> Due:
 
 
 def check(cluster: Cluster) -> Certificates | None:
-    """Fetch the certificate of every server. Return None for a private cluster, which has no TLS."""
+    """Fetch the certificate of every server. Return None if the cluster does not use TLS."""
     return _query_all(cluster) if cluster.tls else None
 
 
@@ -257,7 +256,7 @@ def _issued(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 
 
 def _trusted_cas(cluster: Cluster) -> list[x509.Certificate]:
-    """Return the issuing CA, followed by the second trusted CA during a rotation."""
+    """Return the trusted CA certificates, the issuing CA first. There are two during a CA rotation."""
     path = cluster.state_dir / cluster_files.CA_FILE
     return x509.load_pem_x509_certificates(path.read_bytes()) if path.exists() else []
 
@@ -275,7 +274,6 @@ def _date(expiry: datetime) -> str:
 
 
 def _relative(expiry: datetime, now: datetime) -> str:
-    """Format the time to ``expiry``: "in 12 days", "5 hours ago"."""
     between = abs(expiry - now)
     days, hours = between // _DAY, between // timedelta(hours=1)
     amount = f"{days} days" if days > 1 else f"{hours} hours"

@@ -1,7 +1,7 @@
-"""Estimate how many hosts a worker node needs, from worker reports and queue lengths.
+"""Estimate how many hosts a worker node needs, from the workers' statistics and the queue lengths.
 
 The expected wait of a new task is the queue length divided by the rate at which tasks start (Little's law).
-Hosts are assumed to be identical, so doubling them halves the wait.
+Hosts are assumed to be identical, so doubling their number halves the wait.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _SPARE_UTILISATION, _SPARE_WAIT = 0.7, 0.1
 
 @dataclass(frozen=True)
 class Sample:
-    """Ready messages by queue and worker reports by Celery node name, at the monotonic time ``at``."""
+    """One measurement, at monotonic time ``at``: ready messages per queue and statistics per worker."""
 
     at: float
     waiting: dict[str, int]
@@ -45,11 +45,11 @@ class Sample:
 
 @dataclass(frozen=True)
 class Demand:
-    """The load on one worker node of the inventory, across all of its hosts."""
+    """The load on one `worker_nodes` entry of the inventory, summed over all hosts that run it."""
 
     node: str
     slots: dict[str, float]
-    """Pool slots by host; for an autosizing node, the number it could grow to."""
+    """Concurrency by host; for a node that resizes its pool, the concurrency it could grow to."""
     busy: int
     """Peak number of tasks running at once."""
     full: bool
@@ -60,7 +60,10 @@ class Demand:
     """Estimated seconds until the last waiting task starts; infinite if no task has finished yet."""
 
     def more_hosts(self, target_wait: float) -> int:
-        """Return how many hosts to add to meet ``target_wait`` seconds; at most double the current number."""
+        """Return how many hosts to add so that tasks wait at most ``target_wait`` seconds.
+
+        The result never exceeds the current number of hosts.
+        """
         if not self.full or self.wait <= target_wait:
             return 0
         hosts = len(self.slots)
@@ -75,7 +78,7 @@ class Demand:
 
 
 def reports(cluster: Cluster) -> dict[str, Report]:
-    """Return the reports of worker nodes that reported within the last minute and have not stopped.
+    """Return the statistics that each running worker wrote to the result store within the last minute.
 
     Raises:
         ClusterUnreachableError: the result store does not answer.
@@ -90,7 +93,7 @@ def reports(cluster: Cluster) -> dict[str, Report]:
 
 
 def watch(cluster: Cluster) -> list[Demand]:
-    """Sample the cluster for 30 seconds; return the demand of each worker node that a new host would run.
+    """Measure for 30 seconds, and return the load on each worker node that is not tied to specific hosts.
 
     Raises:
         ClusterUnreachableError: the broker or the result store does not answer.
@@ -129,7 +132,7 @@ def of(node: str, queues: Iterable[str], samples: Sequence[Sample]) -> Demand:
 
 
 def _by_host(node: str, sample: Sample) -> dict[str, Report]:
-    """Return host -> report of ``node``, leaving out nodes that consume no queue, such as retiring ones."""
+    """Return the statistics of ``node`` by host, leaving out workers that no longer consume any queue."""
     return {
         name.partition("@")[2]: report
         for name, report in sample.reports.items()
@@ -138,7 +141,6 @@ def _by_host(node: str, sample: Sample) -> dict[str, Report]:
 
 
 def _rate_of_queue(queue: str, first: Sample, last: Sample) -> float:
-    """Return the tasks started per second by all nodes that consume ``queue``."""
     return sum(
         _rate(first.reports.get(name), report, last.at - first.at)
         for name, report in last.reports.items()
@@ -147,7 +149,10 @@ def _rate_of_queue(queue: str, first: Sample, last: Sample) -> float:
 
 
 def _rate(before: Report | None, now: Report, seconds: float) -> float:
-    """Return the tasks started per second by a node; estimated from run times if they exceed ``seconds``."""
+    """Return the tasks that a worker started per second, from two reports taken ``seconds`` apart.
+
+    If tasks run longer than that interval, the rate is estimated from their mean run time instead.
+    """
     started = _started(now) - (_started(before) if before else 0)
     if started < 0:  # the node restarted
         started = _started(now)

@@ -26,7 +26,7 @@ PROCESS_MEMORY: Final = 64
 
 @dataclass(frozen=True)
 class NodeUse:
-    """A worker node on one host: its pool slots, and the cores and MiB of memory that it used."""
+    """A worker node on one host: its concurrency (``slots``), and the cores and MiB of memory it used."""
 
     name: str
     pool: Pool
@@ -43,7 +43,7 @@ class NodeUse:
 
 @dataclass(frozen=True)
 class HostResources:
-    """The cores and MiB of memory that a host offers to worker nodes; ``busy`` is all cores in use.
+    """A host's CPU cores and memory (MiB), and their usage. ``busy`` is the number of cores in use.
 
     ``begin`` and ``end`` bound the measurement, as Unix times on the host's clock.
     """
@@ -87,7 +87,7 @@ class HostResources:
 
     @property
     def unused(self) -> int:
-        """The cores that fully loaded worker nodes would leave idle; negative if they need more."""
+        """The number of cores left idle when all worker nodes are fully busy; negative if oversubscribed."""
         return self.cores - sum(node.wants for node in self.nodes)
 
     def to_json(self) -> dict[str, Any]:
@@ -97,7 +97,7 @@ class HostResources:
 
 @dataclass(frozen=True)
 class Found:
-    """The resources of the reachable hosts; ``away`` maps each other host to its error."""
+    """The resources of the reachable hosts. ``away`` maps each unreachable host to its error message."""
 
     hosts: tuple[HostResources, ...]
     away: dict[str, str]
@@ -108,7 +108,7 @@ class Found:
 
 
 def discover(cluster: Cluster, seconds: float = SECONDS) -> Found:
-    """Measure all hosts for ``seconds``. The cluster does not have to be running."""
+    """Measure the CPU and memory usage of all hosts for ``seconds``. The cluster need not be running."""
     running: dict[str, dict[str, int]] = {}
     for service in session.services(cluster):
         if service.state == "running" and service.name.startswith("worker-"):

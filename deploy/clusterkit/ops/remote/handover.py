@@ -47,7 +47,7 @@ _PROBES: Final = 4
 
 @dataclass(frozen=True)
 class Pair:
-    """The Celery names of a new worker node and the node that it replaces, and their queues."""
+    """The Celery names of a new worker node and of the old node that it replaces, and their queues."""
 
     new: str
     old: str
@@ -55,7 +55,11 @@ class Pair:
 
 
 def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
-    """Parse the role's JSON arguments for ``host``: the joining services, and each node's queues."""
+    """Pair each new worker node on ``host`` with the old node that it replaces.
+
+    ``joining`` is a JSON list of ``{"name": new service, "replaces": old service}``. ``queues`` is a JSON
+    object that maps each worker node's name to its queues.
+    """
     consumed: dict[str, list[str]] = json.loads(queues)
     pairs = []
     for one in json.loads(joining):
@@ -65,10 +69,9 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
 
 
 def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict[str, str]:
-    """Wait up to ``deadline`` seconds for the new nodes; return name -> reason for those not ready.
+    """Wait up to ``deadline`` seconds for new worker nodes. Return the reason for each node not ready.
 
-    A node is ready when it consumes its queues and has started a task. Idle nodes are sent probe tasks;
-    behind a backlog, any task counts.
+    A node is ready when it consumes its queues and has started any task. Idle nodes are sent test tasks.
     """
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")
@@ -88,9 +91,9 @@ def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict
 
 
 def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
-    """Return whether ``node`` consumes its control queue.
+    """Return whether the worker ``node`` consumes its control (pidbox) queue.
 
-    Cheaper than waiting for an answer: a control command is written to the quorum queue of every node.
+    This check is cheaper than a ping, because a control command is written to every node's quorum queue.
     """
     connection.connect()
     try:
@@ -106,7 +109,6 @@ def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
 def _check_nodes(
     app: Celery, connection: Connection, names: list[str], pending: dict[str, Pair], reasons: dict[str, str]
 ) -> None:
-    """Query the nodes ``names`` once, and remove those that are ready from ``pending``."""
     nodes = app.control.inspect(names, timeout=_REPLY_TIMEOUT, limit=len(names), connection=connection)
     stats: dict[str, Any] = nodes.stats() or {}
     queues: dict[str, Any] = (nodes.active_queues() or {}) if stats else {}
@@ -124,7 +126,7 @@ def _check_nodes(
 
 
 def main(arguments: list[str]) -> int:
-    """Run the command. ``arguments`` are the operator's cluster file and the arguments of ``pairs_of``."""
+    """Wait for the new worker nodes and return the exit code. The module docstring shows the arguments."""
     path, *described = arguments
     try:
         app = client.connect(path=Path(path))

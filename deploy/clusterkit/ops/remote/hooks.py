@@ -36,10 +36,10 @@ _NOTIFY_TIMEOUT: Final = 30
 
 @dataclass(frozen=True)
 class ReleaseHooks:
-    """The hooks for deploying one release to a cluster.
+    """Runs the commands that the inventory's `hooks` setting defines around the deployment of a release.
 
-    ``run`` passes a packed ``HookOrder`` to the hook runner on a host that has the release, and returns its
-    output. ``cluster_file`` is the content of a worker node's cluster file.
+    ``run`` sends an encoded ``HookOrder`` (commands and their environment) to a host, executes it there and
+    returns the output. ``cluster_file`` holds the connection settings of a worker node, for the commands.
     """
 
     cluster: Cluster
@@ -53,7 +53,7 @@ class ReleaseHooks:
 
     @property
     def due(self) -> bool:
-        """Whether the hooks must run. `cluster-up` skips them if they already succeeded for this release."""
+        """Whether the hooks must run. Only `cluster-up` skips hooks that succeeded for this release."""
         return self.how != "up" or self.record.needs_hooks(self.release, self.cluster.hooks.steps())
 
     @contextlib.contextmanager
@@ -140,7 +140,6 @@ class ReleaseHooks:
         )
 
     def _notify(self, variables: dict[str, str], error: ClusterkitError | None) -> None:
-        """Run each `notify` command with the release's outcome as JSON on stdin."""
         event = {
             "cluster": self.cluster.name,
             "how": self.how,
@@ -156,7 +155,6 @@ class ReleaseHooks:
 
 
 def _send(command: str, event: str, variables: dict[str, str], cluster: Cluster) -> str:
-    """Run a `notify` command; return an error message, or "" on success."""
     try:
         done = subprocess.run(
             ["/bin/sh", "-c", command],

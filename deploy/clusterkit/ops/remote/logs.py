@@ -89,7 +89,7 @@ def _fetch(
 
 
 def _checked(outcome: playbook.Outcome, service: str, console: Console) -> dict[str, dict[str, Any]]:
-    """Return host -> logs, and print a warning for each host that failed. Reject an unknown ``service``."""
+    """Return the logs by host and warn about failed hosts. Raise BadInputError for an unknown service."""
     for failure in outcome.failures:
         console.print(
             Text(f"cannot read the logs of {failure.host}: {failure.message}", style="yellow"), soft_wrap=True

@@ -71,14 +71,14 @@ class Queue:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return the fields as a JSON-serialisable dict; counts that the broker lacks are null."""
+        """Return the fields as a JSON-serialisable dict. Counts the broker has not reported are None."""
         unknown = {} if self.counted else dict.fromkeys(("ready", "unacknowledged", "consumers", "held"))
         return {**asdict(self), **unknown}
 
 
 @dataclass(frozen=True)
 class Node:
-    """A broker node. ``running`` is its state as seen by its peers; an alarm blocks publishers."""
+    """A RabbitMQ node. ``running`` is its state as its peers see it. Either alarm blocks publishers."""
 
     name: str
     running: bool
@@ -131,10 +131,10 @@ class Broker:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the connections once no thread is reading from them.
+        """Close the HTTP connections as soon as no background request is still running.
 
-        Closing earlier would let the next open file reuse the socket's descriptor, and the thread would read
-        five bytes (a TLS record header) from that file.
+        If a socket were closed earlier, a newly opened file could reuse its descriptor, and the request's
+        thread would then read from that file.
         """
         self._close_if_idle()
         for future in self._requests:
@@ -163,10 +163,10 @@ class Broker:
         return {item["name"]: Queue.from_api(item) for item in found}
 
     def nodes(self) -> tuple[Node, ...]:
-        """Return all broker nodes as seen by a node of the majority partition, if there is one.
+        """Return all broker nodes, preferably as reported by a node that sees a majority of them running.
 
-        An isolated node reports all others as down, and on RabbitMQ 4.3 it keeps replying. All nodes are
-        queried in parallel because one may hang. Later requests go to the node whose reply is returned.
+        An isolated RabbitMQ 4.3 node keeps replying, but reports all other nodes as down. All nodes are
+        queried in parallel because any of them may hang. Later requests go to the node whose reply was used.
         """
         found: tuple[Node, ...] = ()
         errors = []
@@ -193,7 +193,7 @@ class Broker:
         return tuple(alarm for node in self._get("nodes") for alarm in _alarms(node))
 
     def members_down(self) -> dict[str, list[str]]:
-        """Return running node -> the quorum queues whose replica on that node is currently down."""
+        """Map each running broker node to the quorum queues whose replica on that node is down."""
         running = [node["name"] for node in self.items("nodes", "name", "running") if node.get("running")]
         return quorum_members.members_down(
             self.items("queues/%2F", "name", "members", "online"), running, self._query

@@ -31,7 +31,7 @@ DASHBOARD: Final = "clusterkit-dashboard.json"
 
 
 def expect(cluster: Cluster, store: redis.Redis) -> None:
-    """Store the worker nodes and TLS servers that ``cluster`` should have, for the metrics exporter."""
+    """Write the expected worker nodes and TLS servers to the result store, for the exporter to check."""
     cluster = addresses.resolved(cluster)
     servers = certificates.servers(cluster) if cluster.tls else []
     expected = {
@@ -44,7 +44,7 @@ def expect(cluster: Cluster, store: redis.Redis) -> None:
 
 
 def login(cluster: Cluster) -> tuple[str, str]:
-    """Return the user name and password of the metrics endpoint. May run the vault's password script."""
+    """Return the metrics endpoint's user name and password. May run the Ansible Vault password script."""
     return METRICS_USER, secrets.of(cluster).metrics[METRICS_USER]
 
 

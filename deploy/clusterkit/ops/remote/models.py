@@ -30,7 +30,7 @@ class NodeStatus:
     uptime: int
     problem: str
     celery_name: str = ""
-    """Celery's node name. It differs from the inventory's ``name`` in the second slot: ``cpu.b@h1``."""
+    """Celery's node name. Successive workers alternate between ``cpu@h1`` and ``cpu.b@h1``."""
     retiring: bool = False
     """Whether the node was replaced and is only finishing its running tasks."""
     stuck: dict[str, Any] = field(default_factory=dict)

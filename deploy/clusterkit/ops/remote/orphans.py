@@ -1,8 +1,8 @@
-"""Stop an ``ansible-playbook`` whose command was interrupted or killed, before the lock is released.
+"""Stop an ``ansible-playbook`` process that outlives the clusterkit command that started it.
 
-ansible-runner starts the playbook in a session of its own that ignores SIGHUP, so it would keep changing
-hosts after the command has died and released the lock. A watchdog process shares the lock and runs this
-module if the command dies.
+ansible-runner starts the playbook in its own session, so the playbook would keep changing hosts after the
+command has died and released the cluster's lock. To prevent that, a watchdog process also holds the lock,
+and runs this module if the command dies.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _POLL_INTERVAL: Final = 0.2
 
 @contextlib.contextmanager
 def watched(artifacts: Path) -> Iterator[None]:
-    """Call ``stop(artifacts)`` if the block raises, or if this process dies in it, even by SIGKILL."""
+    """Stop the playbook run in the directory ``artifacts`` if the block raises or this process is killed."""
     # Nobody writes to the pipe: `read` returns when this process is gone. A waiting shell costs no start-up.
     command = ["/bin/sh", "-c", 'read -r _; exec "$@"', "sh", sys.executable, "-P", "-m", __name__]
     with subprocess.Popen(
@@ -52,10 +52,10 @@ def watched(artifacts: Path) -> Iterator[None]:
 
 
 def stop(artifacts: Path, grace: float = _GRACE) -> None:
-    """Kill a run's playbook, wait up to ``grace`` seconds for its running tasks, and remove its artifacts.
+    """Kill a playbook run, wait up to ``grace`` seconds for its running tasks, and remove its artifacts.
 
-    ``artifacts`` is ansible-runner's directory for the run; its name is the run's id. Events that the command
-    did not read are still in there, and may contain secrets.
+    ``artifacts`` is ansible-runner's directory for the run, and is named after the run's id. It is removed
+    because unread Ansible events in it may contain secrets.
     """
     deadline = time.monotonic() + grace
     while found := _processes(artifacts.name):
@@ -72,7 +72,7 @@ def stop(artifacts: Path, grace: float = _GRACE) -> None:
 
 
 def _processes(run: str) -> list[Path]:
-    """Return the /proc entries of a run's ansible-playbook and its forks, not of persistent SSH sessions."""
+    """Return the /proc directories of the ansible-playbook processes that have the run id ``run``."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # it has exited, or is another user's

@@ -1,4 +1,4 @@
-"""Run the kit's playbooks through ansible-runner, with live progress and readable errors."""
+"""Run clusterkit's playbooks through ansible-runner, with live progress and readable errors."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tai
 
 
 class Task(StrEnum):
-    """Names of the Ansible tasks whose results the kit reads. A test checks them against the playbooks."""
+    """Names of the Ansible tasks whose results clusterkit reads. A test checks them against the playbooks."""
 
     QUERY_UNITS = "Query the systemd units"
     CHECK_QUEUES = "Check that the queues of the release's tasks exist"
@@ -80,7 +80,7 @@ class Task(StrEnum):
 
 
 class MissingTasksError(ReleaseError):
-    """The release lacks one of `cluster_required_tasks`; ``tasks`` maps the tasks it has to their queues."""
+    """The app lacks a required Celery task. ``tasks`` maps the app's task names to their queues."""
 
     def __init__(self, message: str, tasks: dict[str, str | None]) -> None:
         super().__init__(message)
@@ -115,7 +115,7 @@ class Outcome:
         return tuple(sorted({host for host, result in results if result.get("changed")}))
 
     def manifest(self) -> dict[str, Any]:
-        """Return the manifest of the release that the playbook installed or found installed."""
+        """Return the app's manifest (its tasks, queues and settings), as the install task reported it."""
         found = next(iter(self.of(Task.INSTALL_RELEASE).values()))
         manifest: dict[str, Any] = found["manifest"]
         return manifest
@@ -125,7 +125,7 @@ class Outcome:
         return self.results.get(task, {})
 
     def retried(self, hosts: list[str], again: Outcome) -> Outcome:
-        """Return this outcome with everything about ``hosts`` replaced by their second run, ``again``."""
+        """Return a copy in which the results of ``hosts`` are replaced by those of the rerun ``again``."""
         results = {
             task: {host: result for host, result in self.results.get(task, {}).items() if host not in hosts}
             | again.results.get(task, {})
@@ -168,7 +168,7 @@ class Failure:
 def deduplicate(failures: list[Failure]) -> list[Failure]:
     """Return ``failures`` without repetitions.
 
-    A failure is dropped if a later one on the same host starts with its message, as a `rescue` block's does.
+    A failure is dropped if a later failure on the same host repeats its message, as `rescue` blocks do.
     Failures on several hosts that differ only in host names and numbers, such as times, are merged.
     """
     unique: dict[tuple[str, str], Failure] = {}
@@ -220,9 +220,9 @@ def run(
 def preloaded(
     cluster: Cluster, playbook: str, progress: Progress
 ) -> Iterator[Callable[[dict[str, Any]], Outcome]]:
-    """Start Ansible now, and yield a function that is :func:`run` for ``playbook``; call it at most once.
+    """Start Ansible early, and yield a function that takes the variables and runs ``playbook`` once.
 
-    Ansible takes about a second to load. It then waits for its variables, and without them it does nothing.
+    This hides Ansible's start-up time of about a second. If the function is never called, nothing runs.
     """
     pending: Future[str] = Future()
     interrupted = threading.Event()
@@ -263,7 +263,6 @@ def _run(  # noqa: PLR0913 - options by name
     partial: bool = False,
     canceled: Callable[[], bool] | None = None,
 ) -> Outcome:
-    """Run a playbook. Without ``canceled``, ansible-runner handles SIGINT and SIGTERM itself."""
     import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
 
     outcome, run_id = Outcome(), uuid.uuid4().hex
@@ -317,9 +316,9 @@ def _run(  # noqa: PLR0913 - options by name
 
 @contextlib.contextmanager
 def _piped(path: Path, variables: Future[str]) -> Iterator[Path]:
-    """Serve ``variables``, a JSON text, once through a named pipe at ``path``.
+    """Pass the JSON text ``variables`` to a single reader through a named pipe at ``path``.
 
-    They include every password and key. A file would stay on disk if this process were killed.
+    The variables include every password and key. A regular file would stay on disk if this process is killed.
     """
 
     def write() -> None:
@@ -343,10 +342,10 @@ def _piped(path: Path, variables: Future[str]) -> Iterator[Path]:
 
 
 def _prune_artifacts(work: Path) -> None:
-    """Delete the artifacts of all finished runs except the newest.
+    """Delete the artifacts of finished playbook runs, except for the 10 newest runs.
 
-    ansible-runner's own rotation would also delete those of a run in progress and make it fail: one `up`
-    can outlast ten status queries.
+    ansible-runner's own rotation would also delete the artifacts of a run in progress and make that run fail,
+    because ten status queries can finish during one deployment.
     """
     with contextlib.suppress(FileNotFoundError):  # another command is pruning too
         finished = sorted(work.glob("artifacts/*/rc"), key=lambda path: path.stat().st_mtime)
@@ -381,8 +380,6 @@ def _environment(cluster: Cluster) -> dict[str, str]:
 
 
 class _Listener:
-    """Records ansible-runner's events in an outcome and forwards them to the progress display."""
-
     def __init__(self, cluster: Cluster, outcome: Outcome, progress: Progress | None) -> None:
         self._cluster = cluster
         self._outcome = outcome
@@ -441,7 +438,7 @@ def _secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
 
 
 def _refused_manifest(cluster: Cluster, outcome: Outcome) -> Exception | None:
-    """Return the error for a release whose queues or task names failed their check, if that is the case."""
+    """Return an error if the app lacks a required task or uses an unknown queue, otherwise None."""
     failed = {failure.task for failure in outcome.failures}
     if Task.CHECK_TASKS in failed:
         return MissingTasksError(outcome.failures[0].message, outcome.manifest()["tasks"])

@@ -1,7 +1,7 @@
-"""Check that a cluster works by sending a probe task through every queue to every worker node.
+"""Check that a cluster works by sending a small test task (a probe) through every queue to every worker.
 
-Behind a backlog or long tasks a probe can wait for hours, which is exactly when hosts get added. So a
-deployment also accepts a node that is seen running the app's own tasks.
+A probe can wait for hours behind a backlog or long tasks, and hosts are often added in just that situation.
+A deployment therefore also counts a worker node as healthy if the node is running the app's own tasks.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Report = Callable[[str], None]
 
 @dataclass
 class Probes:
-    """The result of probing; ``answers`` is queue -> node -> round-trip time in milliseconds."""
+    """The outcome of the test tasks. ``answers[queue][node]`` is the round-trip time in milliseconds."""
 
     answers: dict[str, dict[str, float]]
     missing: dict[str, list[str]] = field(default_factory=dict)
@@ -44,7 +44,7 @@ class Probes:
 
     @property
     def complete(self) -> bool:
-        """Whether every node answered for each of its queues."""
+        """Whether every worker node answered on each of its queues, apart from nodes skipped as busy."""
         return not self.missing
 
     def describe_missing(self) -> list[str]:
@@ -65,11 +65,11 @@ def probe(  # noqa: PLR0913 - options by name
     but: Collection[str] = (),
     accept_busy: bool = False,
 ) -> Probes:
-    """Send probe tasks to every queue until each of its worker nodes has answered, or ``deadline`` s passed.
+    """Send test tasks to every queue until all its worker nodes have answered, for at most ``deadline`` s.
 
-    The broker delivers round-robin, so a few probes reach every node; more are sent each second to queues
-    with nodes still missing. Queues in ``but`` are skipped. With ``accept_busy``, nodes that are busy with
-    other tasks are not waited for.
+    The broker delivers round-robin, so a few tasks reach every node. More are sent each second to queues
+    whose nodes have not all answered. Queues in ``but`` are skipped. With ``accept_busy``, nodes that are
+    busy with other tasks are not waited for.
     """
     run = _Run(app, cluster, but)
     expires = time.monotonic() + deadline
@@ -89,8 +89,6 @@ def probe(  # noqa: PLR0913 - options by name
 
 
 class _Run:
-    """The probes in flight, and the nodes that have not answered yet."""
-
     def __init__(self, app: Celery, cluster: Cluster, but: Collection[str]) -> None:
         self._app = app
         self._missing: dict[str, set[str]] = defaultdict(set)
@@ -158,7 +156,11 @@ class _Run:
 
 
 def is_busy(before: counters.Report, now: counters.Report, *, backlog: bool) -> bool:
-    """Return whether a node is working through a ``backlog``, or non-probe tasks fill all of its slots."""
+    """Return whether a worker is too busy to answer a test task, judging by two of its statistics reports.
+
+    A worker is busy if the app's tasks occupy its whole pool. If its queue has a ``backlog``, a worker also
+    counts as busy if it started one of the app's tasks between the reports ``before`` and ``now``.
+    """
     earlier, tasks = ([one for name, one in each.tasks.items() if name != PROBE] for each in (before, now))
     started = sum(one.started for one in tasks)
     if backlog and started > sum(one.started for one in earlier):

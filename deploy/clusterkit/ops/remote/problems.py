@@ -60,7 +60,7 @@ def _restart_cluster(cluster: Cluster) -> str:
 
 
 def restart(cluster: Cluster, *services: str) -> str:
-    """Return advice for ``services`` that are running but not working: check the log, then restart."""
+    """Return advice to check the log of, and then restart, ``services`` that run but do not work."""
     if cluster.service_backend == "compose":
         return _restart_cluster(cluster)
     logs = cluster.make("cluster-logs", SERVICE=services[0])
@@ -79,7 +79,7 @@ def restart_broker(cluster: Cluster, node: str = "") -> str:
 
 
 def probe_advice(cluster: Cluster, probes: Probes) -> str:
-    """Return advice for the worker nodes that did not run their probe tasks."""
+    """Return advice to restart the worker nodes that did not run the health check's test tasks."""
     names = {node.partition("@")[0] for nodes in probes.missing.values() for node in nodes}
     return restart(cluster, *(f"worker-{name}" for name in sorted(names)))
 
@@ -141,7 +141,7 @@ def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -
 
 
 def of_node(cluster: Cluster, node: NodeStatus) -> Problem:
-    """Return ``node.problem`` with its next step."""
+    """Return the problem of the worker ``node``, with advice on how to fix it."""
     advice = restart(cluster, f"worker-{node.name.partition('@')[0]}")
     if node.problem == UNRESPONSIVE:
         advice = f"{_IF_PERSISTENT}, {advice}"
@@ -151,7 +151,7 @@ def of_node(cluster: Cluster, node: NodeStatus) -> Problem:
 
 
 def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Problem]:
-    """Return a problem for each service that is neither running nor retiring."""
+    """Return a problem for each service that is not running, unless it is stopping after replacement."""
     return [
         Problem(
             f"service {service.name} on {service.host}: {service.state}", _service_advice(cluster, service)
@@ -206,7 +206,7 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
 
 
 def of_dev(source: str) -> list[Problem]:
-    """Return a remark that `make dev` is running the app from the folder ``source``, unless it is empty."""
+    """Return a notice that `make dev` runs the app from the folder ``source``; none if ``source`` is ""."""
     what = f"make dev runs the worker nodes and the scheduler from {source}"
     return [Problem(what, "see its terminal for errors, and press Ctrl-C there to stop it")] if source else []
 
@@ -214,7 +214,7 @@ def of_dev(source: str) -> list[Problem]:
 def of_unreachable(
     cluster: Cluster, services: tuple[ServiceStatus, ...], errors: Mapping[Group, ClusterUnreachableError]
 ) -> list[Problem]:
-    """Return a problem for each host group in ``errors`` (`brokers`, `results`) that is unreachable."""
+    """Return a problem for each connection error in ``errors``, keyed by `brokers` or `results`."""
     return [
         Problem(str(error), _unreachable_advice(cluster, services, group)) for group, error in errors.items()
     ]
@@ -263,7 +263,10 @@ def of_store(write_error: str) -> list[Problem]:
 
 
 def of_outbox(cluster: Cluster, waiting: Backlog | None) -> list[Problem]:
-    """Return a problem if a task has waited in the outbox for 60 s, or no relay has reported the backlog."""
+    """Return a problem if a task has waited for 60 s or more in the app's transactional outbox table.
+
+    ``waiting`` is the backlog that the outbox relay reported. A missing report (None) is also a problem.
+    """
     if not cluster.outbox or (waiting and waiting.oldest < _MAX_OUTBOX_AGE):
         return []
     if waiting:

@@ -40,7 +40,7 @@ class Findings:
 
 
 def check(cluster: Cluster, broker: Broker, contents: Contents, consumed: Collection[str]) -> Findings:
-    """Compare the broker's ``contents`` with the inventory. Worker nodes consume the queues ``consumed``."""
+    """Compare the broker's ``contents`` with the inventory. ``consumed`` names queues that have a worker."""
     queues, declared = contents.queues, contents.declared
     obsolete = [*_obsolete(cluster, queues), *_deleted(cluster, queues, declared["bindings"])]
     dead_letters = queues[DEAD_LETTERS].ready if DEAD_LETTERS in queues else 0
@@ -65,7 +65,7 @@ def check(cluster: Cluster, broker: Broker, contents: Contents, consumed: Collec
 def _missing(
     wanted: Declared, cluster: Cluster, queues: Collection[str], declared: Declared
 ) -> list[Problem]:
-    """Report ``wanted`` objects that are missing or different, except for bindings of a missing object."""
+    """Return problems for ``wanted`` queues, exchanges, bindings or policies that are absent or differ."""
     exchanges = {exchange["name"] for exchange in declared["exchanges"]}
     missing = [f"exchange {one['name']}" for one in wanted["exchanges"] if one["name"] not in exchanges]
     missing += [f"queue {one['name']}" for one in wanted["queues"] if one["name"] not in queues]
@@ -124,7 +124,7 @@ def _consumer_advice(cluster: Cluster, queue: str) -> str:
 
 
 def _undrain_command(cluster: Cluster, queue: str) -> str:
-    """Return the command that undrains a host of ``queue``, for when all of its hosts are drained."""
+    """Return the command that puts a drained host of ``queue`` back into service."""
     undrained = loader.load(str(cluster.directory), cluster.root)
     nodes = [node for node in undrained.worker_nodes if queue in node.queues]
     return cluster.make("cluster-undrain", HOST=nodes[0].hosts[0])
@@ -185,10 +185,10 @@ def _blocked_dead_letters(cluster: Cluster, broker: Broker, queues: dict[str, Qu
 
 
 def members_down(broker: Broker) -> dict[str, list[str]]:
-    """Return running broker node -> the quorum queues whose replica on that node stays down.
+    """Map each running broker node to the quorum queues whose replica on that node stays down.
 
-    The key is UNKNOWN if RabbitMQ does not name the node. If any replica is down, check again after 6 s:
-    replicas are briefly down while a node starts or a queue is created or grown, and the statistics lag.
+    The key is UNKNOWN if RabbitMQ does not name the node. A replica counts only if it is still down 6 s
+    later, because replicas are briefly down while a node starts or a queue is created or grown.
 
     Raises:
         ClusterUnreachableError: no broker answers.
@@ -223,7 +223,7 @@ def _degraded(cluster: Cluster, broker: Broker) -> list[Problem]:
 
 
 def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem, bool]]:
-    """Return a problem for each queue that was removed from the inventory, and whether it has messages."""
+    """Return (problem, has messages) for each queue that is on the broker but not in the inventory."""
     found = []
     for name, queue in sorted(queues.items()):
         own = name in cluster.queues or name == DEAD_LETTERS or INTERNAL_QUEUES.match(name)
@@ -238,9 +238,9 @@ def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem,
 def _deleted(
     cluster: Cluster, queues: dict[str, Queue], bindings: list[dict[str, Any]]
 ) -> list[tuple[Problem, bool]]:
-    """Return a problem for each deleted queue that delayed tasks may target, and whether any are stuck.
+    """Return (problem, delayed tasks are stuck) for each deleted queue that delayed tasks are routed to.
 
-    Such tasks cannot leave the delay queues, and 32 of them block all other delayed tasks (RabbitMQ 3.10).
+    Those tasks cannot leave the delay queues. On RabbitMQ 3.10, 32 of them block all other delayed tasks.
     """
     has_messages = any(queue.held for name, queue in queues.items() if name.startswith("celery_delayed_"))
     return [
@@ -257,7 +257,7 @@ def _deleted(
 
 
 def unbound_delay_targets(bindings: Iterable[dict[str, Any]]) -> list[str]:
-    """Return the queue names that the delay exchange still routes to but that no queue is bound to."""
+    """Return the names of deleted queues that the delayed-delivery exchange still has a binding for."""
     keys = defaultdict(set)
     for binding in bindings:
         keys[binding["source"], binding["destination_type"]].add(binding["routing_key"])

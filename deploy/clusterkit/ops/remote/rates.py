@@ -41,7 +41,7 @@ Samples = dict[str, dict[Labels, float]]
 
 @dataclass(frozen=True)
 class QueueRates:
-    """A queue's message counts, and its incoming and acknowledged messages per second (None until known)."""
+    """A queue's message counts, and its publish and acknowledge rates per second (None until measured)."""
 
     name: str
     ready: int
@@ -76,7 +76,7 @@ class NodeRates:
 
 @dataclass(frozen=True)
 class TaskRates:
-    """Totals for one task name over all worker nodes. ``failed`` and ``retried`` count from node start."""
+    """Statistics of one task name over all workers. ``failed`` and ``retried`` count since worker start."""
 
     name: str
     start_rate: float | None
@@ -93,7 +93,7 @@ class TaskRates:
 
 @dataclass(frozen=True)
 class ClusterRates:
-    """The rates of all queues, nodes and tasks, and the metric sources (``SOURCES``) that are down."""
+    """The rates of all queues, workers and tasks. ``sources_down`` names servers that gave no metrics."""
 
     queues: tuple[QueueRates, ...] = ()
     nodes: tuple[NodeRates, ...] = ()
@@ -120,7 +120,7 @@ class Watch:
         self._full: dict[str, float] = {}
 
     def take(self, text: str, at: float, drained: Collection[str] = ()) -> ClusterRates:
-        """Add a reading in Prometheus' ``text`` format, and return the current rates.
+        """Add a scrape of the metrics (``text``, in Prometheus' format), and return the current rates.
 
         ``at`` is a monotonic time in seconds; ``drained`` names the worker nodes on drained hosts.
         """
@@ -232,14 +232,14 @@ class Watch:
 
 
 def source_down_message(cluster: Cluster, source: str) -> str:
-    """Return the message to show when ``source``, a source of the metrics, is down."""
+    """Return the message to show when the exporter cannot reach ``source`` (`broker` or `results`)."""
     logs = cluster.log_command("metrics", "flower")
     return f"no metrics from the {SOURCES[source]}: check the log with `{logs}`"
 
 
 @dataclass(frozen=True)
 class _Increase:
-    """The increase of each sample over ``seconds``, which is 0 until there are enough readings."""
+    """How much each metric grew in ``seconds``. ``seconds`` is 0 until there are enough scrapes."""
 
     seconds: float
     samples: Samples
@@ -251,7 +251,6 @@ class _Increase:
         return growth / self.seconds if self.seconds else None
 
     def buckets(self, metric: str, label: str) -> dict[str, dict[float, float]]:
-        """Return value of ``label`` -> upper bound -> cumulative count, for the histogram ``metric``."""
         found: dict[str, dict[float, float]] = defaultdict(lambda: defaultdict(float))
         for labels, value in self.samples.get(metric, {}).items():
             of = dict(labels)
@@ -268,7 +267,6 @@ def _parsed(text: str) -> Samples:
 
 
 def _sums(samples: Samples, metric: str, label: str) -> dict[str, float]:
-    """Sum a metric by the value of ``label``; missing values default to 0."""
     found: dict[str, float] = defaultdict(float)
     for labels, value in samples.get(metric, {}).items():
         found[dict(labels)[label]] += value
@@ -276,10 +274,10 @@ def _sums(samples: Samples, metric: str, label: str) -> dict[str, float]:
 
 
 def _increase(now: Samples, before: Samples) -> Samples:
-    """Return the change of each sample that changed between two readings.
+    """Return how much each metric sample changed between two scrapes, leaving out unchanged samples.
 
-    A new counter counts from 0 only if its worker was in the earlier reading: a worker that was unresponsive
-    returns with its lifetime totals.
+    A counter that is absent from ``before`` starts at 0 only if its worker is in ``before``. Otherwise the
+    lifetime totals of a worker that was briefly unresponsive would be counted as growth.
     """
     known = _sums(before, "clusterkit_worker_slots", "worker").keys()
     grown: Samples = defaultdict(dict)

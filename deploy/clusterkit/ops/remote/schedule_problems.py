@@ -20,10 +20,10 @@ _OVERDUE: Final = timedelta(minutes=5)
 
 
 def check(cluster: Cluster, store: Any) -> list[Problem]:
-    """Return a problem for overdue entries and one for last runs in the future, by this machine's clock.
+    """Return problems for periodic tasks that are overdue, or whose last run time is in the future.
 
-    While a scheduler holds the lock, it checks every entry that is due. One that is still overdue then was
-    skipped on purpose: it is disabled, or past its starting deadline.
+    Times are compared with this machine's clock. Overdue tasks are reported only if no scheduler is active:
+    an active scheduler skips a task only on purpose, when it is disabled or past its starting deadline.
 
     Raises:
         redis.exceptions.RedisError: ``store`` does not answer.

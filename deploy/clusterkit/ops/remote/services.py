@@ -1,7 +1,7 @@
-"""Query the service manager of each host for its services, and the host for its clock and disks.
+"""Query each host for the state of its services, its clock and its free disk space.
 
 The status is requested often and must be fast, so hosts run only a shell command, through Ansible
-(``status.yml``). A private cluster's supervisord runs on this machine and is queried directly.
+(``status.yml``). If the cluster runs on this machine under supervisord, supervisord is queried directly.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _EXITED: Final = {"STOPPED", "EXITED", "FATAL", "UNKNOWN"}
 
 @dataclass(frozen=True)
 class _Service:
-    """A service with its service set and slot mark; ``state`` is a supervisord state name."""
+    """A service. ``mark`` is "retired" once a newer instance replaces it; ``state`` is as in supervisord."""
 
     set_name: str
     name: str
@@ -62,7 +62,6 @@ class _Service:
 
 
 def _statuses(host: str, services: Iterable[_Service]) -> tuple[ServiceStatus, ...]:
-    """Return the services sorted by set, leaving out replaced services that have exited."""
     return tuple(
         ServiceStatus(
             host,
@@ -77,7 +76,7 @@ def _statuses(host: str, services: Iterable[_Service]) -> tuple[ServiceStatus, .
 
 
 def timed_out(outcome: Outcome) -> list[str]:
-    """Return the hosts whose reply to the `status` playbook is incomplete but that may still be up."""
+    """Return the hosts that were too slow to finish the `status` playbook, but may still be up."""
     answers = outcome.of(Task.QUERY_UNITS)
     return [
         *(host for host, result in answers.items() if not _CLOCK.search(result["stdout"])),
@@ -86,7 +85,7 @@ def timed_out(outcome: Outcome) -> list[str]:
 
 
 def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
-    """Parse the results of the `status` playbook. A host without a complete reply gets a single entry."""
+    """Parse the `status` playbook's results. A host that did not reply is listed as one failed service."""
     answers = {host: result["stdout"] for host, result in outcome.of(Task.QUERY_UNITS).items()}
     complete = {host: text for host, text in answers.items() if _CLOCK.search(text)}
     slow = timed_out(outcome)
@@ -123,7 +122,7 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
 def _with_missing(
     cluster: Cluster, host: str, services: tuple[ServiceStatus, ...]
 ) -> tuple[ServiceStatus, ...]:
-    """Add a `missing` entry for each service that a new or reinstalled host should have."""
+    """Return ``services`` plus a `missing` entry for each service that ``host`` should have but lacks."""
     installed = {service.name for service in services}
     missing = (
         ServiceStatus(host, name, "missing", 0, 0)
@@ -134,7 +133,7 @@ def _with_missing(
 
 
 def _clock_offset(now: int, ran: TaskRun) -> int:
-    """Return the offset in seconds of a host's clock that read ``now`` during the task ``ran``."""
+    """Return the seconds by which a host's clock is ahead, given that it showed ``now`` during ``ran``."""
     return round(now - min(max(now, ran.start - 1), ran.end))  # `now` is rounded down to whole seconds
 
 
@@ -172,7 +171,7 @@ def _properties(text: str) -> dict[str, str]:
 
 
 def of_supervisor(cluster: Cluster) -> Hosts:
-    """Query the local supervisord for the services of a private cluster."""
+    """Return the services of a cluster that runs on this machine, by querying its supervisord."""
     (host,) = cluster.hosts
     directory = Path(cluster.home, "supervisor")
     installed = [
@@ -203,7 +202,10 @@ def of_supervisor(cluster: Cluster) -> Hosts:
 
 
 def _with_dev(deployed: list[_Service], session: dev_session.DevSession) -> Iterator[_Service]:
-    """Yield the services, with the processes of `make dev` in place of those that it has stopped."""
+    """Yield the ``deployed`` services, followed by the processes of the running `make dev` session.
+
+    Deployed services that the session has replaced are marked as retired.
+    """
     for service in deployed:
         yield replace(service, mark=_RETIRED) if service.name in session.replaced else service
     for process in session.processes:
@@ -213,7 +215,6 @@ def _with_dev(deployed: list[_Service], session: dev_session.DevSession) -> Iter
 
 
 def _programs(socket: str) -> dict[str, dict[str, Any]]:
-    """Return name -> state, pid and uptime for each program of the supervisord at ``socket``."""
     call = xmlrpc.client.dumps((), "supervisor.getAllProcessInfo")
     with httpx.Client(transport=httpx.HTTPTransport(uds=socket, verify=False)) as supervisor:
         answer = supervisor.post(

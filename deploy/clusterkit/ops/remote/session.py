@@ -49,15 +49,15 @@ def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Ou
 
 
 def services(cluster: Cluster) -> tuple[ServiceStatus, ...]:
-    """Return the services of every host. An unreachable host gets a single entry named `host`."""
+    """Return the services of all hosts. An unreachable host is listed as one service named "host"."""
     return _hosts(cluster, _HOST_TIMEOUT).services
 
 
 def _hosts(cluster: Cluster, seconds: int) -> Hosts:
-    """Query all hosts; each has ``seconds`` to accept the connection.
+    """Query the services of all hosts, giving each host ``seconds`` to accept the connection.
 
-    A short timeout also expires when this machine or the host is only busy. Hosts that time out are therefore
-    queried again with a long one.
+    A short timeout can also expire because a machine is busy, so hosts that time out are queried again with
+    a longer timeout.
     """
     if cluster.service_backend == "supervisor":
         return of_supervisor(cluster)
@@ -116,10 +116,10 @@ def _broker(cluster: Cluster, role: Role) -> Broker:
 
 
 def store_master(cluster: Cluster) -> str:
-    """Return the host of the result store's master. The addresses of ``cluster`` must be resolved.
+    """Return the host of the result store's master. ``cluster`` must have IP addresses, not DNS names.
 
     Raises:
-        redis.exceptions.RedisError: no Sentinel answers, or none knows a master.
+        redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
     """
     if not cluster.sentinel:
         return cluster.group("results")[0]
@@ -129,7 +129,7 @@ def store_master(cluster: Cluster) -> str:
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
-    """Return warnings about the settings of a release's app that have no effect on this cluster."""
+    """Return a warning about the app's Celery settings and task priorities that this cluster ignores."""
     found = routes.remarks(cluster, manifest)
     if manifest.get("urgent"):
         # A warning must not fail the deployment; the steps that need the broker report an outage.
@@ -139,12 +139,12 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
 
 
 def check(cluster: Cluster, deadline: float) -> probes.Probes:
-    """Probe every queue of every worker node; each has ``deadline`` seconds to answer."""
+    """Send test tasks through every queue to every worker node, and wait up to ``deadline`` seconds."""
     return probes.probe(operator_app(cluster), cluster, deadline=deadline)
 
 
 def verify(cluster: Cluster, progress: Progress, advice: Callable[[probes.Probes], str]) -> probes.Probes:
-    """Probe every queue of every worker node, as the last phase of a deployment.
+    """Check that every worker node runs a test task from each of its queues, at the end of a deployment.
 
     ``advice`` returns the next step to show if some nodes did not answer.
 

@@ -101,7 +101,7 @@ class Status:
         }
 
     def with_certificates(self, found: Certificates | None) -> Status:
-        """Return a copy with ``found`` added. Certificate problems come first: they may cause the others."""
+        """Return a copy with the certificates ``found``. Their problems are listed before all others."""
         expiring = tuple(found.problems()) if found else ()
         return replace(self, certificates=found, problems=(*expiring, *self.problems))
 
@@ -116,8 +116,6 @@ class _Store:
 
 @dataclass(frozen=True)
 class _Replies:
-    """The reply of each component, or None if it is unreachable; ``errors`` has the reason by host group."""
-
     hosts: Hosts
     brokers: tuple[Node, ...] | None
     contents: Contents | None
@@ -252,10 +250,10 @@ def _query_store(cluster: Cluster, store: Redis) -> _Store:
 
 
 def master_of(cluster: Cluster, store: Redis) -> str:
-    """Return the inventory host of a replicated ``store``'s master, or its address if no host matches.
+    """Return the host name of the result store's master, or its IP address if not in the inventory.
 
     Raises:
-        redis.exceptions.RedisError: no Sentinel answers, or none knows a master.
+        redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
     """
     pool: Any = store.connection_pool
     address, _ = pool.get_master_address()
@@ -267,9 +265,9 @@ def master_of(cluster: Cluster, store: Redis) -> str:
 def nodes(
     cluster: Cluster, app: Celery, *, retiring: int = 0, seconds: float | None = None
 ) -> tuple[NodeStatus, ...]:
-    """Return the status of every worker node in the inventory, followed by the retiring nodes.
+    """Return the status of the inventory's worker nodes, then of replaced nodes still finishing tasks.
 
-    ``retiring`` is the number of retiring nodes to expect, if known. A node that does not reply within
+    ``retiring`` is the number of such replaced nodes to expect, if known. A node that does not reply within
     ``seconds`` (default: 5) is reported as unresponsive.
 
     Raises:
@@ -318,7 +316,10 @@ class _NodeReply:
 
 
 def _active_reply(name: str, wanted: WorkerNode, replies: list[_NodeReply]) -> _NodeReply | None:
-    """Return the reply of the node ``name``. If both of its slots replied, prefer the one that consumes."""
+    """Return the reply of the worker node ``name``, or None if the node did not reply.
+
+    During a release, both an old and a new worker may reply. The worker that consumes the queues is chosen.
+    """
     own = [reply for reply in replies if logical(reply.name) == name]
     own.sort(key=lambda reply: (list(reply.queues) != sorted(wanted.queues), not reply.queues))
     return own[0] if own else None

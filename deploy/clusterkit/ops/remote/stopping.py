@@ -16,7 +16,7 @@ FACT: Final = "service_ending"
 
 
 def hint(cluster: Cluster, services: Sequence[str]) -> str:
-    """Return a hint that names the stopping ``services`` and the longest stop timeout; "" without any."""
+    """Return a progress message naming the ``services`` being stopped and the longest wait; "" if none."""
     if not services:
         return ""
     text = f"stopping: {', '.join(services)}"

@@ -1,8 +1,8 @@
-"""What runs inside a cluster's supervisord: it copies the lines of a busy log many at a time.
+"""A supervisord plugin that saves CPU time by copying the services' log output in batches.
 
-Left alone it wakes up for nearly each line, and goes through all of its programs then. The role `service`
-names `pace` in its configuration. A line waits in the kernel's pipe meanwhile, so none is lost when its
-process is killed.
+By default, supervisord wakes up for nearly every log line and checks all of its programs each time. The
+Ansible role `service` registers `pace` in supervisord's configuration. Lines wait in the kernel's pipe buffer
+between batches, so no line is lost if the process that wrote it is killed.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-#: Seconds for which lines gather after some were copied.
+#: Seconds to pause after a small read, so that more lines accumulate.
 _PAUSE: Final = 0.01
-#: Bytes from which the next are read at once, or their writer would have to wait: half of a pipe (pipe(7)).
+#: After a read of this many bytes (half a pipe buffer, see pipe(7)), a pause could block the writer.
 _MUCH: Final = 32_768
 
 
 class Pace:
-    """Stands between supervisord, whose ``options`` these are, and its calls to wait and to read."""
+    """Patches supervisord's ``options`` to pause 10 ms after a small read, so that log lines accumulate."""
 
     def __init__(self, options: Any) -> None:
         self._poll, self._read = options.poller.poll, options.readfd
@@ -38,5 +38,8 @@ class Pace:
 
 
 def pace(supervisord: Any) -> Pace:
-    """Return an RPC interface without methods: making one is supervisord's only way to call others' code."""
+    """Enable batched log copying in ``supervisord``, and return the object that implements it.
+
+    supervisord calls this function as an RPC interface factory, which is its only way to load a plugin.
+    """
     return Pace(supervisord.options)

@@ -63,7 +63,10 @@ def by_task(ran: Sequence[TaskRun]) -> list[TaskTime]:
 
 
 def table(ran: Sequence[TaskRun], total: float) -> Table:
-    """Return a table of the slowest tasks, with a last row for the remainder of ``total`` seconds."""
+    """Return a table of the slowest Ansible tasks.
+
+    ``total`` is the duration of the whole command in seconds. The last row shows the time outside any task.
+    """
     times = sorted(by_task(ran), key=lambda task: -task.seconds)
     result = new_table("Where the time went", "phase", "task", "hosts", "s", "last on", right=("hosts", "s"))
     for task in times[:_MAX_ROWS]:

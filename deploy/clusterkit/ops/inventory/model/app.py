@@ -56,7 +56,7 @@ class AppSource(Model):
 
 
 def app_source(source: str, root: Path) -> AppSource:
-    """Parse an `app_source` value. A path is resolved against ``root`` and need not exist."""
+    """Parse an `app_source` setting. A relative path is resolved against ``root`` and need not exist."""
     where, bracket, extras = source.partition("[") if source.endswith("]") else (source, "", "")
     if where.startswith("git+"):
         return AppSource(kind="git", location=where, extras=bracket + extras)

@@ -76,7 +76,7 @@ class Cluster(Settings):
 
     @property
     def all_producers(self) -> tuple[Producer, ...]:
-        """The built-in and configured producers, each with an explicit list of queues."""
+        """All producers, built-in and configured. A producer without `queues` is given every queue."""
         return tuple(
             one.model_copy(update={"queues": one.queues or tuple(self.queues)})
             for one in (*BUILTIN_PRODUCERS, *self.producers)
@@ -84,12 +84,12 @@ class Cluster(Settings):
 
     @property
     def state_dir(self) -> Path:
-        """Directory on the control machine with the cluster's secrets and client file."""
+        """Directory on the control machine with the cluster's secrets and connection files."""
         return self.root / ".cluster" / self.name
 
     @property
     def typed(self) -> str:
-        """The `CLUSTER=` value for this cluster: its name, or its path if outside `deploy/clusters/`."""
+        """The value that a user types after `CLUSTER=`: the cluster's name or its inventory path."""
         in_checkout = self.directory.parent == self.root / "deploy" / "clusters"
         return self.name if in_checkout else str(self.directory)
 
@@ -100,11 +100,11 @@ class Cluster(Settings):
         return " ".join(["make", target, *(f"{name}={quote(str(value))}" for name, value in words.items())])
 
     def named(self, advice: str) -> str:
-        """Return ``advice`` with `CLUSTER=` added to each make command that lacks it."""
+        """Return the text ``advice`` with `CLUSTER=<this cluster>` added to its make commands if needed."""
         return _MAKE_WITHOUT_CLUSTER.sub(lambda found: self.make(found[1]), advice)
 
     def log_command(self, service: str, container: str) -> str:
-        """Return the command that shows the log of ``service`` (of ``container`` with Compose)."""
+        """Return the command that shows the log of ``service``, or of ``container`` under Docker Compose."""
         if self.service_backend == "compose":
             return f"docker compose --env-file {self.state_dir}/compose.env logs {container}"
         return self.make("cluster-logs", SERVICE=service)
@@ -116,12 +116,12 @@ class Cluster(Settings):
 
     @property
     def tls(self) -> bool:
-        """Whether network traffic is encrypted, which is the case only with systemd."""
+        """Whether the cluster uses TLS, which is true only with `service_backend: systemd`."""
         return self.service_backend == "systemd"
 
     @property
     def stock(self) -> bool:
-        """Whether the app runs with Celery's defaults (`celery_settings: stock`), which lose tasks."""
+        """Whether the app uses Celery's default settings instead of clusterkit's, and so can lose tasks."""
         return self.celery_settings == "stock"
 
     @property
@@ -146,7 +146,7 @@ class Cluster(Settings):
         return self.stop_timeout or (node.time_limit + STOP_MARGIN if self.tls else LOCAL_STOP_TIMEOUT)
 
     def writable_by(self, node: WorkerNode) -> list[str]:
-        """Return the cluster-wide and per-node `writable` directories of ``node``."""
+        """Return the directories that ``node`` may write to: the cluster-wide ones and the node's own."""
         return sorted({*self.writable, *node.writable})
 
     def nodes_on(self, host: str) -> tuple[WorkerNode, ...]:
@@ -160,7 +160,7 @@ class Cluster(Settings):
     def to_ansible(self) -> dict[str, Any]:
         """Return the model and its derived values as JSON-compatible Ansible variables.
 
-        The app's variables and commands are omitted, because Ansible would treat `{{` in them as a template.
+        The app's environment and shell commands are omitted: Ansible would treat `{{` in them as a template.
         """
         excluded = {"warnings", "members", "ports_place", "secret_places", *UNTEMPLATED_KEYS}
         return {

@@ -82,7 +82,7 @@ class Ports(Model):
 
 
 def default_ports(settings: dict[str, Any]) -> dict[str, int]:
-    """Return the default ports for the unvalidated ``settings``, ignoring overrides in `ports`."""
+    """Return the default port numbers by name, given `port_base` and `service_backend` in ``settings``."""
     base = settings.get("port_base")
     if base is None and settings.get("service_backend", "systemd") == "systemd":
         return STANDARD_PORTS

@@ -182,10 +182,10 @@ class Settings(Model):
         return {**data, "worker_nodes": filled}
 
     def profile_of(self, node: WorkerNode) -> ProfileName:
-        """Return the profile of the queues of ``node``."""
+        """Return the tuning preset (`profile`) of the queues of ``node``, which all have the same preset."""
         return self.queues[node.queues[0]].profile
 
 
 def is_apt_source(packages: str) -> bool:
-    """Return whether `rabbitmq_packages` is an apt source (either format of sources.list(5))."""
+    """Return whether ``packages`` is an apt source (a `deb` line or deb822 text) rather than a path."""
     return packages.startswith("deb ") or "URIs:" in packages

@@ -1,4 +1,4 @@
-"""Queues, their profiles and the worker nodes that consume them."""
+"""Inventory models for queues, their tuning presets (profiles) and the worker nodes that consume them."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ class WorkerNode(Model):
     def longest_hold(self) -> int:
         """The longest time, in seconds, that the node may hold a message unacknowledged.
 
-        Each slot prefetches `prefetch_multiplier` messages per queue, and each may run for `time_limit`.
+        A pool process prefetches `prefetch_multiplier` tasks per queue, and each may run for `time_limit`.
         """
         return len(self.queues) * self.prefetch_multiplier * self.time_limit
 
@@ -224,7 +224,7 @@ class WorkerNode(Model):
 
 
 def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:
-    """Return the distinct profiles of an unvalidated ``node``'s queues, skipping invalid values."""
+    """Return the distinct, valid `profile` values of the queues that ``node`` (raw YAML) consumes."""
     queues, names = settings.get("queues"), node.get("queues") if isinstance(node, dict) else None
     if not isinstance(queues, dict) or not isinstance(names, list):
         return []
@@ -234,7 +234,7 @@ def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:
 
 
 def profile_defaults(settings: dict[str, Any], node: Any) -> dict[str, Any]:
-    """Return the defaults that an unvalidated ``node`` inherits from its queues' profile."""
+    """Return the default prefetch multiplier and time limit of ``node``, from its queues' `profile`."""
     for name, profile in PROFILES.items():
         if [name] == profiles_of(settings, node):
             return {"prefetch_multiplier": profile.prefetch_multiplier, "time_limit": profile.time_limit}
