@@ -1,1 +1,1 @@
-"""`make dev`: runs a local cluster's app from its source folder, and restarts it on every save."""
+"""`make dev`: run the app from its source folder on a single-machine cluster, restarting on every save."""

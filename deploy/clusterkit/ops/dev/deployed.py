@@ -1,4 +1,4 @@
-"""Read and control the app's services in a local cluster's supervisord."""
+"""Read and control the app's services in the supervisord of a single-machine cluster."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ _ALREADY: Final = {Faults.NOT_RUNNING, Faults.ALREADY_STARTED}
 class Service:
     """How to run a deployed service from the source folder.
 
-    ``program`` is its supervisord name, including the slot suffix. ``arguments`` are those of `launcher`.
-    ``stop_timeout`` is in seconds.
+    ``program`` is the service's name in supervisord, such as worker-cpu or worker-cpu.b. ``arguments`` is the
+    command line for `launcher.py`. ``stop_timeout`` is in seconds.
     """
 
     program: str
@@ -48,7 +48,7 @@ class Service:
 
     @property
     def name(self) -> str:
-        """The name without the slot: worker-cpu for worker-cpu.b."""
+        """The program name without its suffix: worker-cpu for the program worker-cpu.b."""
         return self.program.partition(".")[0]
 
     @property
@@ -60,7 +60,8 @@ class Service:
 def service(program: str, options: Mapping[str, str], inherited: Mapping[str, str], root: Path) -> Service:
     """Build the `Service` for a supervisor ``program``, with the directory ``root`` first on Python's path.
 
-    ``options`` are those of the program's section, ``inherited`` is the supervisor's own environment.
+    ``options`` is the program's section of the supervisord configuration, and ``inherited`` is the
+    environment of supervisord.
     """
     options = {name: value.replace("%%", "%") for name, value in options.items()}
     variables = {**inherited, **dict_of_key_value_pairs(options["environment"])}
@@ -88,7 +89,7 @@ def service(program: str, options: Mapping[str, str], inherited: Mapping[str, st
 
 
 class Supervisor:
-    """Client for the supervisord of a local cluster. Methods raise `DeployError` if it is unreachable."""
+    """A client for the cluster's supervisord. Methods raise `DeployError` if a request fails."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -116,7 +117,7 @@ class Supervisor:
         self._call("stopProcess", program, False)  # noqa: FBT003 - XML-RPC has no keywords
 
     def kill_if_stopping(self, program: str) -> None:
-        """Kill ``program`` with its pool if it is waiting for its last tasks."""
+        """Kill ``program`` and its pool processes if the program is in a warm shutdown."""
         found = self._call("getProcessInfo", program)
         if found["statename"] == "STOPPING" and found["pid"]:
             with contextlib.suppress(ProcessLookupError):

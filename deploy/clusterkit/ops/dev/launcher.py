@@ -5,8 +5,8 @@
     python -P launcher.py check APP SOURCE_FOLDER
 
 Importing Celery takes two thirds of a small app's start-up time, so `make dev` starts these processes before
-the next save. The line is the node's slot, such as ``.b``. This file runs with the release's Python, which
-has no `clusterkit.ops` and may have an older `clusterkit.runtime`.
+a file is saved. The input line is a suffix for the worker's name, such as ``.b``. This file runs in the
+deployed app's environment, which has no `clusterkit.ops` and may have an older `clusterkit.runtime`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _PRELOADED: Final = (
 
 
 def check(name: str, source: str) -> None:
-    """Import the app ``name`` and print its manifest as JSON, or print the error and exit with 1."""
+    """Import the app ``name`` and describe it in JSON on stdout, or print the error and exit with 1."""
     from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
 
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Process:
-    """A `launcher` subprocess, which imports the app only after `start`.
+    """A subprocess that preloads Celery, and imports the app only when `start` is called.
 
     Its output is appended to the service's log file. If ``stdout`` is given, standard output goes there.
     """
@@ -49,7 +49,7 @@ class Process:
         return self._kill_at is not None
 
     def start(self, slot: str = "") -> None:
-        """Run the service, as the worker node with the suffix ``slot``."""
+        """Run the service. ``slot`` is a suffix for the worker node's name, such as ``.b``."""
         self.name += slot
         self.started = time.time()
         self._close_stdin(f"{slot}\n")
@@ -61,7 +61,7 @@ class Process:
             self._child.terminate()
 
     def kill(self) -> None:
-        """Kill the process with its pool, and wait for it."""
+        """Kill the process and its pool processes, and wait for the process to exit."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         self._close_stdin()

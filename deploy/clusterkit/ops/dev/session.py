@@ -50,13 +50,13 @@ _BUILT: Final = "dev-built"
 
 
 def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, allow_missing: bool) -> None:
-    """Bring ``cluster`` up and run its app from ``folder`` (default: `app_source`) until a signal arrives.
+    """Deploy ``cluster``, then run its app from ``folder`` (default: `app_source`) until interrupted.
 
-    Logs go to ``console``, the deployment's progress to ``progress``. Holds the cluster's lock throughout.
+    Logs go to ``console`` and deployment progress to ``progress``. The cluster lock is held throughout.
 
     Raises:
-        BadInputError: the cluster is not local, or the source is not a folder with the app.
-        ClusterkitError: as `up.up`; or `DeployError` if the deployed services could not be started again.
+        BadInputError: the cluster does not run on this machine, or the app is not in the source folder.
+        ClusterkitError: the deployment failed, or the deployed services could not be restarted at the end.
     """
     if cluster.service_backend != "supervisor":
         raise BadInputError(
@@ -74,7 +74,7 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
 
 
 def needs_release(cluster: Cluster, source: Source) -> bool:
-    """Return whether the deployed release's environment may lack dependencies of the inventory's app."""
+    """Return whether the app must be rebuilt, because its dependencies may differ from those deployed."""
     current = releases.Record.load(cluster).current
     if not current or current.source != cluster.app_source:
         return True
@@ -87,7 +87,7 @@ def needs_release(cluster: Cluster, source: Source) -> bool:
 
 
 class _Session:
-    """The event loop. It has one thread: `launcher` ties each child to the thread that started it."""
+    """The event loop of `make dev`. It uses one thread, because a child exits with its parent thread."""
 
     def __init__(self, cluster: Cluster, source: Source, console: Console) -> None:
         self._cluster, self._source = cluster, source
@@ -151,7 +151,7 @@ class _Session:
             )
 
     def _restart(self) -> None:
-        """Stop the old code and import the new code once, so that an error is shown once."""
+        """Stop the running services, then test-import the new code, so that an error is shown only once."""
         for process in self._running:
             process.stop()
         if self._check:
@@ -162,7 +162,7 @@ class _Session:
         self._check.start()
 
     def _advance(self) -> None:
-        """Start the services when the import has succeeded, and later the processes for the next save."""
+        """Start the services once the test import succeeds; then preload processes for the next save."""
         if not self._check:
             if time.monotonic() > self._standby_at:
                 self._launch_standby()
@@ -200,7 +200,6 @@ class _Session:
         self._log(f"started {', '.join(one.name for one in self._running if not one.stopping)}")
 
     def _announce(self, tasks: dict[str, str | None]) -> None:
-        """Write the task names, with their queues, into the clients' cluster files."""
         if tasks != self._tasks:
             self._keys.write_cluster_files(self._cluster, tasks)
             self._tasks = tasks
@@ -267,7 +266,7 @@ class _Session:
     def _restore(self, pending: set[str]) -> set[str]:
         """Start the deployed programs ``pending``; return those that are not running yet.
 
-        A program may still be stopping, with a task from before this session.
+        A program may still be shutting down, because it is finishing a task from before `make dev` started.
         """
         states = self._supervisor.states()
         for program in pending:

@@ -33,7 +33,7 @@ _TICK, _BURST = 100, 500
 
 @dataclass(frozen=True)
 class Source:
-    """A project ``folder``, and the directory in it (itself or e.g. ``src``) that goes on Python's path."""
+    """The app's project ``folder``, and the directory to put on Python's path, such as ``folder/src``."""
 
     folder: Path
     import_root: Path
@@ -133,7 +133,7 @@ def _difference(before: _Snapshot, after: _Snapshot) -> set[Path]:
 def remove_bytecode(paths: Iterable[Path]) -> None:
     """Delete the cached bytecode of ``paths``.
 
-    Python validates it by size and whole seconds, so it would miss the second of two quick saves.
+    Python checks only a file's size and mtime in whole seconds, so it can miss two saves in one second.
     """
     for path in paths:
         for cached in (path.parent / "__pycache__").glob(f"{glob.escape(path.stem)}.*.pyc"):

@@ -1,7 +1,7 @@
 """Add worker hosts when tasks would wait too long, and remove hosts that are no longer needed.
 
-The operator's `scale_out` and `scale_in` commands create and destroy the machines. A host is recorded as
-unfinished until it has joined or is destroyed. Each run first removes unfinished hosts, so none is leaked.
+The operator's `scale_out` and `scale_in` commands create and destroy the machines. A host that is being added
+or removed is recorded as "unfinished". Each run first removes such hosts, so that no machine is leaked.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _TAIL_LINES: Final = 40
 
 @dataclass(frozen=True)
 class Decision:
-    """The hosts to add and remove, and the reason. ``spare`` is an unneeded host that is kept for now."""
+    """The hosts to add and remove, and why. ``spare`` is an unneeded host, not yet due for removal."""
 
     why: str
     add: tuple[str, ...] = ()
@@ -120,9 +120,9 @@ class Autoscaler:
         self._errors: list[ClusterkitError] = []
 
     def run(self, *, force: bool = False) -> Scaled:
-        """Remove lost and unfinished hosts, measure the load, then add or remove hosts.
+        """Remove unreachable and half-added or half-removed hosts, then scale to the measured load.
 
-        ``force`` skips the cooldown that follows a failed join.
+        ``force`` adds hosts even during the 15-minute pause that follows a failed attempt to add a host.
 
         Raises:
             PreflightError: another command is changing the cluster, or a preflight check failed.
@@ -199,7 +199,7 @@ class Autoscaler:
     def _lost(self) -> list[str]:
         """Return the autoscaled hosts that send no reports and are unreachable over SSH.
 
-        Return none if a host in hosts.yml is unreachable too. Skip drained hosts, which may be rebooting.
+        If a host in hosts.yml is unreachable too, return []. Drained hosts may be rebooting and are left out.
         """
         drained = {mark.host for mark in drain_marks.marks(self._cluster)} - {
             *scaled_hosts.unfinished(self._cluster)
@@ -218,7 +218,7 @@ class Autoscaler:
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
-        """Take the cluster lock, and check that the decision made without the lock is still valid."""
+        """Hold the cluster lock. Raise if the host list has changed or a release is only partly deployed."""
         before = self._cluster.hosts
         with cluster_lock(self._cluster):
             self._load()
@@ -253,7 +253,7 @@ class Autoscaler:
             scaled_hosts.record_join(self._cluster, failed=False)
 
     def _join(self, hosts: Sequence[str]) -> None:
-        """Create machines and deploy to them. If creating one fails, still deploy to the earlier ones."""
+        """Create a machine for each host. If a creation fails, still deploy to the machines that exist."""
         machines: dict[str, str] = {}
         failure = None
         try:
@@ -271,7 +271,7 @@ class Autoscaler:
             raise failure
 
     def _create_machine(self, host: str, others: Sequence[str]) -> str:
-        """Create a machine for ``host`` and return its address, which must not be in ``others`` or in use."""
+        """Create a machine for ``host`` and return its IP address, which no other host may already use."""
         taken = {*others, *(one.address for one in addresses.resolved(self._cluster).hosts.values())}
         for line in reversed(self._run("scale_out", host).splitlines()):
             with contextlib.suppress(ValueError):
@@ -283,7 +283,7 @@ class Autoscaler:
         )
 
     def _remove(self, hosts: Sequence[str], *, unfinished: bool = False) -> None:
-        """Drain and remove ``hosts``, plus unfinished hosts if ``unfinished``. Busy hosts keep draining."""
+        """Drain and remove ``hosts``; ``unfinished`` also removes half-added and half-removed hosts."""
 
         def wanted() -> list[str]:
             return list(
@@ -332,7 +332,6 @@ class Autoscaler:
         return True
 
     def _run(self, hook: Literal["scale_out", "scale_in"], host: str) -> str:
-        """Run the `scale_out` or `scale_in` command for ``host`` and return its output."""
         command = getattr(self._settings, hook)
         environment = {b"CLUSTERKIT_CLUSTER": self._cluster.name.encode(), b"CLUSTERKIT_HOST": host.encode()}
         add_to_audit(hosts=[host])

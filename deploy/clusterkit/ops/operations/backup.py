@@ -1,7 +1,7 @@
 """Back up and restore a cluster's inventory, secrets, certificates, broker definitions and schedule.
 
-A backup is one encrypted file, without messages or results. A restore writes decrypted data only to its final
-location, except that it validates the inventory in an owner-only directory under `.cluster`.
+A backup is one encrypted file, without messages or results. A restore makes no temporary decrypted copies,
+except for a copy of the inventory, which it validates in an owner-only directory under `.cluster`.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ Files = dict[str, bytes]
 
 @dataclass(frozen=True)
 class Backup:
-    """The contents of a backup. Files are stored verbatim, so encrypted files stay encrypted."""
+    """The contents of a backup. Files are stored as they are, so vault-encrypted files stay encrypted."""
 
     cluster: str
     made: datetime
@@ -238,7 +238,7 @@ def conflicts(
 
 
 def _is_same_cluster(backup: Backup, state_dir: Path) -> bool:
-    """Return whether the secrets on disk match the backup. If so, the certificates are the same or newer."""
+    """Return whether the secrets file in ``state_dir`` is identical to the secrets file in the backup."""
     return _state_files(state_dir).get(_SECRETS) == backup.state[_SECRETS]
 
 
@@ -248,9 +248,9 @@ class Restored:
 
     deployed: Deployed
     definitions: tuple[str, ...]
-    """Titles of the user-defined broker objects that were declared again."""
+    """The user-defined broker objects that were declared again, such as ``queue reports``."""
     not_restored: tuple[str, ...]
-    """Users, permissions and policies that were skipped because `up` would remove them again."""
+    """Users, permissions and policies that were skipped because the next deployment would delete them."""
     schedule: int
     """The number of schedule entries restored."""
     kept: tuple[str, ...]
@@ -260,7 +260,7 @@ class Restored:
 def restore_files(backup: Backup, cluster: Cluster, directory: Path, *, keep_inventory: bool) -> Path | None:
     """Restore the inventory to ``directory``, and secrets and certificates to the state directory.
 
-    Conflicting files are moved aside. Return the directory that holds them, or None if there were none.
+    Existing files that differ from the backup are moved to a new directory. Return that directory, or None.
     """
     aside = None
     # The deployment that follows checks the cluster's home against the restored secrets.
@@ -290,7 +290,7 @@ def finish_restore(backup: Backup, cluster: Cluster, *, force: bool, console: Co
     """Deploy ``cluster`` from the restored files, then restore its broker definitions and schedule.
 
     Raises:
-        PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: see `up.up`. A rerun resumes.
+        PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: the deployment failed (`up.up`).
     """
     deployed = up.up(cluster, console, allow_missing=force)
     with Progress(f"cluster {cluster.name}: restore", ["Definitions", "Schedule"], console) as progress:

@@ -57,7 +57,7 @@ class Unchanged:
 
 @dataclass(frozen=True)
 class Baseline:
-    """The input digest (``order``), preflight facts, and final host and broker state of a successful run."""
+    """A snapshot of the last successful deployment. ``order`` is a digest of that deployment's inputs."""
 
     order: str
     facts: dict[str, HostFacts]
@@ -66,7 +66,7 @@ class Baseline:
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
-        """Return the saved baseline, or None if the last run failed or ran on another control machine."""
+        """Return the saved baseline, or None if the last deployment failed or ran from another machine."""
         try:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
             facts = {name: HostFacts(**found) for name, found in content.pop("facts").items()}
@@ -80,7 +80,7 @@ class Baseline:
 
 
 def difference(before: State, now: State) -> str:
-    """Return the first difference as ``host: subject``, or an empty string if there is none."""
+    """Return the host and item of the first difference between two states, or "" if they are equal."""
     for where in sorted({*before, *now}):
         if other := {*before.get(where, ())} ^ {*now.get(where, ())}:
             return f"{where}: {min(other).partition(': ')[0]}"
@@ -88,7 +88,7 @@ def difference(before: State, now: State) -> str:
 
 
 def forget(cluster: Cluster) -> None:
-    """Delete the baseline. Call this before changing hosts: their state is unknown until the run succeeds."""
+    """Delete the saved baseline before hosts are changed, so that a failed deployment is never skipped."""
     _path(cluster).unlink(missing_ok=True)
 
 
@@ -99,9 +99,9 @@ def capture(
     outcome: Outcome,
     nodes: Iterable[NodeStatus],
 ) -> None:
-    """Save the baseline of a successful run.
+    """Save the state after a successful deployment as the baseline for the next deployment.
 
-    ``digest`` must date from before the run, so that files edited during the run count as a change.
+    Compute ``digest`` before deploying, so that files edited during the deployment count as a change.
     """
     # The next run must clean up after replaced worker nodes, once their last tasks have finished.
     if any(result.get("retired") for result in outcome.all()) or any(node.retiring for node in nodes):
@@ -115,12 +115,12 @@ def capture(
 def unchanged(
     cluster: Cluster, environment: AppEnvironment, record: Record, release_id: str, progress: Progress
 ) -> Unchanged | None:
-    """Return the cluster's status if it certainly needs no changes, otherwise None.
+    """Return the cluster's status if nothing has changed since the last deployment, otherwise None.
 
-    ``release_id`` selects an existing release. If it is empty, the release is built from the app's source.
+    ``release_id`` selects an existing release. Without an id, the release is built from the app's source.
 
     Raises:
-        PreflightError, ReleaseError: see `up.up`.
+        PreflightError, ReleaseError: a check failed, or the release cannot be found or built.
     """
     broker_upgrade.refuse(cluster)
     before = Baseline.load(cluster)
@@ -176,11 +176,11 @@ def _compare(
 
 
 class ChangedError(Exception):
-    """The cluster differs from its baseline. The message names the difference."""
+    """The cluster has changed since the last successful deployment. The message names the change."""
 
 
 def verify(cluster: Cluster, before: Baseline) -> tuple[NodeStatus, ...]:
-    """Compare the cluster with the baseline ``before`` and return the worker node statuses.
+    """Check that the cluster still matches the snapshot ``before``; return the worker node statuses.
 
     Raises:
         ChangedError: a host, the broker or a worker node has changed or is not responding.
@@ -199,7 +199,7 @@ def verify(cluster: Cluster, before: Baseline) -> tuple[NodeStatus, ...]:
 
 
 def drift(cluster: Cluster) -> State | None:
-    """Return the manual changes on each reachable host since the last run, or None without a baseline."""
+    """Return host -> manual changes since the last deployment, or None if no baseline was saved."""
     before = Baseline.load(cluster)
     if not before:
         return None
@@ -230,7 +230,7 @@ def _path(cluster: Cluster) -> Path:
 
 
 def input_digest(cluster: Cluster, variables: dict[str, Any]) -> str:
-    """Return a digest of a run's inputs: the playbooks, their variables and the inventory."""
+    """Return a digest of a deployment's inputs: the playbooks, their variables and the inventory."""
     trees = [release.tree_digest(place) for place in (cluster.directory, cluster.root / "ansible")]
     return _digest([variables, *trees])
 
@@ -240,7 +240,6 @@ def _digest(value: object) -> str:
 
 
 def _query_hosts(cluster: Cluster) -> tuple[Hosts, State]:
-    """Query all hosts in parallel for the state of their services and of the files that clusterkit owns."""
     command = footprint.command(cluster)
     if cluster.service_backend == "supervisor":  # the only host is this machine
         (host,) = cluster.hosts
@@ -279,5 +278,5 @@ def _broker_state(cluster: Cluster) -> list[str]:
 
 
 def _describe(section: str, items: Iterable[dict[str, Any]]) -> list[str]:
-    """Return a ``section name: digest`` line per item. Only a digest is kept, as items contain secrets."""
+    """Return a ``section name: digest`` line per item. A digest is used because items contain secrets."""
     return [f"{section} {item.get('name') or item['user']}: {_digest(item)}" for item in items]

@@ -50,10 +50,10 @@ class UpgradeResult:
 
 
 def plan(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
-    """Plan a full-stop upgrade to the offered version, without changing anything.
+    """Plan an upgrade that stops all brokers at once. ``offers`` gives the running and new versions.
 
     Raises:
-        PreflightError: the cluster is local, or has no backup from the last 24 hours.
+        PreflightError: the cluster runs on this machine, or has no backup from the last 24 hours.
     """
     if not cluster.tls:
         raise PreflightError(
@@ -104,11 +104,13 @@ def missing(before: Holdings, after: Holdings) -> list[str]:
 def upgrade(
     cluster: Cluster, state: BrokerUpgrade, console: Console, *, gate_timeout: int, force: bool = False
 ) -> UpgradeResult:
-    """Run the remaining stages of the upgrade. ``force`` accepts only the losses that the last run reported.
+    """Upgrade all brokers at once, or resume such an upgrade at the stage saved in ``state``.
+
+    ``force`` continues despite missing data, but only if the previous attempt already reported that loss.
 
     Raises:
-        DeployError, InterruptedByUserError: if a broker was already stopped, clients stay blocked until a
-            rerun succeeds. Otherwise they are unblocked.
+        DeployError, InterruptedByUserError: a step failed or was interrupted. If a broker was already
+            stopped, clients stay blocked until a rerun succeeds; otherwise clients are unblocked.
         ClusterUnhealthyError: data is missing after the upgrade; clients stay blocked.
     """
     cluster = addresses.resolved(cluster)
@@ -136,7 +138,7 @@ def upgrade(
 
 
 class _Run:
-    """The stages of a full-stop upgrade. Each stage saves the name of the next one."""
+    """Runs the stages of an upgrade of all brokers at once, and saves the progress after each stage."""
 
     def __init__(self, cluster: Cluster, state: BrokerUpgrade, progress: Progress, gate_timeout: int) -> None:
         self.state = state
@@ -151,7 +153,7 @@ class _Run:
         }
 
     def close(self) -> None:
-        """Block clients, record the brokers' contents and migrate to Khepri. Unblock clients on failure."""
+        """Block clients, record queues and messages, and migrate to Khepri. On failure, unblock clients."""
         self.state = self.state.at(self._cluster, "close")
         try:
             held = self._holdings(self._play(_CLOSE))
@@ -164,7 +166,7 @@ class _Run:
         self.state = self.state.at(self._cluster, "exchange", held)
 
     def exchange(self, *, force: bool) -> None:
-        """Stop all brokers, upgrade their packages, start them and verify their contents."""
+        """Replace the RabbitMQ package: stop all brokers, upgrade, start them and check for missing data."""
         outcome = self._play(_EXCHANGE, broker_messages=self.state.held.total)
         held = self._holdings(outcome)
         lost = missing(self.state.held, held)
@@ -180,7 +182,6 @@ class _Run:
         self.state = self.state.at(self._cluster, "open", held if lost else self.state.held)
 
     def open(self) -> None:
-        """Unblock clients."""
         self._play(_OPEN)
         broker_upgrade.forget(self._cluster)
 
@@ -188,7 +189,6 @@ class _Run:
         return playbook.run(self._cluster, name, {**self._variables, **more}, self._progress, partial=partial)
 
     def _holdings(self, outcome: playbook.Outcome) -> Holdings:
-        """Return the brokers' definitions and the message counts that a playbook collected."""
         (counted,) = outcome.of(playbook.Task.COUNT_MESSAGES).values()
         messages: dict[str, int] = {}
         for line in counted["stdout"].splitlines():

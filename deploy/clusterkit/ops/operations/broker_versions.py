@@ -1,4 +1,4 @@
-"""The supported RabbitMQ upgrade paths, rolling and full-stop.
+"""The supported RabbitMQ upgrade paths: rolling (one broker at a time) or full-stop (all brokers at once).
 
 Sources, as of RabbitMQ 4.2: https://www.rabbitmq.com/docs/upgrade ("version upgradability", "feature flags")
 and https://www.rabbitmq.com/docs/which-erlang. Only versions with a rolling path may be mixed in a cluster.
@@ -18,7 +18,7 @@ Series = tuple[int, int]
 
 @dataclass(frozen=True)
 class Step:
-    """The requirements for upgrading from one release series to another."""
+    """The requirements for upgrading RabbitMQ from one release series to another, such as 4.0 to 4.1."""
 
     minimum: tuple[int, int, int] = (0, 0, 0)
     """The oldest version of the earlier series that can be upgraded."""
@@ -66,7 +66,7 @@ _DOCS = "https://www.rabbitmq.com/docs/upgrade"
 
 @dataclass(frozen=True)
 class Offer:
-    """The RabbitMQ version that a broker runs, and the version that its package sources offer."""
+    """The RabbitMQ version that a broker host runs, and the version that apt would install on that host."""
 
     host: str
     running: str
@@ -84,7 +84,7 @@ class Offer:
 
     @classmethod
     def of(cls, host: str, node: dict[str, Any], package: dict[str, Any]) -> Self:
-        """Create an offer from the results of the modules rabbitmq_node and distribution_packages."""
+        """Build the version record of ``host`` from Ansible's results for its RabbitMQ node and package."""
         after = {**package["versions"], **package["changes"]}
         erlang = next((version for name, version in after.items() if name.startswith("erlang-base")), "")
         return cls(
@@ -99,9 +99,9 @@ class Offer:
 
     @classmethod
     def of_new(cls, host: str, package: dict[str, Any], others: str) -> Self:
-        """Create an offer for a host without RabbitMQ, from the result of the module distribution_packages.
+        """Build the version record of a host that has no RabbitMQ yet, from Ansible's ``package`` result.
 
-        ``others`` is the version that the other brokers run, or empty if none is running.
+        ``others`` is the RabbitMQ version that the other brokers run, or empty if no broker is running.
         """
         return cls.of(
             host, {"version": others or package["candidate"], "erlang": "0.0", "flags": ()}, package
@@ -109,14 +109,14 @@ class Offer:
 
     @property
     def due(self) -> bool:
-        """Whether the node needs a new package, or a restart to run the package that is installed."""
+        """Whether an upgrade is due: apt has a newer package, or the installed one is not yet running."""
         return self.order == "newer" or (
             self.order == "same" and parts(self.running) != parts(self.installed)
         )
 
 
 def validate(offers: list[Offer], *, allow_untested: bool) -> tuple[str, ...]:
-    """Validate the upgrade and return warnings about untested versions.
+    """Check that the brokers can run apt's candidate version. Return warnings about untested versions.
 
     Raises:
         PreflightError: the upgrade is not supported; nothing was changed.
@@ -137,7 +137,7 @@ def validate(offers: list[Offer], *, allow_untested: bool) -> tuple[str, ...]:
 
 
 def problems(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
-    """Return the reasons why the brokers cannot be upgraded to their candidates, if any."""
+    """Return the reasons why the brokers cannot be upgraded to the version that apt would install."""
     found = [line for offer in offers for line in _host_problems(offer, allow_untested=allow_untested)]
     targets = {offer.candidate for offer in offers}
     if len(targets) > 1:
@@ -149,7 +149,7 @@ def problems(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
 
 
 def needs_full_stop(offers: list[Offer]) -> bool:
-    """Return whether the upgrade requires stopping all brokers. The offers must have been validated."""
+    """Return whether the upgrade requires stopping all brokers at once. Call `validate` first."""
     steps = [STEPS.get((parts(offer.running)[:2], parts(offer.candidate)[:2])) for offer in offers]
     return any(step and not step.rolling for step in steps)
 
@@ -220,7 +220,7 @@ def _erlang_problems(offer: Offer) -> list[str]:
 
 
 def _mixed_versions(offers: list[Offer]) -> list[str]:
-    """Report incompatible versions that are running together, as after an abandoned upgrade."""
+    """Return a message for each pair of incompatible RabbitMQ versions that the brokers are running."""
     running = sorted({parts(offer.running)[:2] for offer in offers})
     return [
         f"the cluster mixes RabbitMQ {a[0]}.{a[1]} and {b[0]}.{b[1]}, which is not supported ({_DOCS})"

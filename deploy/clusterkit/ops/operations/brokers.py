@@ -48,7 +48,7 @@ class BrokerRestart:
 
 @dataclass(frozen=True)
 class RestartResult:
-    """The restarts in order (``turns``), repairs to feature flags and queues (``mended``), and total time."""
+    """A rolling restart: each broker's restart (``turns``), and queue or flag repairs (``mended``)."""
 
     turns: tuple[BrokerRestart, ...]
     mended: tuple[str, ...]
@@ -80,7 +80,7 @@ def restart(
 
 
 def restart_locked(cluster: Cluster, host: str) -> None:
-    """Restart the broker on ``host`` as `restart` does, for a command that already holds the lock."""
+    """Restart the broker on ``host`` as `restart` does. The caller must already hold the cluster lock."""
     playbook.run(cluster, _RESTART, _variables(cluster, (host,), GATE_TIMEOUT))
 
 
@@ -94,7 +94,7 @@ def upgrade(
 ) -> RestartResult | BrokerUpgrade:
     """Upgrade the brokers one at a time, from their package sources, a bundle or a Debian ``release``.
 
-    If all brokers must stop at once, change nothing and return the plan for `broker_full_stop.upgrade`.
+    If the new version requires stopping all brokers at once, change nothing and return a plan instead.
 
     Raises:
         PreflightError: the upgrade path is not supported; nothing was changed.
@@ -142,7 +142,9 @@ def upgrade(
 
 
 def plan_full_stop(cluster: Cluster, release: str, progress: Progress) -> BrokerUpgrade | None:
-    """Plan a full-stop upgrade to the RabbitMQ of Debian ``release``. Return None if none is needed.
+    """Plan an upgrade that stops all brokers at once, to the RabbitMQ version in Debian ``release``.
+
+    Return None if a rolling upgrade is possible.
 
     Raises:
         PreflightError: the upgrade path is not supported.
@@ -155,7 +157,6 @@ def plan_full_stop(cluster: Cluster, release: str, progress: Progress) -> Broker
 def _check_versions(
     cluster: Cluster, variables: dict[str, Any], progress: Progress
 ) -> tuple[list[Offer], BrokerUpgrade | None]:
-    """Return each broker's offer, and a full-stop upgrade plan if a rolling upgrade is impossible."""
     offers = _offers(playbook.run(cluster, _VERSIONS, variables, progress))
     progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
     if not broker_versions.needs_full_stop(offers):
@@ -172,7 +173,7 @@ def _check_versions(
 def remove(cluster: Cluster, host: str, console: Console) -> None:
     """Remove ``host`` from the RabbitMQ cluster, along with its queue replicas and data.
 
-    The host may be down or no longer in the inventory. If it is still there, ``up`` rejoins it as a new node.
+    The host may be down or gone from the inventory. If it is still listed, the next deployment adds it again.
 
     Raises:
         BadInputError: the host is the only broker.
@@ -250,7 +251,6 @@ def _offers(outcome: playbook.Outcome) -> list[Offer]:
 
 
 def _old_version(offer: Offer) -> str:
-    """Return the version being replaced: the running one if the package was upgraded without a restart."""
     return offer.installed if offer.order == "newer" else offer.running
 
 

@@ -1,4 +1,4 @@
-"""Passwords and certificates for a deployment, and the cluster files that clients connect with."""
+"""Passwords and certificates for a deployment, and the JSON files that tell clients how to connect."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ class Credentials:
 
     @classmethod
     def load(cls, cluster: Cluster) -> Credentials:
-        """Load the credentials and generate missing ones. ``cluster`` must have resolved addresses."""
+        """Load the credentials and generate missing ones. The hosts' IP addresses must be resolved first."""
         passwords = secrets.of(cluster)
         certs = pki.ensure(cluster.state_dir / "pki", addresses.identities(cluster)) if cluster.tls else None
         return cls(passwords, certs)
 
     def write_operator_file(self, cluster: Cluster) -> None:
-        """Rewrite the operator's cluster file, which is needed to query new workers during a deployment."""
+        """Rewrite `operator.json`, the connection settings that a deployment uses to query new workers."""
         path = cluster.state_dir / "operator.json"
         tasks = ClusterFile.load(path).tasks if path.exists() else {}
         self.write_ca(cluster)
         cluster_files.write(cluster_files.cluster_file(cluster, self.secrets, "operator", tasks), path)
 
     def write_cluster_files(self, cluster: Cluster, tasks: dict[str, str | None]) -> None:
-        """Write the cluster files of clients and the operator. ``tasks`` maps task names to queues."""
+        """Write the connection files of clients and the operator. ``tasks`` maps task names to queues."""
         self.write_ca(cluster)
         cluster_files.write_here(cluster, self.secrets, tasks)
 
     def write_ca(self, cluster: Cluster) -> None:
-        """Write the CA certificate that connections from the control machine trust, if there is one."""
+        """Write the CA certificate to the cluster's state directory. Do nothing if TLS is not used."""
         if self.pki:
             (cluster.state_dir / cluster_files.CA_FILE).write_text(self.pki.ca, encoding="utf-8")

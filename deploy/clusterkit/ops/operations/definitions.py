@@ -1,4 +1,4 @@
-"""Find the RabbitMQ definitions that users added to a broker, and which of them a restore can declare."""
+"""Find the RabbitMQ definitions that users added to a broker, and decide which a restore can re-create."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
 
 
 def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[str]]:
-    """Return the definitions in ``found`` but not in ``own``, as (restorable definitions, other titles)."""
+    """Find the broker objects in ``found`` that are not among clusterkit's ``own`` definitions.
+
+    Return the definitions that can be restored, and the display names of the objects that cannot.
+    """
     restorable: Definitions = {}
     skipped = []
     for section, keys in _KEYS.items():
@@ -46,7 +49,10 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
 
 
 def titles(found: Definitions) -> tuple[str, ...]:
-    """Return the title of each object in ``found``, except auto-delete and automatically created ones."""
+    """Return a display name, such as ``queue reports``, for each RabbitMQ object in ``found``.
+
+    Auto-delete objects, and objects that RabbitMQ or Celery create automatically, are left out.
+    """
     return tuple(
         title(section, item)
         for section in _KEYS
@@ -56,7 +62,7 @@ def titles(found: Definitions) -> tuple[str, ...]:
 
 
 def title(section: str, item: dict[str, Any]) -> str:
-    """Return an object's name for use in messages, such as ``queue reports``."""
+    """Return the display name of a RabbitMQ object, such as ``queue reports``."""
     kind = "policy" if section == "policies" else section[:-1].replace("_", " ")
     if section == "bindings":
         return f"{kind} {item['source']} -> {item['destination']} with key {item['routing_key']!r}"

@@ -45,7 +45,7 @@ class DrainOptions:
     """Options for `drain`."""
 
     reason: str = ""
-    """Saved with the host's drain mark."""
+    """Why the host is drained. The text is saved in the record of drained hosts."""
     timeout: float | None = None
     """Seconds to wait for running tasks, or None for no limit."""
     force: bool = False
@@ -85,8 +85,6 @@ class Drained:
 
 
 class _Nodes:
-    """The worker nodes on the host being drained."""
-
     def __init__(self, app: Celery, cluster: Cluster, host: str) -> None:
         self._control = app.control
         self.requeued = 0
@@ -106,7 +104,7 @@ class _Nodes:
         )
 
     def include(self, services: list[ServiceStatus]) -> None:
-        """Take the node names from the host's running services, to include nodes that have not replied."""
+        """Set the node names from the host's running ``services``, so that silent nodes are known too."""
         names = {
             f"{service.name.removeprefix(_WORKER)}@{service.host}"
             for service in services
@@ -117,7 +115,7 @@ class _Nodes:
     def stop_consuming(self) -> None:
         """Cancel all consumers and requeue prefetched messages.
 
-        Call this repeatedly: a node that crashes is restarted and consumes again.
+        Call this method repeatedly, because a node that crashes is restarted and starts consuming again.
         """
         if not self.names:
             return  # an empty destination would address all nodes
@@ -153,7 +151,7 @@ class _Nodes:
 def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) -> Drained:
     """Drain ``host``: stop taking tasks, wait for running tasks, then stop its worker nodes.
 
-    The host is marked as drained, so that its nodes stay stopped until `undrain`.
+    The host is recorded as drained, so its worker nodes stay stopped until `undrain` is called.
 
     Raises:
         BadInputError: the host has no worker nodes.
@@ -196,14 +194,14 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
 
 
 def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
-    """Return ``host`` to service: deploy to it, then clear its drain mark.
+    """Return a drained ``host`` to service: deploy to it, then remove it from the drained hosts.
 
-    A full deployment is needed because the release or the settings may have changed. It deploys the release
-    that the other hosts run, even if the app's source is newer, because a new release needs a canary.
+    A full deployment is needed because the release or the settings may have changed. The host gets the
+    release that the other hosts run, even if the app's source code is newer.
 
     Raises:
         BadInputError: the host is not drained.
-        ClusterkitError: see `up.up`; the host stays marked as drained.
+        ClusterkitError: the deployment failed; the host stays drained.
     """
     if host not in {mark.host for mark in drain_marks.marks(cluster)}:
         raise BadInputError(
@@ -242,7 +240,6 @@ def _mark_drained(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOpti
 def _wait_for_tasks(
     cluster: Cluster, host: str, nodes: _Nodes, progress: Progress, timeout: float | None
 ) -> None:
-    """Wait until the host has no running tasks."""
     start, reported_at = time.monotonic(), 0.0
     while True:
         nodes.stop_consuming()
@@ -269,7 +266,7 @@ def _wait_for_tasks(
 
 
 def _wait_for_exit(cluster: Cluster, host: str, progress: Progress, timeout: float | None) -> None:
-    """Wait for the worker processes to exit. A node retired by a release may still be running a task."""
+    """Wait for the host's worker processes to exit, including those left from a previous release."""
     start = time.monotonic()
     while True:
         left = [service.name for service in _services(cluster, host) if service.name.startswith(_WORKER)]

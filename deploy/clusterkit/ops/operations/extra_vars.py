@@ -85,7 +85,7 @@ def _for_logs(environment: AppEnvironment) -> str:
 
 
 def for_brokers(cluster: Cluster) -> dict[str, Any]:
-    """Return the variables for playbooks that act on running brokers. Addresses must be resolved."""
+    """Return the variables for playbooks that act on running brokers. Resolve host addresses first."""
     return for_servers(cluster, Credentials.load(cluster), {})
 
 
@@ -113,7 +113,7 @@ def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]
 
 
 def _broker_remedies(cluster: Cluster) -> dict[str, str]:
-    """Return the commands that broker error messages suggest. The role fills in the host."""
+    """Return the commands that broker error messages suggest. Ansible fills in the ``{host}`` field."""
     return {
         "start": cluster.make("cluster-up"),
         "restart": f"{cluster.make('broker-restart')} HOST={{host}}",

@@ -1,8 +1,8 @@
 """Upgrade a cluster's hosts to the next Debian release, one at a time, while the others keep working.
 
-The brokers get that release's RabbitMQ first, with a full stop if required (see `broker_full_stop`). Each
-host is then drained, stopped, upgraded and redeployed with the current app release. A rerun resumes: it reads
-the progress from the hosts' Debian versions and from the reasons in their drain marks.
+First, RabbitMQ is upgraded to that release's version if this requires stopping all brokers. Each host is then
+drained, stopped, upgraded and redeployed with the current app release. A rerun resumes: it finds the
+remaining work from the hosts' Debian versions and from the record of drained hosts.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class HostPlan:
 
 @dataclass(frozen=True)
 class Plan:
-    """The remaining work: the hosts in upgrade order, preceded by a full-stop broker upgrade if needed."""
+    """The hosts to upgrade, in order (``turns``), and any broker upgrade to run first (``full_stop``)."""
 
     release: str
     turns: tuple[HostPlan, ...]
@@ -57,7 +57,7 @@ class Plan:
 
 @dataclass(frozen=True)
 class Upgraded:
-    """The hosts in the order in which they were upgraded."""
+    """The result of a Debian upgrade: the new Debian release, and the upgraded hosts in order."""
 
     release: str
     hosts: tuple[str, ...]
@@ -158,14 +158,15 @@ def problems(
 def skipped_hosts(cluster: Cluster, release: str) -> list[str]:
     """Return the hosts that cannot be upgraded in place because they run the only broker or result store.
 
-    For Debian 13 that is every broker and result store host: there is no RabbitMQ upgrade path from 12.
+    An upgrade to Debian 13 skips all broker and result store hosts, because RabbitMQ cannot be upgraded
+    directly from the version in Debian 12.
     """
     servers = (cluster.group("brokers"), cluster.group("results"))
     return sorted({host for hosts in servers for host in hosts if len(hosts) == 1 or release == "trixie"})
 
 
 def orphaned_queues(cluster: Cluster, host: str) -> list[str]:
-    """Return the queues that only ``host`` consumes."""
+    """Return the queues that would have no consumer if ``host`` were stopped."""
     others = {queue for node in cluster.worker_nodes if {*node.hosts} - {host} for queue in node.queues}
     return sorted({queue for node in cluster.nodes_on(host) for queue in node.queues} - others)
 
@@ -173,9 +174,9 @@ def orphaned_queues(cluster: Cluster, host: str) -> list[str]:
 def upgrade_order(
     cluster: Cluster, hosts: Collection[str], master: str, in_progress: Collection[str]
 ) -> list[str]:
-    """Sort hosts into upgrade order: partly upgraded hosts, hosts without data, then servers.
+    """Sort hosts for the upgrade: partly upgraded hosts first, broker and result store hosts last.
 
-    The result store's ``master`` is last: a replica can follow an older master, but not a newer one.
+    The result store's ``master`` is the very last, because a replica cannot follow a newer master.
     """
     servers = {*cluster.group("brokers"), *cluster.group("results")}
     return sorted(hosts, key=lambda host: (host not in in_progress, host == master, host in servers))
@@ -208,7 +209,7 @@ def upgrade(cluster: Cluster, planned: Plan, console: Console, *, force: bool = 
 
     Raises:
         InterruptedByUserError: Ctrl-C was pressed; a rerun resumes.
-        ClusterkitError: a step failed. That host stays drained, and later hosts are unchanged.
+        ClusterkitError: a step failed. The host being upgraded stays drained; later hosts are unchanged.
     """
     command = cluster.make("cluster-upgrade", TO=planned.release)
     with cluster_lock(cluster):
@@ -248,7 +249,7 @@ def _upgrade_host(cluster: Cluster, host: str, release: str, console: Console, *
 
 
 def _reason(release: str) -> str:
-    """Return the drain reason that marks a partly upgraded host. It is stored: do not reword it."""
+    """Return the drain reason for a host being upgraded. Do not reword it: reruns match the saved text."""
     return f"it gets Debian {release}, and cluster-upgrade goes on with it"
 
 

@@ -1,7 +1,7 @@
 """Move all work from one cluster to another (blue/green), for when an in-place upgrade is impossible.
 
-The order prevents loss: stop work on the old cluster, move results and revokes, and only then move messages.
-Every step is idempotent, so no progress is recorded.
+To avoid losses, the old cluster first stops working, then results and revoked task ids move, and messages
+move last. Every step is idempotent, so no progress is recorded.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Moved:
 def check(old: Cluster, new: Cluster, *, schedule_only: bool = False, force: bool = False) -> None:
     """Check that ``new`` can take over from ``old``, without changing anything.
 
-    ``force`` allows producers that are still connected to ``old``, and tasks that ``new`` does not have.
+    ``force`` skips two checks: that no producer is connected to ``old``, and that ``new`` has every task.
 
     Raises:
         BadInputError: both clusters use the same result store.
@@ -107,9 +107,9 @@ def _file(cluster: Cluster) -> ClusterFile:
 
 
 def _unresponsive_nodes(cluster: Cluster) -> list[str]:
-    """Return the worker nodes that do not reply to a ping, except solo nodes, which reply only when idle.
+    """Return the worker nodes that do not reply to a ping. Solo-pool nodes may be busy and are ignored.
 
-    A probe task would not work here: it would wait behind the messages that were already moved.
+    A test task cannot replace the ping, because it would wait behind the messages that were already moved.
     """
     nodes = cluster.expected_nodes()
     answers = session.operator_app(cluster).control.ping(timeout=_PING_TIMEOUT, limit=len(nodes))
@@ -223,7 +223,7 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
 
 
 def stop(old: Cluster, console: Console) -> None:
-    """Stop the old cluster after a move, so that no caller keeps waiting there for a result."""
+    """Stop the old cluster after a move, so that clients do not keep waiting for results from it."""
     try:
         down.down(old, console)
     except ClusterkitError as error:
@@ -233,7 +233,7 @@ def stop(old: Cluster, console: Console) -> None:
 
 @contextlib.contextmanager
 def _resumable(old: Cluster, new: Cluster) -> Iterator[None]:
-    """Advise resuming after any error: the old workers must not restart with only part of the results."""
+    """Add "run the command again" advice to any error in the block, because a move must be completed."""
     advice = "nothing is lost; run the same command to resume"
     try:
         yield
@@ -257,7 +257,7 @@ def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> tuple[str,
 
 
 def _disconnect_producers(cluster: Cluster, progress: Progress) -> None:
-    """Delete the producers' broker users, so that no more tasks are accepted. `up` recreates the users."""
+    """Delete the producers' RabbitMQ users, so that they cannot publish until the next deployment."""
     progress.start(_PRODUCERS)
     with session.administrator(cluster) as broker:
         users = {user["name"] for user in broker.items("users", "name")}
@@ -278,7 +278,7 @@ def _move_results(old: Cluster, new: Cluster, progress: Progress) -> int:
 
 
 def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
-    """Broadcast the revoked task ids, because worker nodes read them from the store only on connecting."""
+    """Broadcast the revoked task ids, because workers read them from the store only when they connect."""
     control = session.operator_app(cluster).control
     cursor = None
     while cursor != 0:

@@ -57,11 +57,11 @@ def prepare(
 ) -> Prepared:
     """Check the hosts and build the app's release, or find the existing release ``release_id``.
 
-    Load ``environment`` before showing ``progress``, because a command that prints a secret may prompt.
-    ``app_only`` skips hosts that run only a broker or a result store.
+    Load ``environment`` before ``progress`` is displayed, because loading a secret may prompt for a
+    passphrase. ``app_only`` skips hosts that run only a broker or a result store.
 
     Raises:
-        PreflightError, ReleaseError: nothing was changed.
+        PreflightError, ReleaseError: a check failed, or the release is unavailable; nothing was changed.
     """
     with servers.prefetched(cluster):
         hosts, built = _check_and_build(cluster, progress, release_id, app_only=app_only)
@@ -162,7 +162,7 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
 
 
 def check_hosts(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dict[str, HostFacts]:
-    """Run the `preflight` checks as a phase of ``progress``. ``app_only`` limits them to the app's hosts."""
+    """Run the preflight checks and return each host's facts. ``app_only`` checks only the app's hosts."""
     broker_upgrade.refuse(cluster)
     variables = {
         **session.base_variables(cluster),
@@ -185,7 +185,7 @@ def check_hosts(cluster: Cluster, progress: Progress, *, app_only: bool = False)
 
 
 def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progress) -> None:
-    """Validate the RabbitMQ version that would be installed on brokers that do not have one yet."""
+    """Validate the RabbitMQ version that apt would install on broker hosts that have no RabbitMQ yet."""
     checked = [name for name in cluster.group("brokers") if name in hosts]
     new = [name for name in checked if not hosts[name].programs["rabbitmq-server"]]
     if not new:
@@ -232,7 +232,7 @@ def task_names(
 ) -> dict[str, str | None]:
     """Return task name -> queue from the release manifest in ``outcome``.
 
-    For a ``new`` release, also report the parts of the app's configuration that have no effect.
+    If the release is ``new``, also report the app's configuration settings that have no effect.
     """
     manifest = outcome.manifest()
     if new:

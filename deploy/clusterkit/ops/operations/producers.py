@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     """Write the files that producer ``name`` needs to ``folder`` and return their paths.
 
-    The files are the cluster file, the CA certificate, the runtime wheel, an environment file and a README.
-    The folder is created if necessary, and an earlier export in it is replaced.
+    The files are the connection settings (JSON), the CA certificate, the runtime wheel, an environment file
+    and a README. ``folder`` is created if necessary, and an earlier export in that folder is replaced.
 
     Raises:
         BadInputError: the producer does not exist, or ``folder`` contains unrelated files.
@@ -68,7 +68,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
 
 
 def rotate(cluster: Cluster, name: str, console: Console) -> None:
-    """Replace the passwords of producer ``name``. Open connections stay, and nothing is restarted.
+    """Replace the passwords of producer ``name``, without closing connections or restarting services.
 
     Raises:
         BadInputError: the producer does not exist.
@@ -90,7 +90,7 @@ def rotate(cluster: Cluster, name: str, console: Console) -> None:
 
 
 def find(cluster: Cluster, name: str) -> Producer:
-    """Return the producer ``name``, or raise `BadInputError` with the closest match."""
+    """Return the producer ``name``. If there is none, raise `BadInputError` and suggest a similar name."""
     found = {one.name: one for one in cluster.all_producers}
     if name in found:
         return found[name]

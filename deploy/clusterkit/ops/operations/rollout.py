@@ -1,8 +1,8 @@
 """Roll a release out to the worker hosts, or back, without downtime: a canary first, then in batches.
 
-Every host installs and imports the release before any host switches. New worker nodes run next to the old
-ones until they are ready (role `worker`), so capacity never drops. Clients learn of new task names after all
-workers have them, and of removed task names before the first worker loses them.
+Every host installs and imports the release before any host switches to it. New worker nodes start next to the
+old nodes, so capacity never drops. Clients are told about an added task only after all workers have that
+task, and about a removed task before any worker loses it.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ _SEND, _ROLLOUT, _SWITCH = "send", "rollout", "switch"
 class RolloutOptions:
     """Options for a release or rollback.
 
-    ``canary`` is the first host to switch (default: the first with worker nodes). ``serial`` is the batch
-    size after that (default: a third of the hosts, at least two). ``allow_missing`` permits removing tasks.
+    ``canary`` is the first host to update (default: the first host with worker nodes). The other hosts follow
+    in batches of ``serial`` (default: a third of the hosts, at least two). ``allow_missing`` accepts a
+    release that lacks tasks of the current release.
     """
 
     canary: str = ""
@@ -67,7 +68,7 @@ class RolloutResult:
 
 @dataclass(frozen=True)
 class KnownRelease:
-    """A recorded release, with the hosts that run it (``hosts``) and that have it ``installed``."""
+    """A deployed release, the ``hosts`` that run it, and the hosts on which it is ``installed``."""
 
     entry: ReleaseEntry
     hosts: tuple[str, ...]
@@ -81,8 +82,8 @@ def release(
     """Build the app and roll it out. ``source`` overrides the inventory's app_source.
 
     Raises:
-        ReleaseError: the release cannot be built or imported, lacks tasks, or its workers or a hook failed.
-            Hosts that have not switched keep running the old release.
+        ReleaseError: the release cannot be built or imported, or lacks tasks of the current release; or a
+            new worker or a hook failed. Hosts that have not switched keep running the old release.
         ClusterUnhealthyError: all hosts switched, but a worker node failed the health check.
         PreflightError, DeployError, BadInputError: see `up.up`.
     """
@@ -97,7 +98,8 @@ def rollback(
 
     Raises:
         BadInputError: the release is unknown.
-        ReleaseError, ClusterUnhealthyError: see `release`. Tasks with empty queues may be removed.
+        ReleaseError, ClusterUnhealthyError: as for `release`, except that the older release may lack tasks
+            as long as no messages are waiting for those tasks.
     """
     record = releases.Record.load(cluster)
     entry = record.find(release_id) if release_id else record.previous()
@@ -113,7 +115,7 @@ def rollback(
 
 
 def roll(cluster: Cluster, console: Console, release_id: str) -> RolloutResult:
-    """Roll out the existing release ``release_id`` without hooks, for a drill. See `release` for errors."""
+    """Roll out the existing release ``release_id`` without its hooks. Fault-injection drills use this."""
     without = cluster.model_copy(update={"hooks": Hooks()})
     return _roll(without, console, DEFAULT_OPTIONS, _Action("release", release_id))
 
@@ -142,8 +144,6 @@ def batches(
 
 @dataclass(frozen=True)
 class _Action:
-    """The command, the existing release to deploy (if any), and whether `up` must keep that release."""
-
     how: releases.How
     release_id: str = ""
     pinned: bool = False
@@ -201,7 +201,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
 
 @dataclass(frozen=True)
 class _TaskChanges:
-    """Task name -> queue, as ``known`` to clients, in the ``old`` release and in the ``new`` release."""
+    """Maps of task name to queue: for the clients (``known``), the ``old`` release and the ``new`` one."""
 
     known: dict[str, str | None]
     old: dict[str, str | None]
@@ -209,7 +209,7 @@ class _TaskChanges:
 
     @property
     def gone(self) -> bool:
-        """Whether the release removes tasks. Clients must stop sending those before any host switches."""
+        """Whether the new release removes any task of the old release."""
         return bool(self.old.keys() - self.new.keys())
 
     @property
@@ -218,12 +218,11 @@ class _TaskChanges:
         return self.gone and self.new.keys() <= self.old.keys()
 
     def staying(self) -> dict[str, str | None]:
-        """Return the tasks that clients know and that the new release still has."""
         return {name: queue for name, queue in self.known.items() if name in self.new}
 
 
 def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, progress: Progress) -> None:
-    """Stop clients, and schedulers where possible, from sending tasks that the release removes."""
+    """Stop clients from sending tasks that the release removes. If it adds none, update schedulers too."""
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.staying())
     if names.only_gone:
@@ -233,7 +232,7 @@ def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, prog
 def _restore_tasks(
     cluster: Cluster, ready: Prepared, names: _TaskChanges, before: ReleaseEntry | None, progress: Progress
 ) -> None:
-    """Undo `_withdraw_tasks` after the canary failed."""
+    """Allow clients and schedulers to send the old release's tasks again, after the canary has failed."""
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.known)
     if names.only_gone and before:
@@ -242,7 +241,6 @@ def _restore_tasks(
 
 
 def _for_sending(ready: Prepared) -> dict[str, Any]:
-    """Return the variables for send.yml, which installs packages only on hosts that lack a program."""
     lacking = [name for name, facts in ready.hosts.items() if not all(facts.programs.values())]
     return {**ready.variables, "cluster_release_sent": True, "cluster_package_hosts": lacking or "!all"}
 
@@ -256,9 +254,9 @@ def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[st
 
 
 def _health_check(cluster: Cluster, progress: Progress) -> None:
-    """Send a probe task to each worker node through each of its empty queues.
+    """Send a test task (probe) to each worker node through each of the node's empty queues.
 
-    Behind a backlog a probe could take hours, and the handover already saw each new node start a task.
+    Other queues are skipped, because a probe could wait behind their backlog for hours.
 
     Raises:
         ClusterUnhealthyError: a worker node did not respond.
@@ -294,7 +292,6 @@ def _canary_failed(
 def _failed(
     cluster: Cluster, release_id: str, order: tuple[tuple[str, ...], ...], batch: int, error: DeployError
 ) -> ReleaseError | DeployError:
-    """Return the error for a failure in ``order[batch]``, or after the last batch."""
     done = [host for hosts in order[:batch] for host in hosts]
     add_to_audit(done, release_id)
     if batch >= len(order):
@@ -309,7 +306,6 @@ def _failed(
 
 
 def _check_queues(cluster: Cluster) -> None:
-    """Raise `ReleaseError` if the broker lacks a queue of the inventory: a release declares no queues."""
     with session.administrator(cluster) as broker:
         bindings = broker.definitions()["bindings"]
     bound = {binding["destination"] for binding in bindings if binding["source"] == topology.EXCHANGE}
@@ -321,7 +317,7 @@ def _check_queues(cluster: Cluster) -> None:
 
 
 def required_tasks(old: dict[str, str | None]) -> list[str]:
-    """Return the names in ``old`` that the next release must have.
+    """Return the task names in the ``old`` release that the next release must still have.
 
     Built-in tasks are exempt: the inventory and the clusterkit version determine which of them exist.
     """
@@ -331,9 +327,9 @@ def required_tasks(old: dict[str, str | None]) -> list[str]:
 def check_tasks(
     cluster: Cluster, old: dict[str, str | None], new: dict[str, str | None], *, strict: bool = True
 ) -> None:
-    """Check that a release keeps all task names. ``old`` and ``new`` map task names to queues.
+    """Check that the ``new`` release has every task of the ``old`` one. Both map task names to queues.
 
-    Unless ``strict``, a task may be removed if no messages can be waiting for it.
+    If ``strict`` is false, missing tasks are accepted as long as no messages can be waiting for them.
 
     Raises:
         ReleaseError: lists each missing task with its queue and the queue's message count.
@@ -362,7 +358,7 @@ def check_tasks(
 
 
 def waiting(queues: dict[str, Queue], name: str) -> int:
-    """Return the number of messages in queue ``name`` plus all delayed ones, which may be bound for it."""
+    """Return the number of messages in queue ``name``, plus the delayed messages for any queue."""
     counted = [
         queue for queue in queues.values() if queue.name == name or queue.name.startswith("celery_delayed_")
     ]
@@ -370,7 +366,7 @@ def waiting(queues: dict[str, Queue], name: str) -> int:
 
 
 def known(cluster: Cluster) -> tuple[KnownRelease, ...]:
-    """Return the recorded releases, newest first, querying the hosts for where each one is installed."""
+    """Return the releases in the history, newest first, each with the hosts on which it is installed."""
     record = releases.Record.load(cluster)
     installed = _processes(session.query(cluster, "releases", {}).of(playbook.Task.LIST_RELEASES))
     current = record.current.id if record.current else ""
@@ -387,7 +383,6 @@ def known(cluster: Cluster) -> tuple[KnownRelease, ...]:
 
 
 def _processes(results: dict[str, dict[str, Any]]) -> dict[str, dict[str, int]]:
-    """Return release -> host -> number of processes that run the release."""
     found: dict[str, dict[str, int]] = {}
     for host, result in sorted(results.items()):
         for line in result.get("stdout_lines", ()):

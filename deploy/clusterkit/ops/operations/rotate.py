@@ -29,11 +29,11 @@ def rotate(
 ) -> dict[str, datetime]:
     """Replace the host certificates without dropping connections, and return their expiry dates.
 
-    ``only`` limits the rotation to these hosts. ``ca`` replaces the CA and all certificates; every host
-    trusts the new CA before any server presents a certificate from it. A rerun resumes after an interruption.
+    ``only`` limits the rotation to the named hosts. ``ca`` also replaces the CA: every host trusts the new CA
+    before any server presents a certificate signed by that CA. A rerun resumes an interrupted rotation.
 
     Raises:
-        PreflightError: the cluster is local and has no certificates.
+        PreflightError: the cluster runs only on this machine and has no certificates.
         DeployError: a step failed.
     """
     certificates.require(cluster)

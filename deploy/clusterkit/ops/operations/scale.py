@@ -83,7 +83,7 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
 def resize(
     cluster: Cluster, node: str, size: int, *, timeout: int, progress: Progress | None = None
 ) -> tuple[Sized, ...]:
-    """Apply the node's concurrency from ``cluster``, and wait up to ``timeout`` seconds for ``size``."""
+    """Deploy the concurrency of ``node``; wait up to ``timeout`` seconds until it equals ``size``."""
     before = {one.name: one.concurrency for one in _statuses(cluster, node)}
     write_sizes(cluster, node, progress)
     if progress:

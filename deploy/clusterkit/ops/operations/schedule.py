@@ -38,7 +38,7 @@ def read(store: redis.Redis) -> list[ScheduleEntry]:
 
 
 def write(store: redis.Redis, entries: list[ScheduleEntry], *, replace: bool = False) -> list[str]:
-    """Add ``entries`` to the schedule and return the names that were skipped because they exist.
+    """Add ``entries`` to the schedule. Return the names of those skipped because they already exist.
 
     ``replace`` overwrites existing entries. An overdue entry runs immediately. Redis errors propagate.
     """
@@ -57,11 +57,11 @@ def write(store: redis.Redis, entries: list[ScheduleEntry], *, replace: bool = F
 
 
 def hand_over(old: redis.Redis, new: redis.Redis, *, replicated: bool) -> tuple[list[str], list[str]]:
-    """Move the schedule from ``old`` to ``new``. Both clients must have ``decode_responses=True``.
+    """Move the schedule from the store ``old`` to ``new``. Both need ``decode_responses=True``.
 
-    Entries defined by the app keep their new definition and get their last run time, so that their interval
-    does not restart. Entries added at run time are moved. If ``replicated``, wait for a replica of ``new``.
-    Return the names of the moved entries, and of those that ``new`` already had. Redis errors propagate.
+    For an entry that the app defines, only the last run time is copied, so that its interval does not
+    restart. Entries added at run time are moved whole. If ``replicated``, wait until a replica of ``new`` has
+    the data. Return the names of the moved entries, and the names skipped because ``new`` already had them.
     """
     static: Any = old.smembers(STATICS)
     entries = read(old)
@@ -81,7 +81,7 @@ def hand_over(old: redis.Redis, new: redis.Redis, *, replicated: bool) -> tuple[
 
 
 def _copy_last_run(store: redis.Redis, entry: ScheduleEntry) -> None:
-    """Copy the last run time of ``entry`` to ``store``, unless the entry is missing or has run since."""
+    """Copy the last run time of ``entry`` to ``store``, if ``store`` has that entry with no later run."""
     key, old_meta = PREFIX + entry.name, entry.fields.get("meta")
 
     def update(pipeline: Any) -> None:
@@ -95,6 +95,6 @@ def _copy_last_run(store: redis.Redis, entry: ScheduleEntry) -> None:
 
 
 def _last_run(meta: str) -> float:
-    """Return the last run as a Unix timestamp, or 0 if it never ran (RedBeat stores its creation time)."""
+    """Return the last run time in RedBeat's ``meta`` JSON as a Unix timestamp, or 0 if it never ran."""
     found = json.loads(meta, cls=RedBeatJSONDecoder)
     return float(found["last_run_at"].timestamp()) if found.get("total_run_count") else 0.0

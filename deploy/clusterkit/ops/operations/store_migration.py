@@ -1,7 +1,7 @@
-"""Move task results, chord counters and revokes from one result store to another.
+"""Move task results, chord counters and revoked task ids from one result store to another.
 
-Values are copied by type. DUMP and MIGRATE are unsuitable: a server rejects dumps from a newer version, and
-the two servers may be unable to reach each other.
+Each value is read and written with the commands for its Redis type. DUMP and MIGRATE are unsuitable: a server
+rejects dumps from a newer version, and the two servers may be unable to reach each other.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ _MISSING, _NO_EXPIRY = -2, -1
 
 
 def move(old: redis.Redis, new: redis.Redis, report: Callable[[str], None], *, replicated: bool) -> int:
-    """Move the task keys with their remaining TTLs, and return the number of task results among them.
+    """Move all task-related keys with their remaining TTLs, and return the number of results moved.
 
-    A key is deleted from ``old`` once ``new`` has it (and a replica, if ``replicated``), because a stale
-    chord counter would corrupt a move back. Existing results in ``new`` are kept.
+    Each key is deleted from ``old`` after ``new`` has stored it; with ``replicated``, after a replica has
+    too. Results that already exist in ``new`` are not overwritten.
 
     Raises:
         redis.exceptions.RedisError: a store is unreachable or full.
@@ -49,7 +49,7 @@ def move(old: redis.Redis, new: redis.Redis, report: Callable[[str], None], *, r
         keys = old.scan_iter(f"{prefix}*", count=_BATCH_SIZE)
         while batch := list(itertools.islice(keys, _BATCH_SIZE)):
             _copy(old, new, batch, replicated=replicated)
-            deleted: Any = old.delete(*batch)
+            deleted: Any = old.delete(*batch)  # a stale chord counter would corrupt a move back
             results += deleted if prefix == _RESULT else 0
             report(f"{results} results moved")
     return results
@@ -78,7 +78,7 @@ def wait_for_replica(store: redis.Redis) -> None:
     """Wait until a replica has all writes made to ``store`` so far.
 
     Raises:
-        NotConfirmedError: no replica confirmed them within 4 seconds.
+        NotConfirmedError: no replica confirmed the writes within 4 seconds.
     """
     with store.pipeline(transaction=False) as pipeline:
         # WAIT covers only writes on its own connection, and a retry may have had nothing to write.
@@ -100,7 +100,6 @@ def _read(pipeline: Any, key: bytes, kind: bytes) -> None:
 
 
 def _write(pipeline: Any, key: bytes, kind: bytes, value: Any, milliseconds: int | None) -> None:
-    """Write a value idempotently."""
     if kind == b"zset":
         pipeline.zadd(key, dict(value), gt=True)
     elif kind == b"set":

@@ -67,7 +67,10 @@ class Durations:
 
 @dataclass(frozen=True)
 class Proposal:
-    """A worker node's current and recommended settings. Times are seconds; ``share`` is cores per task."""
+    """A worker node's current and recommended (``better_*``) settings, and its task measurements.
+
+    ``mean`` and ``longest`` are task run times in seconds. A running task uses ``share`` of one CPU core.
+    """
 
     node: str
     pool: str
@@ -89,9 +92,9 @@ class Proposal:
 
 @dataclass(frozen=True)
 class Tuning:
-    """The recommendations from a measurement of ``seconds``, and the side ``effects`` of applying them.
+    """The settings recommended after ``seconds`` of measuring, and the side ``effects`` of using them.
 
-    ``unknown`` maps each worker node that ran too few tasks to its task count.
+    ``unknown`` maps each worker node that ran too few tasks for a recommendation to its task count.
     """
 
     proposals: tuple[Proposal, ...]
@@ -106,7 +109,7 @@ class Tuning:
 
 @dataclass(frozen=True)
 class Sample:
-    """A task that generates load on an idle cluster. ``number`` instances of it are kept in flight."""
+    """A task that generates load on an idle cluster. ``number`` calls are kept queued or running."""
 
     task: str
     queue: str
@@ -129,8 +132,8 @@ class Sample:
 class Watch:
     """The task events collected during a measurement.
 
-    ``finished`` maps each worker node to the (Unix time on its host, run time) of its successful tasks.
-    ``in_flight`` holds the ids of the sample tasks that have not succeeded yet.
+    ``finished`` maps each worker node to a list of (Unix time of completion, run time), one per successful
+    task. ``in_flight`` holds the ids of the load-generating tasks that have not succeeded yet.
     """
 
     finished: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
@@ -184,7 +187,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
 
 
 def listen(app: Celery, watch: Watch) -> None:
-    """Record task events in ``watch`` until it is stopped."""
+    """Record task-succeeded events in ``watch`` until ``watch.stopped`` is set."""
     with app.connection_for_read() as connection:
         receiver = app.events.Receiver(connection, handlers={"task-succeeded": watch.succeeded})
         # Timestamps are compared with the sending host's clock, so Celery must not add a time zone offset.
@@ -198,7 +201,7 @@ def listen(app: Celery, watch: Watch) -> None:
 
 
 def feed(app: Celery, sample: Sample, watch: Watch) -> None:
-    """Keep the sample tasks in flight until ``watch`` is stopped. Failed tasks are not replaced."""
+    """Submit ``sample.number`` tasks, and another after each success, until ``watch.stopped`` is set."""
     while not watch.stopped.wait(_POLL_INTERVAL):
         missing = sample.number - len(watch.in_flight) if watch.listening.is_set() else 0
         for _ in range(missing):
@@ -278,7 +281,7 @@ def _processes(
 
 
 def _slots(measured: list[tuple[Durations, NodeUse, HostResources]]) -> tuple[int, str]:
-    """Return the concurrency for a thread or greenlet pool, and the reason. Double it if only slots lack."""
+    """Return the recommended concurrency for a thread or greenlet pool, and the reason for it."""
     slots = min(use.slots for _, use, _ in measured)
     busiest = max(durations.total / host.seconds / use.slots for durations, use, host in measured)
     cores = max(use.cores for _, use, _ in measured)
@@ -318,7 +321,7 @@ def apply(cluster: Cluster, tuning: Tuning) -> None:
     """Write the recommendations to the inventory. The next `cluster up` deploys them.
 
     Raises:
-        InventoryError: a setting was not found or the edit would be invalid; that file is unchanged.
+        InventoryError: a setting was not found or the edit would be invalid; the failed edit is not saved.
     """
     with cluster_lock(cluster):
         for proposal in tuning.proposals:

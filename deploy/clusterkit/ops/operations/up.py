@@ -71,13 +71,13 @@ def up(  # noqa: PLR0913 - the options of the command
     """Deploy or update the cluster, then send a probe task through each queue of each worker node.
 
     ``bundle_path`` is an archive of Debian packages for offline hosts. ``keep_release`` deploys the current
-    release even if the app's source has changed. If nothing changed since the last run, only the probes run,
-    unless ``full`` is set. ``allow_missing`` lets the release remove tasks.
+    release even if the app's source has changed. If nothing changed since the last deployment, only the
+    probes run, unless ``full`` is set. ``allow_missing`` accepts a release that lacks existing tasks.
 
     Raises:
         PreflightError: a host failed a check; nothing was changed.
-        ReleaseError: a hook failed, or (before any service was changed) the app could not be built or
-            imported, or lacks tasks.
+        ReleaseError: a release hook failed; or the app cannot be built or imported, or lacks existing tasks,
+            in which case no service was changed.
         DeployError: a step failed.
         ClusterUnhealthyError: a worker node did not respond to its probes.
     """
@@ -151,7 +151,7 @@ def _health_check(cluster: Cluster, progress: Progress) -> Probes:
 
 @contextlib.contextmanager
 def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iterator[None]:
-    """Start a new local cluster's broker while the release is installed, and remove it if that fails."""
+    """Let a new single-machine cluster start its broker early; remove the broker if installation fails."""
     early = cluster.service_backend == "supervisor" and not servers.has_data(cluster)
     ready.variables["cluster_early_broker"] = early
     try:
@@ -179,7 +179,6 @@ def _requiring_tasks(cluster: Cluster, ready: Prepared, old_tasks: dict[str, str
 
 @contextlib.contextmanager
 def _hooks(cluster: Cluster, ready: Prepared, record: Record, progress: Progress) -> Iterator[None]:
-    """Run the release's hooks before and after the block."""
     hooks = prepare.hooks(cluster, ready, record, "up", progress)
     if hooks.due and cluster.hooks.before_release:
         # Install on all hosts first: migrations must not run if any host cannot import the app.

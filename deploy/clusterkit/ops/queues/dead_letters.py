@@ -55,21 +55,22 @@ Report = Callable[[str], None]
 
 @dataclass
 class Survey:
-    """The counts from one pass through the dead-letter queue."""
+    """The number of messages in the dead-letter queue, and how many match a filter or would be skipped."""
 
     total: int
     matched: int = 0
     """The number of messages that match the selection."""
     names: frozenset[str] = frozenset()
-    """The full names that the selection's prefixes resolve to."""
+    """The full message names (usually task ids) that match the prefixes in the selection."""
     skipped: Counter[str] = field(default_factory=Counter)
     """Reason -> number of matching messages that a replay would skip."""
 
 
 def read(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tuple[int, DeadLetter]]:
-    """Yield (queue length, dead letter) for each match, oldest first, with the worker's rejection record.
+    """Yield (queue length, dead letter) for each message that matches ``selection``, oldest first.
 
-    ``warn`` is called if the rejection records are unavailable.
+    Each dead letter includes the worker's reason for rejecting it, read from the result store. ``warn`` is
+    called if the result store is unreachable.
 
     Raises:
         BadInputError: another command is reading the dead-letter queue.
@@ -104,7 +105,7 @@ def _with_reasons(cluster: Cluster, found: Iterator[DeadLetter], warn: Report) -
 class Destination:
     """The target of a replay: the queue ``to``, or each message's original queue if ``to`` is empty.
 
-    ``force`` also replays messages that no worker could run.
+    ``force`` also replays expired tasks, unknown tasks and messages without a task name.
     """
 
     tasks: Collection[str]
@@ -137,10 +138,10 @@ class Destination:
 def survey(
     cluster: Cluster, selection: Selection, report: Report, destination: Destination | None = None
 ) -> Survey:
-    """Count the dead letters that match ``selection``, and those that a replay to ``destination`` skips.
+    """Count the dead letters that match ``selection``, and those that cannot go to ``destination``.
 
     Raises:
-        BadInputError: a name is unknown or ambiguous, or another command is reading the queue.
+        BadInputError: a selected task id is unknown or ambiguous, or another command is reading the queue.
         ClusterUnreachableError: the broker is unreachable or stopped delivering.
     """
     with connected(cluster) as connection:
@@ -181,9 +182,9 @@ def replay(
 ) -> Replayed:
     """Republish the matching dead letters to their original queues, or to ``to``.
 
-    A message is acknowledged after the broker confirms its copy, so a kill can duplicate one but not lose it.
-    Unknown and expired tasks are skipped unless ``force`` is set, which also clears a past ``expires``.
-    Messages from queues outside the inventory are skipped unless ``to`` is set.
+    Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
+    message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set, which also removes
+    a past ``expires`` header. Messages from queues not in the inventory are skipped unless ``to`` is set.
 
     Raises:
         UnknownTaskError: all matching messages were skipped.
@@ -233,7 +234,7 @@ def replay(
 class _Results:
     """Clears the failure results of replayed tasks, so that callers can wait for the new results.
 
-    If the result store is unreachable, the replay continues and each failure stays until its task finishes.
+    If the result store is unreachable, the replay continues, and the old result stays until the task reruns.
     """
 
     def __init__(self, cluster: Cluster, report: Report) -> None:
@@ -249,7 +250,6 @@ class _Results:
         self._store.close()
 
     def result(self, dead: DeadLetter) -> bytes | None:
-        """Return the stored result of the dead-lettered task, if any."""
         return self._call(lambda: settled.result(self._store, dead.id)) if dead.id else None
 
     def reset(self, dead: DeadLetter, before: bytes | None) -> None:
@@ -303,12 +303,12 @@ def _for_replay(dead: DeadLetter) -> Message:
 def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, report: Report) -> int:
     """Save the matching dead letters to ``path``, remove them from the queue, and return their number.
 
-    ``found`` must be a survey with the same selection. `clusterkit queue load` restores the file.
+    ``found`` is the result of `survey` for the same selection. `clusterkit queue load` restores the messages.
 
     Raises:
         BadInputError: the file exists or cannot be written, or another command is reading the queue.
-        ClusterUnreachableError: the connection was lost; the file has the dropped messages but no trailer.
-        InterruptedByUserError: the file is valid and has the dropped messages; the rest stay in the queue.
+        ClusterUnreachableError: the connection was lost; the dropped messages are in the incomplete file.
+        InterruptedByUserError: Ctrl-C was pressed; the dropped messages are in the file, the rest queued.
     """
     dropped = 0
     written: list[Message] = []
@@ -357,7 +357,7 @@ def _remove(reader: Reader, file: Writer, written: list[Message]) -> None:
 
 
 def show(cluster: Cluster, name: str, warn: Report) -> list[DeadLetter]:
-    """Return the dead letters with the name that ``name`` equals or is a unique prefix of.
+    """Return the dead letters named ``name``: a task id (or content hash), or a unique prefix of one.
 
     Raises:
         BadInputError: the name is unknown or ambiguous.

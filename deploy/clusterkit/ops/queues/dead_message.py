@@ -118,7 +118,7 @@ class DeadLetter:
 
     @property
     def followers(self) -> list[str]:
-        """The ids of the tasks that follow this one in its chain."""
+        """The ids of the tasks that come after this task in its Celery chain."""
         payload = _payload(self.message.body)
         if isinstance(payload, list) and len(payload) == _BODY_PARTS and isinstance(payload[-1], dict):
             payload = payload[-1]
@@ -225,7 +225,6 @@ def _datetime(value: Any) -> datetime | None:
 
 
 def _json_value(value: Any) -> Any:
-    """Convert an AMQP value to a JSON-serializable value."""
     if isinstance(value, dict):
         return {str(key): _json_value(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
@@ -257,7 +256,7 @@ class Selection:
         )
 
     def check(self, found: Iterable[str]) -> None:
-        """Raise `BadInputError` unless each of ``names`` identifies exactly one name in ``found``."""
+        """Raise `BadInputError` if a requested name or prefix matches no name in ``found``, or several."""
         found = sorted(set(found))
         for name in self.names:
             hits = [candidate for candidate in found if candidate.startswith(name)]
@@ -272,7 +271,7 @@ class Selection:
                 )
 
     def exact(self, found: Iterable[str]) -> frozenset[str]:
-        """Return the names in ``found`` that ``names`` select. An exact match is not treated as a prefix."""
+        """Return the selected names in ``found``. A name with an exact match is not used as a prefix."""
         found = set(found)
         return frozenset(
             candidate

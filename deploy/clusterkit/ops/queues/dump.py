@@ -1,4 +1,4 @@
-"""Move a queue's messages to a file and back. Each message is always in at least one of the two."""
+"""Move a queue's messages to a file and back. Each message is always in the queue, the file or both."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ Report = Callable[[str], None]
 def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
     """Move all messages from ``queue`` to the new file ``path`` and return their number.
 
-    Messages are synced to disk before they are acknowledged, so a kill can leave up to 500 in both places.
-    Workers that consume from the queue keep doing so.
+    Messages are synced to disk before they are acknowledged, so killing the command can leave up to 500
+    messages in both the file and the queue. Workers that consume from the queue are not stopped.
 
     Raises:
         BadInputError: the queue does not exist or is internal to Celery, or the file exists.
-        InterruptedByUserError: the file is valid and has the messages moved so far.
+        InterruptedByUserError: Ctrl-C was pressed; the file is valid and has the messages moved so far.
     """
     if _INTERNAL_QUEUES.fullmatch(queue):
         raise BadInputError(
@@ -97,20 +97,20 @@ class Loaded:
     now: int
     before: int
     complete: bool
-    """Whether the file has its trailer. If not, its last messages may also be in the original queue."""
+    """Whether the dump had finished. If not, the file's last messages may also be in the original queue."""
 
 
 def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: bool = False) -> Loaded:
     """Publish the messages in ``path``, with confirms, to ``queue`` (default: their original queue).
 
-    Progress is saved next to the file, so a rerun resumes. A kill can duplicate one message, and a power
-    failure the messages published just before it.
+    Progress is saved next to the file, so a rerun resumes. Killing the command can duplicate one message. A
+    power failure can duplicate the messages that were published just before the failure.
 
     Raises:
-        BadInputError: the file is corrupt, is truncated and ``force`` is not set, was already loaded or is
-            being loaded; or the queue does not exist.
+        BadInputError: the queue does not exist, or the file is corrupt, already loaded or being loaded.
+            A truncated file is also refused, unless ``force`` is set.
         PublishTimeoutError: the queue is full, or the broker is blocking publishers.
-        InterruptedByUserError: some messages have not been loaded yet.
+        InterruptedByUserError: Ctrl-C was pressed; some messages have not been loaded yet.
     """
     report("checking the file")
     summary = files.check(path)
@@ -212,6 +212,6 @@ class _Progress:
 
 
 def _file_id(path: Path) -> str:
-    """Return a digest that identifies a dump file: its first line contains its creation time."""
+    """Return an id for a dump file: the digest of its first line, which contains the creation time."""
     with path.open("rb") as file:
         return hashlib.sha256(file.readline()).hexdigest()

@@ -29,7 +29,7 @@ _CHECKSUM, _MESSAGES = "sha256", "messages"
 
 @contextlib.contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Convert an OSError to `BadInputError`, so that it is not mistaken for a broker connection error."""
+    """Re-raise an OSError in the block as `BadInputError`, so that it is not taken for a broker error."""
     try:
         yield
     except OSError as error:
@@ -97,7 +97,7 @@ class Writer:
 
 @dataclass(frozen=True)
 class Summary:
-    """The origin and message count of a dump file. ``complete`` is False if the trailer is missing."""
+    """The origin and message count of a dump file. ``complete`` is False if the dump was cut short."""
 
     cluster: str
     queue: str

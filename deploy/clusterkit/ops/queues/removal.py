@@ -26,7 +26,7 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
     """Move the messages in ``queue`` to ``to``, delete ``queue``, and return the number moved.
 
     Delayed tasks for ``queue`` are routed to ``to`` from then on, even if ``queue`` was already deleted.
-    A message is acknowledged after the broker confirms its copy, so a kill can duplicate one.
+    Killing the command can duplicate a message, because the copy is published before the acknowledgement.
 
     Raises:
         BadInputError: ``queue`` is in the inventory, internal, missing, in use, or has undeliverable dead
@@ -80,7 +80,7 @@ def _check_names(cluster: Cluster, queue: str, to: str) -> None:
 
 
 def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
-    """Raise if ``queue`` has consumers. RabbitMQ also counts cancelled ones with unacknowledged messages."""
+    """Raise if ``queue`` has a consumer, including a cancelled one that holds unacknowledged messages."""
     with connection.channel() as channel:
         if not channel.queue_declare(queue, passive=True).consumer_count:
             return
@@ -91,7 +91,7 @@ def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
 
 
 def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[str]:
-    """Return the names routed to ``queue``: its own, and those of queues that were redirected to it."""
+    """Return the name ``queue``, plus the names of removed queues that were redirected to ``queue``."""
     keys = {
         one["routing_key"] for one in bindings if (one["source"], one["destination"]) == (EXCHANGE, queue)
     }
@@ -102,8 +102,8 @@ def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[
 def _redirect(connection: Connection, name: str, queue: str, to: str) -> None:
     """Route future messages for ``name``, in particular delayed tasks, to the queue ``to``.
 
-    An unroutable task cannot leave the delay queues, and 32 of them block all others. ``queue`` is unbound
-    first so that no task reaches both queues; a task that becomes due in between waits.
+    A delayed task that cannot be routed stays in the delay queues, and 32 such tasks block all other delayed
+    tasks. The old ``queue`` is unbound first, so that no task reaches both queues.
     """
     with connection.channel() as channel:
         for key in (name, f"#.{name}"):

@@ -1,6 +1,7 @@
 """Move messages to another queue or cluster.
 
-A message is acknowledged after the broker confirms its copy, so a kill can duplicate messages but loses none.
+Each message is acknowledged after the broker confirms its copy. Killing the process can therefore duplicate a
+message, but cannot lose one.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ def empty(
     publish: Callable[[Publisher, Message], None],
     report: Callable[[str], None],
 ) -> int:
-    """Republish each message in ``queue`` to ``target`` by calling ``publish``. Return the number moved.
+    """Empty ``queue`` by passing each message to ``publish``, which sends it to the cluster ``target``.
+
+    Return the number of messages moved.
 
     Raises:
         ClusterUnreachableError, PublishTimeoutError: a connection was lost, or a message was not confirmed.
@@ -149,10 +152,10 @@ def _routes(bindings: Iterable[dict[str, Any]]) -> dict[str, str]:
 
 
 def seconds_left(message: Message, level: int, now: float) -> int:
-    """Return the remaining delay, in seconds, of a message in the delay queue of ``level``.
+    """Return the remaining delay, in seconds, of a message in Celery's delay queue number ``level``.
 
-    The broker does not expose when a message entered a queue. A message without an `eta` header (message
-    protocol 1) therefore restarts this level: it may be up to 2^``level`` seconds late, but is never early.
+    The delay is computed from the `eta` header. Without that header (message protocol 1), the time already
+    spent in this queue is unknown, so the task may run up to 2^``level`` seconds late, but never early.
     """
     if TURN in message.headers:  # delayed by a rate limit: the next worker delays it again
         return 0

@@ -78,7 +78,7 @@ class Message:
         return Message(self.body, self.properties, _without(self.headers, _DEATH_HEADERS))
 
     def to_publish(self) -> amqp.Message:
-        """Return a py-amqp message without delivery counts or `user_id` (which RabbitMQ validates)."""
+        """Return a py-amqp message to republish, without the delivery count headers and `user_id`."""
         kept = {key: value for key, value in self.properties.items() if key != "user_id"}
         return amqp.Message(self.body, application_headers=_without(self.headers, _DELIVERY_HEADERS), **kept)
 
@@ -190,7 +190,7 @@ class Reader:
         return message
 
     def remove(self, message: Message, *, all_before: bool = False) -> None:
-        """Acknowledge ``message`` and, with ``all_before``, all earlier messages."""
+        """Remove ``message`` from the queue by acknowledging it; ``all_before`` adds earlier messages."""
         self._channel.basic_ack(message.tag, multiple=all_before)
         self._held -= {tag for tag in self._held if tag <= message.tag} if all_before else {message.tag}
 
@@ -227,7 +227,7 @@ def check_queue(connection: Connection, queue: str) -> None:
 
 
 def wait_for_others(connection: Connection, queue: str) -> None:
-    """Wait up to 10 seconds for other consumers of ``queue`` to finish, because they hide messages.
+    """Wait up to 10 seconds until ``queue`` has no other consumer, which could be holding messages.
 
     Raises:
         BadInputError: the queue does not exist or still has a consumer.
@@ -262,7 +262,9 @@ class Publisher:
         self._queues = cluster.queues
 
     def publish(self, message: Message, queue: str, *, delay: int = 0) -> None:
-        """Publish ``message`` to ``queue``, delayed by ``delay`` seconds. Do not reuse after an error.
+        """Publish ``message`` to ``queue``, delayed by ``delay`` seconds.
+
+        After an error, do not use this publisher again.
 
         Raises:
             PublishTimeoutError: the queue is full, or no confirm arrived (the message may be queued anyway).

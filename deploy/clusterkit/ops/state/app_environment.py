@@ -35,7 +35,7 @@ _READABLE_BY_OTHERS: Final = 0o077
 
 @dataclass(frozen=True)
 class AppEnvironment:
-    """Environment variables by service: `scheduler`, and `worker-NAME` for each worker node."""
+    """The app's environment variables for each service: `scheduler`, and one `worker-NAME` per node."""
 
     services: Mapping[str, Mapping[str, str]] = field(repr=False)
     alerts: Mapping[str, str] = field(repr=False, default_factory=dict)
@@ -54,7 +54,7 @@ class Origin(NamedTuple):
 
 
 def declared(cluster: Cluster) -> dict[str, dict[str, str | Origin]]:
-    """Return service -> variable name -> its value, or its ``Origin`` if it is a secret."""
+    """Return each service's variables by name. For a secret, give its source instead of its value."""
     common = _declared_in(cluster, "")
     nodes = enumerate(cluster.worker_nodes)
     return {COMMON: common} | {
@@ -68,7 +68,7 @@ def _declared_in(settings: Settings | WorkerNode, path: str) -> dict[str, str | 
 
 
 def load(cluster: Cluster) -> AppEnvironment:
-    """Return the app's variables with all secrets resolved. A secret's command may prompt for a passphrase.
+    """Return the app's variables and secrets. A command that fetches a secret may prompt for input.
 
     Raises:
         PreflightError: secrets cannot be read; each is listed with its inventory location and a fix.
@@ -99,8 +99,6 @@ def load(cluster: Cluster) -> AppEnvironment:
 
 
 class _Reader:
-    """Resolves the variables of one cluster, collecting errors in ``problems``."""
-
     def __init__(self, cluster: Cluster) -> None:
         self.problems: list[str] = []
         self._cluster = cluster

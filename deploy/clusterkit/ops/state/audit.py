@@ -1,7 +1,7 @@
 """The audit log: one JSON line for each command that changed a cluster, kept on the control machine.
 
-The file is next to the state directory, not in it, so that it still shows who ran ``cluster destroy``. It is
-append-only, and written through ``clusterkit.ops.state.lock``.
+The log is stored outside the cluster's state directory, so that it survives ``cluster destroy`` and shows who
+ran that command. The log is append-only, and is written through ``clusterkit.ops.state.lock``.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class AuditEntry:
 
     @classmethod
     def from_json(cls, text: str) -> Self | None:
-        """Parse one line of the log. Return None if it is invalid, as when a full disk truncated it."""
+        """Parse one line of the log. Return None if the line is invalid, for example truncated."""
         try:
             values = json.loads(text)
             return cls(**{name: value for name, value in values.items() if name in _FIELDS})
@@ -87,7 +87,7 @@ class AuditEntry:
             self.error = summary(error)
 
     def changed(self, hosts: Iterable[str] = (), release: str = "") -> None:
-        """Add changed hosts, and set the deployed release if one is given."""
+        """Record that the command changed ``hosts`` and, if ``release`` is given, deployed that release."""
         self.hosts = sorted({*self.hosts, *hosts})
         self.release = release or self.release
 
@@ -96,7 +96,7 @@ _FIELDS = {one.name for one in fields(AuditEntry)}
 
 
 def person() -> str:
-    """Return the current operator as `user@host`; under sudo, the user who invoked it."""
+    """Return the current operator as `user@host`. Under sudo, `user` is the user who ran sudo."""
     return f"{os.environ.get('SUDO_USER') or getpass.getuser()}@{socket.gethostname()}"
 
 
@@ -131,7 +131,7 @@ def path(cluster: Cluster) -> Path:
 
 
 def write(cluster: Cluster, entry: AuditEntry) -> None:
-    """Append ``entry`` in a single write, because commands without the lock may append concurrently."""
+    """Append ``entry`` to the log in a single write, because several commands may append at once."""
     descriptor = os.open(path(cluster), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     with os.fdopen(descriptor, "a", encoding="utf-8") as file:
         file.write(json.dumps(entry.to_json()) + "\n")

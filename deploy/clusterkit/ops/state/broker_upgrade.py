@@ -1,4 +1,4 @@
-"""The progress of a full-stop upgrade, in which all brokers stop at once.
+"""The saved progress of a RabbitMQ upgrade in which all brokers stop at once.
 
 Until the upgrade finishes, clients may be blocked and no other command may start a broker.
 """
@@ -25,14 +25,14 @@ Stage = Literal["close", "exchange", "open"]
 
 @dataclass(frozen=True)
 class Holdings:
-    """The contents of the brokers: descriptions of the declared objects, and message counts by queue."""
+    """What the brokers hold: the names of queues and other declared objects, and each queue's length."""
 
     declared: tuple[str, ...]
     messages: dict[str, int]
 
     @property
     def total(self) -> int:
-        """The number of messages in all queues; delayed messages move between queues."""
+        """The total number of messages in all queues."""
         return sum(self.messages.values())
 
 
@@ -43,7 +43,7 @@ class BrokerUpgrade:
     before: str
     after: str
     release: str = ""
-    """The release that provides the package; empty for the hosts' own package."""
+    """The Debian release to take the package from; empty to use the hosts' configured package sources."""
     stage: Stage = "close"
     held: Holdings = field(default=Holdings((), {}))
     """The brokers' contents after the last client disconnected."""
@@ -57,7 +57,7 @@ class BrokerUpgrade:
         """Return the unfinished upgrade, or None if there is none.
 
         Raises:
-            PreflightError: the file is damaged.
+            PreflightError: the file that records the upgrade is corrupt.
         """
         try:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
@@ -72,7 +72,7 @@ class BrokerUpgrade:
             ) from error
 
     def at(self, cluster: Cluster, stage: Stage, held: Holdings | None = None) -> Self:
-        """Save ``stage`` as the next stage and return the updated upgrade. The caller holds the lock."""
+        """Save ``stage`` as the next stage and return the updated record. Requires the cluster lock."""
         found = replace(self, stage=stage, held=held or self.held, since=self.since or time.time())
         write_private(_path(cluster), json.dumps(asdict(found)).encode())
         return found
@@ -84,7 +84,7 @@ def forget(cluster: Cluster) -> None:
 
 
 def refuse(cluster: Cluster) -> None:
-    """Raise PreflightError if an upgrade is unfinished; no other command may then start a broker."""
+    """Refuse to continue, by raising `PreflightError`, while an upgrade of all brokers is unfinished."""
     if BrokerUpgrade.load(cluster):
         raise PreflightError(
             f"the brokers of cluster {cluster.name!r} are being upgraded, and clients are blocked",

@@ -17,7 +17,7 @@ _FILE: Final = "dev.json"
 
 @dataclass(frozen=True)
 class DevProcess:
-    """A service that `make dev` runs. ``pid`` is 0 while it is down; ``started`` is a Unix time."""
+    """A service that `make dev` runs. ``pid`` is 0 if the service is down; ``started`` is a Unix time."""
 
     name: str
     pid: int = 0
@@ -27,7 +27,7 @@ class DevProcess:
 
 @dataclass(frozen=True)
 class DevSession:
-    """The source folder, the deployed services that were stopped, and the processes that replace them."""
+    """A run of `make dev`: its source folder, the services that it replaced, and its own processes."""
 
     source: str
     replaced: list[str]
@@ -43,7 +43,7 @@ def save(cluster: Cluster, session: DevSession) -> None:
 
 
 def load(cluster: Cluster) -> DevSession | None:
-    """Return the running session, or None. A file counts only while its writer holds the cluster's lock."""
+    """Return the running `make dev` session, or None. A file left by a dead session is ignored."""
     try:
         saved = json.loads((cluster.state_dir / _FILE).read_text(encoding="utf-8"))
     except FileNotFoundError:

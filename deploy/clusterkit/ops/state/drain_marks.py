@@ -20,7 +20,7 @@ FILE = "drained.json"
 
 @dataclass(frozen=True)
 class DrainMark:
-    """Marks a host that must run no worker nodes; ``since`` is ISO 8601 with a UTC offset."""
+    """The record that ``host`` is drained and must run no workers. ``since`` is an ISO 8601 time."""
 
     host: str
     since: str
@@ -37,10 +37,10 @@ def _path(cluster: Cluster) -> Path:
 
 
 def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
-    """Return the marks of the drained hosts that are still in the inventory.
+    """Return the record (who, when and why) of each drained host that is still in the inventory.
 
     Raises:
-        PreflightError: the file is damaged. Ignoring it would start workers on drained hosts.
+        PreflightError: `drained.json` is corrupt. Ignoring the file would start workers on drained hosts.
     """
     try:
         content: dict[str, Any] = json.loads(_path(cluster).read_text(encoding="utf-8"))
@@ -56,7 +56,7 @@ def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
 
 
 def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
-    """Mark ``host`` as drained and return its mark; an existing mark is kept. The caller holds the lock."""
+    """Record ``host`` as drained, unless it already is, and return the record. Needs the cluster lock."""
     found = {one.host: one for one in marks(cluster)}
     new = DrainMark(host, datetime.now().astimezone().isoformat(timespec="seconds"), audit.person(), reason)
     _write(cluster, {**found, host: found.get(host, new)})
@@ -64,12 +64,12 @@ def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
 
 
 def unmark(cluster: Cluster, host: str) -> None:
-    """Remove the drain mark of ``host``. The caller holds the lock."""
+    """Record that ``host`` is no longer drained. The caller must hold the cluster lock."""
     _write(cluster, {one.host: one for one in marks(cluster) if one.host != host})
 
 
 def forget_gone(cluster: Cluster) -> None:
-    """Drop the marks of removed hosts, so that a new host can reuse the name. The caller holds the lock."""
+    """Delete the drain records of hosts that are no longer in the inventory. Needs the cluster lock."""
     if _path(cluster).exists():
         _write(cluster, {one.host: one for one in marks(cluster)})
 
@@ -85,9 +85,9 @@ def _write(cluster: Cluster, found: dict[str, DrainMark]) -> None:
 
 
 def without(cluster: Cluster, but: str = "") -> Cluster:
-    """Return ``cluster`` without the worker nodes of drained hosts, except for those of the host ``but``.
+    """Return a copy of ``cluster`` that has no worker nodes on drained hosts.
 
-    Code that uses the result neither starts those nodes, nor waits for them, nor reports them missing.
+    The host named by ``but`` keeps its nodes even if it is drained.
     """
     hosts = {one.host for one in marks(cluster)} - {but}
     if not hosts:

@@ -1,10 +1,10 @@
 """Check that an inventory, the state in `.cluster/<name>/` and the hosts belong to the same cluster.
 
-The name does not prove it: another checkout, or an inventory in another folder, can use the same one.
+The cluster's name is no proof, because another checkout or inventory can use the same name.
 
 - The state records the folder of its inventory.
-- Hosts are identified by their certificate authority (CA), which every version of the kit has installed.
-- A private cluster has no CA. If its home is outside the state, the broker's Erlang cookie identifies it.
+- Hosts are identified by their certificate authority (CA), which is installed on every host.
+- A single-machine cluster has no CA. Its data directory is identified by the broker's Erlang cookie.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ def check_inventory(cluster: Cluster) -> None:
 
 
 def claim(cluster: Cluster, *, state_only: bool = False) -> None:
-    """Record the inventory as the owner of the state; the caller holds the cluster's lock.
+    """Record that the cluster's state directory belongs to this inventory. Needs the cluster lock.
 
-    With ``state_only`` the caller changes nothing in the cluster's home, so the home is not checked.
+    For a single-machine cluster, also check that its data directory matches, unless ``state_only`` is set.
 
     Raises:
-        PreflightError: the state belongs to another inventory, or a private cluster's home to other state.
+        PreflightError: the state directory or the data directory belongs to another inventory or checkout.
     """
     check_inventory(cluster)
     if not state_only:
@@ -66,9 +66,9 @@ def claim(cluster: Cluster, *, state_only: bool = False) -> None:
 
 
 def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
-    """Check that each host has no CA yet, or one of this checkout.
+    """Check that no host has a CA certificate from a deployment by another checkout of the project.
 
-    ``host_cas`` maps host names to the content of their `ca.pem`, empty for a blank host.
+    ``host_cas`` maps each host name to the content of its `ca.pem`, which is empty if the host has no CA yet.
 
     Raises:
         PreflightError: lists the hosts that have another CA.
@@ -90,7 +90,7 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
 
 
 def needs_host_check(cluster: Cluster) -> bool:
-    """Return whether the cluster has hosts with a CA that this process has not checked yet."""
+    """Return whether the cluster uses TLS and this process has not yet verified its hosts' CAs."""
     return cluster.tls and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked
 
 
@@ -109,12 +109,12 @@ def _check_home(cluster: Cluster) -> None:
 
 
 def _has_secrets(cluster: Cluster) -> bool:
-    """Return whether a deployment got past its preflight; one that was refused owns nothing."""
+    """Return whether `secrets.yml` exists, which means that a deployment passed its preflight checks."""
     return (cluster.state_dir / "secrets.yml").exists()
 
 
 def _digests(pem: str) -> set[str]:
-    """Return a digest of each certificate in ``pem``. Line endings do not count: a terminal changes them."""
+    """Return a digest of each certificate in ``pem``, ignoring line endings, which terminals alter."""
     return {hashlib.sha256("".join(body.split()).encode()).hexdigest() for body in _CERTIFICATE.findall(pem)}
 
 

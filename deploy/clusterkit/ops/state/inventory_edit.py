@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 
 def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
-    """Set ``key`` (such as `concurrency`) of the worker node ``node``; return the reloaded cluster.
+    """Set ``key`` (such as `concurrency`) of worker node ``node`` in the inventory file.
 
-    The result leaves out the worker nodes of drained hosts.
+    Return the reloaded cluster, without the worker nodes of drained hosts.
 
     Raises:
         InventoryError: the node was not found, or the edited inventory is invalid. The file is unchanged.
@@ -54,7 +54,6 @@ def _files(cluster: Cluster) -> list[Path]:
 
 
 def _entry(text: str, node: str) -> CommentedMap | None:
-    """Return the node's entry in ``worker_nodes``, which carries its line and column in ``text``."""
     document: Any = YAML(typ="rt").load(text)
     nodes = document.get("worker_nodes") if isinstance(document, CommentedMap) else None
     entries: Iterator[Any] = (entry for entry in nodes or () if isinstance(entry, CommentedMap))

@@ -1,7 +1,7 @@
-"""The cluster lock, which allows one changing command at a time and records each in the audit log.
+"""The cluster lock: only one command at a time may change a cluster, and each one goes into the audit log.
 
-It is an flock, so the kernel releases it when its process exits and it never goes stale. Only a running
-playbook extends it (``ops.remote.orphans``). The lock file contains the holder's audit entry.
+The lock is an flock, so the kernel releases it when its holder exits. If the holder is killed during a
+playbook, the lock lasts until the playbook stops. The lock file contains the holder's audit entry.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def cluster_lock(cluster: Cluster, *, state_only: bool = False) -> Iterator[Audi
     """Hold the cluster's lock during the block, and append the command to the audit log afterwards.
 
     Yield the audit entry, so that the command can add to it. The lock is re-entrant: nested calls share one
-    entry. See `identity.claim` for ``state_only``.
+    entry. ``state_only`` skips the check that a single-machine cluster's data belongs to this checkout.
 
     Raises:
         PreflightError: another command holds the lock, or the state belongs to another inventory.
@@ -70,7 +70,7 @@ def cluster_lock(cluster: Cluster, *, state_only: bool = False) -> Iterator[Audi
 
 
 def _acquire(cluster: Cluster, file: IO[str]) -> None:
-    """Lock ``file``. Wait only if its holder was killed, and that command's playbook is being stopped."""
+    """Lock ``file``, or raise if it is locked. If the holder was killed, wait for its playbook to stop."""
     deadline = time.monotonic() + _KILLED_TIMEOUT
     for attempt in itertools.count():
         try:
@@ -96,7 +96,7 @@ def _is_running(pid: int) -> bool:
 
 
 def descriptors() -> tuple[int, ...]:
-    """Return the held lock's file descriptor, if any. A child process that inherits it shares the lock."""
+    """Return the file descriptor of the held lock, or (). A child that inherits it shares the lock."""
     return _descriptors.get()
 
 
@@ -104,8 +104,8 @@ def descriptors() -> tuple[int, ...]:
 def audited(cluster: Cluster) -> Iterator[None]:
     """Append the command to the audit log without taking the lock; for commands that only move messages.
 
-    Messages may have to be moved during a release or drain that lasts hours, and neither should wait for a
-    dump. Without the lock, a killed command leaves no entry.
+    Such commands must not wait for a release or a drain, which can hold the lock for hours, nor block one. If
+    the command is killed, no audit entry is written.
     """
     with _audited(cluster, _this_command()):
         yield
@@ -135,7 +135,7 @@ def _audited(cluster: Cluster, entry: AuditEntry) -> Iterator[None]:
 
 
 def add_to_audit(hosts: Iterable[str] = (), release: str = "", hooks: Iterable[dict[str, Any]] = ()) -> None:
-    """Add changed hosts, a release or hook results to the lock holder's audit entry, if the lock is held."""
+    """Add hosts, a release or hook results to this command's audit entry. Do nothing without the lock."""
     entry = _entry.get()
     if entry:
         entry.changed(hosts, release)

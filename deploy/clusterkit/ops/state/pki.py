@@ -3,16 +3,16 @@
 A host's certificate is valid for both client and server use, because broker nodes connect to each other.
 All keys and certificates are in one file that is replaced atomically, so a crash cannot mismatch them.
 
-The CA is rotated in steps. Each is deployed to every host before the next, so that every host always trusts
-every certificate in use. The step is saved, so the same code resumes an interrupted rotation:
+The CA is rotated in steps. Each step is deployed to all hosts before the next, so that every host always
+trusts every certificate in use. The current step is saved, so this loop also resumes an interrupted rotation:
 
     pki = rotate(directory, identities, ca=True)
     while pki.step != "settled":
         deploy(pki)
         pki = advance(directory, identities, pki)
 
-The CA has no name constraints: they are fixed at creation, and hosts added later have new addresses and
-short names. Only the cluster and its clients trust it.
+The CA has no X.509 name constraints, because they could not be extended for hosts that are added later.
+Only the cluster and its clients trust the CA.
 """
 
 from __future__ import annotations
@@ -121,15 +121,16 @@ class Pki:
         return x509.load_pem_x509_certificates(self.ca.encode())[0].not_valid_after_utc
 
     def expires(self) -> dict[str, datetime]:
-        """Return host -> expiry of its certificate (UTC), which is never later than the CA's."""
+        """Return the expiry time (UTC) of each host's certificate. No certificate outlives the CA."""
         return {name: host.end for name, host in self.hosts.items()}
 
 
 def ensure(directory: Path, identities: Mapping[str, Identity], *, now: datetime | None = None) -> Pki:
-    """Return the certificates in ``directory``, issuing those that are missing, expiring or for other names.
+    """Return the certificates in ``directory``, reissuing any that are missing, expiring or outdated.
 
-    Files get mode 0600 and the directory 0700. The keys are encrypted if ``$ANSIBLE_VAULT_PASSWORD_FILE`` is
-    set. Certificates of hosts not in ``identities`` are deleted, but stay valid until the CA is rotated.
+    A certificate is outdated if its host's names or addresses changed. Files get mode 0600, the directory
+    0700. The keys are encrypted if ``$ANSIBLE_VAULT_PASSWORD_FILE`` is set. Certificates of hosts not in
+    ``identities`` are deleted, but stay valid until the CA is rotated.
 
     Raises:
         PreflightError: the files are damaged or readable by other users, the CA has expired, or the vault
@@ -159,8 +160,8 @@ def rotate(
 ) -> Pki:
     """Reissue every host's certificate with a new key or, with ``ca``, start a CA rotation.
 
-    An unfinished CA rotation is resumed. If the CA has expired, the "trust" step is skipped. Raises the same
-    errors as ``ensure``.
+    An unfinished CA rotation is resumed. If the old CA has expired, the new CA issues certificates at once,
+    without first being distributed to the hosts. Raises the same errors as ``ensure``.
     """
     return _change(_ca_rotated if ca else _certificates_rotated, directory, identities, now)
 
@@ -185,10 +186,10 @@ def renew(
 def advance(
     directory: Path, identities: Mapping[str, Identity], deployed: Pki, *, now: datetime | None = None
 ) -> Pki:
-    """Move a CA rotation to its next step, once ``deployed`` has reached every host.
+    """Move a CA rotation to its next step. Call this after ``deployed`` has reached every host.
 
-    If the stored state is already past ``deployed``, return it unchanged, so that no step is skipped. Raises
-    the same errors as ``ensure``.
+    If the saved rotation is already past the step of ``deployed``, return the saved state unchanged, so that
+    no step is skipped. Raises the same errors as ``ensure``.
     """
 
     def next_step(state: _State, _: datetime) -> _State:
@@ -212,7 +213,7 @@ class _State:
         return self.ca.certificate + (self.other.certificate if self.other else "")
 
     def next(self) -> _State:
-        """Return the next step of the rotation. The old CA's key is discarded along with its certificates."""
+        """Return the state at the next step of a CA rotation. The old CA's key is dropped once unused."""
         if self.step == "trust" and self.other:
             return _State("issue", self.other, Certificate(self.ca.certificate))
         return replace(self, step="drop" if self.step == "issue" else "settled", other=None)
@@ -288,7 +289,6 @@ def _read(content: Mapping[str, Any], store: SecretFile) -> _State:
 
 
 def _certificate(entry: Any, name: str, store: SecretFile, *, key: bool = True) -> Certificate:
-    """Validate and return one stored certificate; with ``key``, require its matching private key too."""
     try:
         certificate = Certificate(entry["certificate"], entry["key"])
         public = certificate.parsed.public_key()
@@ -304,7 +304,6 @@ def _certificate(entry: Any, name: str, store: SecretFile, *, key: bool = True) 
 def _issued(
     state: _State, identities: Mapping[str, Identity], now: datetime, directory: Path
 ) -> dict[str, Certificate]:
-    """Return a certificate for each host, reusing those that are still valid and issuing the rest."""
     if state.ca.end <= now:
         raise PreflightError(
             f"the certificate authority in {directory} expired on {state.ca.end:%Y-%m-%d}",

@@ -27,10 +27,10 @@ _MAX_ENTRIES: Final = 100
 
 @dataclass(frozen=True)
 class ReleaseEntry:
-    """One rollout: ``source`` is the app_source it was built from; ``tasks`` maps task names to queues.
+    """One deployed release. ``source`` is what it was built from; ``tasks`` maps task names to queues.
 
-    ``complete`` means that it reached every host, and ``pinned`` that it differs from the inventory's
-    app_source. ``hooks`` lists the hook commands that ran, and is None until all have succeeded.
+    ``complete`` means that the release reached every host. ``pinned`` marks a rollback, or a release built
+    from another source than the inventory's. ``hooks`` is None until all hook commands have succeeded.
     """
 
     id: str
@@ -44,7 +44,7 @@ class ReleaseEntry:
     hooks: list[str] | None = None
 
     def why_pinned(self) -> str:
-        """Return a message that explains why `cluster-up` keeps this release, and how to unpin it."""
+        """Return a message that explains why `cluster-up` keeps this release, and how to replace it."""
         return (
             f"the release stays {self.id}: {self.how} by {self.who}, {self.when}, from {self.source};"
             " run make cluster-release to deploy the inventory's app_source"
@@ -78,7 +78,7 @@ class Record:
         return self.entries[-1] if self.entries and not self.entries[-1].complete else None
 
     def tasks(self) -> dict[str, str | None]:
-        """Return task name -> queue for all tasks that some host knows, and so may have been sent."""
+        """Return task name -> queue for the current release and for any partly deployed release."""
         return {
             name: queue
             for entry in (self.current, self.unfinished)
@@ -87,9 +87,9 @@ class Record:
         }
 
     def pinned(self, cluster: Cluster) -> ReleaseEntry | None:
-        """Return the current release if `cluster-up` must keep it and not build app_source.
+        """Return the current release if a deployment must keep it instead of building the app, else None.
 
-        A rollback is pinned. So is a release from another source, until the inventory names that source.
+        That is the case after a rollback, and after a release from a source other than the inventory's.
         """
         current = self.current
         if not current or not current.pinned:
@@ -97,14 +97,14 @@ class Record:
         return None if current.how == "release" and current.source == cluster.app_source else current
 
     def previous(self) -> ReleaseEntry | None:
-        """Return the rollback target: the last complete release other than the newest entry's."""
+        """Return the release to roll back to: the last fully deployed one before the newest release."""
         newest = self.entries[-1].id if self.entries else ""
         return next(
             (entry for entry in reversed(self.entries) if entry.complete and entry.id != newest), None
         )
 
     def find(self, release_id: str) -> ReleaseEntry | None:
-        """Return the newest entry of a release."""
+        """Return the newest history entry for ``release_id``, or None."""
         return next((entry for entry in reversed(self.entries) if entry.id == release_id), None)
 
     def start(self, entry: ReleaseEntry) -> None:
@@ -122,7 +122,7 @@ class Record:
         return all(entry.id != release_id for entry in self.entries if entry.complete)
 
     def needs_hooks(self, release_id: str, hooks: list[str]) -> bool:
-        """Return whether ``hooks`` must run: the release or the hooks are new, or their last run failed."""
+        """Return whether ``hooks`` must run: the release or the hooks changed, or the hooks last failed."""
         return not self.current or (self.current.id, self.current.hooks) != (release_id, hooks)
 
     def record_hooks(self, hooks: list[str]) -> None:
@@ -130,15 +130,15 @@ class Record:
         self._write([*self.entries[:-1], replace(self.entries[-1], hooks=hooks)])
 
     def restore(self) -> None:
-        """Write the loaded history back, after all hosts have returned to the release they ran then."""
+        """Overwrite the history file with this object's entries, undoing changes made since `load`."""
         self._write(self.entries)
 
     def abandon(self) -> None:
-        """Discard a started rollout that reached no host, restoring any earlier unfinished one."""
+        """Undo `start` for a rollout that reached no host, restoring the history as it was before."""
         self._write(self._before)
 
     def deployed(self, release_id: str, how: How, source: str, tasks: dict[str, str | None]) -> None:
-        """Record that all hosts run this release, unless it is already the current, unpinned one."""
+        """Record that all hosts run this release. Do nothing if it is already current and not pinned."""
         known = self.current if not self.unfinished else None
         if known and (known.id, known.pinned) == (release_id, False):
             return
@@ -152,7 +152,7 @@ class Record:
             self._write(self.entries)
 
     def update_tasks(self, tasks: dict[str, str | None]) -> None:
-        """Record the task names of the newest release: they also depend on `celery_app` and its variables."""
+        """Update the newest release's task names, which can change with the inventory's settings."""
         if self.entries and self.entries[-1].tasks != tasks:
             self._write([*self.entries[:-1], replace(self.entries[-1], tasks=tasks)])
 
@@ -176,6 +176,6 @@ def new_entry(
 
 
 def tasks_of_clients(cluster: Cluster) -> dict[str, str | None]:
-    """Return task name -> queue from the clients' cluster file: the tasks that they may have sent."""
+    """Return task name -> queue for the tasks that clients may send, as listed in `client.json`."""
     path = cluster.state_dir / "client.json"
     return ClusterFile.load(path).tasks if path.exists() else {}

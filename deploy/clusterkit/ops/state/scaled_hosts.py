@@ -1,7 +1,7 @@
 """The worker hosts that `cluster-autoscale` added, and the state that it keeps between runs.
 
-The hosts are in an inventory file, where every command and Ansible see them; the rest is in the state
-directory. Functions that write require the cluster's lock, except for the record of a spare host.
+The hosts are listed in an inventory file, so that Ansible sees them. Other state is in the cluster's state
+directory. All functions that write, except `record_spare`, require the cluster lock.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ def unfinished(cluster: Cluster) -> list[str]:
 
 
 def start(cluster: Cluster, hosts: Iterable[str]) -> None:
-    """Mark ``hosts`` as unfinished, so that they are removed unless `finish` is called for them."""
+    """Record that ``hosts`` are being added or removed. Unless `finish` follows, they are destroyed."""
     write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
 
 
 def finish(cluster: Cluster, hosts: Iterable[str]) -> None:
-    """Clear the unfinished mark of ``hosts``, which are now working or completely removed."""
+    """Record that the addition or removal of ``hosts`` is complete."""
     if left := set(unfinished(cluster)).difference(hosts):
         write_private(_unfinished(cluster), "\n".join(sorted(left)).encode())
     else:
@@ -65,7 +65,7 @@ def finish(cluster: Cluster, hosts: Iterable[str]) -> None:
 
 
 def spare_for(cluster: Cluster, host: str) -> float:
-    """Return for how many seconds consecutive runs have found ``host`` to be spare."""
+    """Return the number of seconds for which the autoscaler has continuously found ``host`` unneeded."""
     try:
         named, since, last = _spare(cluster).read_text(encoding="utf-8").split()
     except (FileNotFoundError, ValueError):
@@ -75,13 +75,13 @@ def spare_for(cluster: Cluster, host: str) -> float:
 
 
 def record_spare(cluster: Cluster, host: str) -> None:
-    """Record that this run found ``host`` to be spare; an empty name means that all hosts are needed."""
+    """Record that the autoscaler found ``host`` unneeded. An empty name means all hosts are needed."""
     now = time.time()
     _spare(cluster).write_text(host and f"{host} {now - spare_for(cluster, host)} {now}", encoding="utf-8")
 
 
 def seconds_since_failure(cluster: Cluster) -> float:
-    """Return the seconds since adding hosts failed; infinite if the last attempt succeeded."""
+    """Return the seconds since the last attempt to add hosts failed, or infinity if it did not fail."""
     return time.time() - _failed(cluster).stat().st_mtime if _failed(cluster).exists() else math.inf
 
 

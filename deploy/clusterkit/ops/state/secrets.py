@@ -46,7 +46,7 @@ class Secrets:
     """The passwords of one cluster, by service and user name. ``repr`` hides them."""
 
     broker: Mapping[str, str] = field(repr=False)
-    """One password for each role and for each producer in the inventory; likewise in ``results``."""
+    """RabbitMQ passwords by user, one per role and producer. ``results`` has those of the result store."""
     results: Mapping[str, str] = field(repr=False)
     flower: Mapping[str, str] = field(repr=False)
     erlang_cookie: str = field(repr=False)
@@ -70,9 +70,9 @@ def of(cluster: Cluster) -> Secrets:
 
 
 def forget(cluster: Cluster, *users: str) -> None:
-    """Delete the passwords of the producer ``users``, and of producers no longer in the inventory.
+    """Delete the passwords of the producers named in ``users``, and of producers not in the inventory.
 
-    A producer that is added again gets a new password, so copies of the old one stay useless.
+    A producer that is added again gets a new password, so copies of its old password do not work.
     """
     current = {one.user for one in cluster.producers}
 
@@ -88,11 +88,11 @@ def forget(cluster: Cluster, *users: str) -> None:
 
 
 def ensure(path: Path, *, producers: Collection[str] = ()) -> Secrets:
-    """Return the secrets in ``path``, generating missing ones, including those of the users ``producers``.
+    """Return the passwords in ``path``, generating any missing for built-in users or ``producers``.
 
-    A new file gets mode 0600 and its directory 0700. Existing entries are kept, so a later version can add
-    users. The file is replaced atomically, and concurrent calls return the same secrets. It is encrypted
-    if ``$ANSIBLE_VAULT_PASSWORD_FILE`` is set.
+    A new file gets mode 0600 and its directory 0700. Existing passwords are kept. The file is replaced
+    atomically, and concurrent calls return the same passwords. The file is encrypted if
+    ``$ANSIBLE_VAULT_PASSWORD_FILE`` is set.
 
     Raises:
         PreflightError: the file is damaged or readable by other users, or the vault password is unusable.
@@ -116,7 +116,8 @@ def ensure(path: Path, *, producers: Collection[str] = ()) -> Secrets:
 def _migrated(content: Mapping[str, Any]) -> dict[str, Any]:
     """Migrate ``content`` from the format that had one password per service instead of one per role.
 
-    Flower's password becomes the admin's. The result store's is dropped: no role has all its permissions.
+    Flower's old password goes to its `admin` user. The result store's old password is dropped, because no
+    role has all the permissions of the old user.
     """
     upgraded = dict(content)
     if isinstance(content.get("flower"), str):

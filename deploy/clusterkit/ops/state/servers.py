@@ -1,7 +1,7 @@
-"""The record of which RabbitMQ and Valkey installations a private cluster runs.
+"""The record of which RabbitMQ and Valkey installations a single-machine cluster runs.
 
-A cluster with servers from conda-forge has `servers.json` in its home, beside their data. A cluster without
-that file runs the machine's own packages, as did every cluster of earlier versions of the kit.
+If the servers come from conda-forge, the cluster's data directory contains `servers.json`. Without that file,
+the cluster runs the servers that the operating system's package manager installed.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Servers:
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
-        """Return the servers of ``cluster``, or None if it runs the packages of its hosts.
+        """Return the cluster's conda-forge servers, or None if it uses the operating system's packages.
 
         Raises:
             PreflightError: the record cannot be read.
@@ -75,7 +75,7 @@ class Servers:
         """Record that ``cluster`` runs these servers.
 
         Raises:
-            PreflightError: the cluster's home is not writable.
+            PreflightError: the cluster's data directory is not writable.
         """
         content = json.dumps({"prefix": str(self.prefix), "packages": self.packages}, indent=1)
         try:
@@ -88,17 +88,17 @@ class Servers:
 
 
 def forget(cluster: Cluster) -> None:
-    """Record that ``cluster`` runs the machine's own packages."""
+    """Delete the record of conda-forge servers, so that the cluster uses the system's packages."""
     (cluster.home / _FILE).unlink(missing_ok=True)
 
 
 def has_data(cluster: Cluster) -> bool:
-    """Return whether a server of the private ``cluster`` was set up, so that it may have written data."""
+    """Return whether a single-machine cluster already has a RabbitMQ or Valkey data directory."""
     return any((cluster.home / name).exists() for name in ("rabbitmq", "valkey"))
 
 
 def system_programs() -> dict[str, str]:
-    """Return package name -> path of the system's server, from `SYSTEM_PATHS` or PATH; "" if missing."""
+    """Return the paths of the system-wide RabbitMQ and Valkey servers by package name; "" if missing."""
     return {
         name: next(filter(None, map(shutil.which, [*paths, *(Path(path).name for path in paths)])), "")
         for name, paths in SYSTEM_PATHS.items()
@@ -106,7 +106,7 @@ def system_programs() -> dict[str, str]:
 
 
 def programs(cluster: Cluster) -> dict[str, str]:
-    """Return package name -> path for each installed server of a private cluster; {} for other clusters."""
+    """Return the server paths of a single-machine cluster by package name, or {} for other clusters."""
     if servers := Servers.load(cluster):
         return {"rabbitmq-server": str(servers.rabbitmq), "valkey-server": str(servers.valkey)}
     private = cluster.service_backend == "supervisor"

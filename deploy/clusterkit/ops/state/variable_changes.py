@@ -33,7 +33,7 @@ class VariableChanges:
     now: Digests
 
     def remarks(self) -> list[str]:
-        """Return one message that lists the changed variables and affected services; [] if none changed."""
+        """Return a list of one message that names the changed variables and services, or [] if unchanged."""
         changes: dict[str, str] = {}
         services = [name for name in self.now if self.before.get(name, self.now[name]) != self.now[name]]
         for service in services:
@@ -53,7 +53,7 @@ class VariableChanges:
 
 
 def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> VariableChanges:
-    """Compare the variables ``found`` with those of the last deployment."""
+    """Compare the app's current variables (``found``) with the variables of the last deployment."""
     before = _read(_path(cluster))
     times = {
         (name, digest): since for variables in before.values() for name, (digest, since) in variables.items()

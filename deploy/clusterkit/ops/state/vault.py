@@ -33,7 +33,7 @@ _DIRECTORY_MODE = 0o700
 
 @dataclass(frozen=True)
 class SecretFile:
-    """A private YAML file of secrets. ``description`` names it in errors; ``comment`` is its header."""
+    """A private YAML file of secrets. ``description`` is used in errors, ``comment`` as a header."""
 
     path: Path
     description: str
@@ -81,7 +81,7 @@ class SecretFile:
         if vault is None:
             raise PreflightError(
                 f"{self.path} is encrypted, and no vault password file is set",
-                next_step=f"export {VAULT_VARIABLE}=<the file it was encrypted with>",
+                next_step=f"export {VAULT_VARIABLE}=<the file that contains its vault password>",
             )
         return vault.decrypt(stored, self.path)
 
@@ -109,7 +109,7 @@ class OpenedFile:
     """Whether the file is plain text although a vault password is set, and so must be rewritten."""
 
     def save(self, content: Mapping[str, Any]) -> None:
-        """Write ``content`` to the file, unless it is unchanged and the file needs no encrypting."""
+        """Write ``content`` to the file if the content changed or the file still has to be encrypted."""
         if content == self.content and not self.to_encrypt:
             return
         text = (self.file.comment + yaml.safe_dump(dict(content), sort_keys=False)).encode()
@@ -131,7 +131,7 @@ class Vault:
         return encrypted
 
     def decrypt(self, encrypted: bytes, path: Path) -> bytes:
-        """Decrypt ``encrypted``; ``path`` names its file in the error message.
+        """Decrypt ``encrypted``; ``path`` is the file name to show in the error message.
 
         Raises:
             PreflightError: the password is wrong, or the file is damaged.
@@ -146,8 +146,8 @@ class Vault:
             password = f"the password in {self.password_file}" if self.password_file else "this password"
             raise PreflightError(
                 f"{path} cannot be decrypted with {password}",
-                next_step=f"set {VAULT_VARIABLE} to the file it was encrypted with; "
-                "if it is damaged, restore it from a backup",
+                next_step=f"set {VAULT_VARIABLE} to the file that contains the correct vault password; "
+                f"if the password is correct, {path.name} is damaged: restore it from a backup",
             ) from None
         return plain
 
@@ -179,7 +179,6 @@ def from_environment() -> Vault | None:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Create ``directory`` with mode 0700 and hold an exclusive lock on it, waiting if necessary."""
     directory.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
     handle = os.open(directory, os.O_RDONLY)
     try:
@@ -194,8 +193,8 @@ def _locked(directory: Path) -> Iterator[None]:
 def write_private(path: Path, content: bytes) -> None:
     """Replace ``path`` atomically with ``content``, with mode 0600.
 
-    The caller must hold the directory's lock: the temporary file has a fixed name, so that the next write
-    overwrites whatever a killed process left behind.
+    The caller must hold the directory's lock, because the temporary file has a fixed name. That name lets the
+    next write overwrite a temporary file that a killed process left behind.
     """
     partial = path.with_name(f".{path.name}.part")
     try:
