@@ -1,4 +1,4 @@
-"""Importing this module restarts the script with the Python of the checkout's `.venv`."""
+"""Importing this module restarts the running script with the Python interpreter in the project's `.venv`."""
 
 import os
 import sys

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Submit one task per number with publisher confirms, and print the rate.
+"""Submit --count tasks with publisher confirms, and print how many were submitted per second.
 
 Examples:
   bulk.py --count 100000

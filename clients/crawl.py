@@ -40,7 +40,7 @@ def main() -> None:
 
 
 def show(summary: dict[str, Any]) -> None:
-    """Print the pages as a table, followed by errors and counts of skipped URLs."""
+    """Print the crawled pages as a table, then the errors, then the number of skipped URLs per reason."""
     # The site's text must not be read as rich's markup, nor reach the terminal as control codes.
     table = Table("status", "bytes", "links", "title", Column("url", overflow="fold"))
     for page in summary["pages"]:

@@ -65,7 +65,7 @@ def main() -> None:
 
 
 def colour(value: int) -> bytes:
-    """Return the RGB bytes of a pixel value: black inside the set, bands of blue, cream and amber outside."""
+    """Return a pixel's RGB bytes: black inside the Mandelbrot set; blue, cream or amber outside it."""
     turn = 1.6 * (value / PIXEL_MAX) ** 0.35
     waves = (0.5 - 0.5 * math.cos(math.tau * (turn - shift)) for shift in (0.1, 0.05, -0.05))
     return bytes(round(255 * wave) for wave in waves) if value else b"\0\0\0"

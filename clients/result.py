@@ -2,7 +2,7 @@
 """Fetch the result of a task or a group by its id. Results expire after a day by default.
 
 Examples:
-  result.py 0f5d0e6c-…              print the result, or exit with 11 if it is not ready
+  result.py 0f5d0e6c-…              print the result, or exit with code 11 if it is not ready
   result.py 0f5d0e6c-… --wait       wait for it
   result.py 0f5d0e6c-… --wait --timeout 60
 """

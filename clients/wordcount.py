@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Count the words of text files on the cluster, using chords.
 
-A word is a run of A to Z, in lower case. Folders are searched recursively.
+A word is a run of the letters A to Z; case is ignored. Folders are searched recursively.
 
 Examples:
   wordcount.py README.md --top 20
@@ -60,7 +60,7 @@ def main() -> None:
 
 
 def submit(files: list[Path]) -> GroupResult:
-    """Submit one chord per bundle of pieces, and keep them together as a group that can be resumed."""
+    """Submit one word-count chord per MiB of text. Return a saved group of the chords' results."""
     sums = [chord([count_words.s(piece) for piece in bundle])(merge_counts.s()) for bundle in bundles(files)]
     result: GroupResult = app.GroupResult(uuid(), sums)
     result.save()

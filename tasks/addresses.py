@@ -24,9 +24,9 @@ def is_public(address: str) -> bool:
 
 
 def resolve(host: str, port: int, *, allow_private: bool = False) -> list[str]:
-    """Return the allowed addresses of `host`, in the resolver's order.
+    """Return the public IP addresses of `host`, or all its addresses if `allow_private` is set.
 
-    Connect to one of these, not to the name, which could resolve differently next time (DNS rebinding).
+    Connect to a returned address, because the name could resolve differently next time (DNS rebinding).
     Raise `AddressRefusedError` if no address is allowed, or `OSError` if the name does not resolve.
     """
     try:

@@ -1,4 +1,4 @@
-"""The example Celery app. Only its last line, `configure(app)`, is required to run an app on a cluster."""
+"""The example Celery app. To run your own app on a cluster, you need only the last line: `configure(app)`."""
 
 from celery import Celery
 

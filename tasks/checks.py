@@ -19,8 +19,8 @@ R = TypeVar("R")
 def checked(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate `function` to validate its arguments strictly against their annotations: `"5"` is not an int.
 
-    Celery's `pydantic=True` validates only models; this also covers `Annotated[int, Field(ge=0)]`. Failures
-    raise a plain `ValueError`, because a client cannot rebuild pydantic's error from a JSON result.
+    Unlike Celery's `pydantic=True`, this also validates types such as `Annotated[int, Field(ge=0)]`. An
+    invalid argument raises `ValueError`, because a client cannot rebuild pydantic's error from a JSON result.
     """
     signature = inspect.signature(function)
     validated = validate_call(config=ConfigDict(strict=True))(function)

@@ -77,7 +77,7 @@ def count_primes(
     start: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)],
     stop: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)],
 ) -> int:
-    """Count the primes in `range(start, stop)`, which may span 10**7 numbers and end at 10**12."""
+    """Count the primes in `range(start, stop)`. Limits: `stop - start` <= 10**7 and `stop` <= 10**12."""
     if stop - start > MAX_SIEVE_SPAN:
         message = f"count_primes: the range has {stop - start} numbers, at most {MAX_SIEVE_SPAN} in one task"
         raise ValueError(message)
@@ -95,7 +95,7 @@ def monte_carlo_pi(
 ) -> dict[str, float]:
     """Estimate pi from `samples` random points. The same `seed` gives the same result.
 
-    The result includes the counts `inside` and `samples`, so that several results can be combined exactly.
+    Return `pi`, `samples` and `inside` (the points inside the circle). Sum the counts to combine results.
     """
     dart = random.Random(seed).random  # noqa: S311 - not for cryptography
     inside = sum(1 for _ in range(samples) if dart() ** 2 + dart() ** 2 <= 1.0)
@@ -113,8 +113,8 @@ def mandelbrot_tile(
 ) -> dict[str, int | str]:
     """Compute ``width`` x ``height`` pixels of the Mandelbrot set.
 
-    ``corner`` is the upper left pixel as [real, imaginary], ``step`` the distance between pixels.
-    The result's ``pixels`` are read by ``tile_pixels``; 512 x 512 of them are under 0.7 MB.
+    ``corner`` is the upper left pixel as [real, imaginary], and ``step`` is the distance between pixels.
+    Decode the result with ``tile_pixels``. The result for 512 x 512 pixels is smaller than 0.7 MB.
     """
     if fault := _too_much_work(width, height, iterations):
         raise ValueError(f"mandelbrot_tile: {fault}")
@@ -160,7 +160,7 @@ def plan_tiles(
 
 
 def tile_pixels(tile: dict[str, int | str]) -> array[int]:
-    """Decode a tile's pixels, row by row: 0 is inside the set; 1 escapes first and 65,535 last."""
+    """Return a tile's pixels by row: 0 inside the Mandelbrot set, else the escape time as 1 to 65,535."""
     values = array("H", zlib.decompress(base64.b64decode(str(tile["pixels"]))))
     if sys.byteorder == "little":
         values.byteswap()
@@ -185,7 +185,7 @@ def _fibonacci(n: int) -> int:
 
 
 def _passes_miller_rabin(n: int, witness: int) -> bool:
-    """Run one round of Miller-Rabin on an odd ``n``; False proves that it is composite."""
+    """Run one Miller-Rabin round on an odd ``n``. A result of False proves that ``n`` is composite."""
     twos = ((n - 1) & (1 - n)).bit_length() - 1
     power = pow(witness, (n - 1) >> twos, n)
     if power in (1, n - 1):

@@ -33,7 +33,7 @@ HTML_TYPES = ("text/html", "application/xhtml+xml")
 
 @dataclass
 class Summary:
-    """The result of a crawl. `skipped` lists the first 200 URLs; `skipped_reasons` counts all of them."""
+    """The result of a crawl. `skipped` lists up to 200 skipped URLs; `skipped_reasons` counts them all."""
 
     start: str
     pages: list[dict[str, Any]] = field(default_factory=list)
@@ -69,9 +69,9 @@ def crawl(  # noqa: PLR0913
 ) -> dict[str, Any]:
     """Crawl the site of `url`, following links up to `depth` levels, and return a `Summary` as a dict.
 
-    All times are in seconds: `timeout` per request, `delay` between requests (robots.txt can raise it),
-    `max_seconds` in total. `max_pages` also counts redirects and errors. A page that fails is listed in the
-    summary. Raise `ValueError` if `url` does not resolve, or is private and `allow_private` is not set.
+    All times are in seconds: `timeout` per request, `delay` between requests (robots.txt can increase it) and
+    `max_seconds` in total. Redirects and errors count towards `max_pages`. Failed pages are in the summary.
+    Raise `ValueError` if `url` does not resolve, or has a private address and `allow_private` is not set.
     """
     fetcher = Fetcher(timeout=timeout, delay=delay, max_seconds=max_seconds, allow_private=allow_private)
     with fetcher:
@@ -84,8 +84,6 @@ def crawl(  # noqa: PLR0913
 
 
 class _Crawl:
-    """The state of one crawl."""
-
     def __init__(
         self, start: httpx.URL, fetcher: Fetcher, depth: int, max_pages: int, max_page_bytes: int
     ) -> None:
@@ -197,7 +195,7 @@ class _Crawl:
             raise SkipError("robots.txt")
 
     def _read_robots(self, url: httpx.URL) -> _Rules:
-        """Fetch robots.txt. Per RFC 9309, a 4xx allows everything; a 5xx or no response allows nothing."""
+        """Fetch robots.txt. Per RFC 9309, status 4xx allows all URLs; 5xx or no response forbids all."""
         rules, problem = _Rules(), ""
         try:
             response = self._follow(url)
@@ -282,6 +280,6 @@ def _port(url: httpx.URL) -> int:
 
 
 def _same_site(one: httpx.URL, other: httpx.URL) -> bool:
-    """Compare host and port. HTTP and HTTPS on their default ports count as the same site."""
+    """Return whether two URLs have the same host and port. The default HTTP and HTTPS ports are equal."""
     same_port = _port(one) == _port(other) or (one.port is None and other.port is None)
     return one.host == other.host and same_port

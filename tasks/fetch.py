@@ -1,7 +1,7 @@
-"""Fetch untrusted URLs from validated addresses, within size and time limits.
+"""Fetch untrusted URLs with size and time limits, connecting only to IP addresses that pass an SSRF check.
 
-This uses httpcore rather than httpx's client, to validate the address on connect and enforce the deadline on
-every read. Proxy environment variables are ignored, because a proxy would bypass the address check.
+This module uses httpcore rather than httpx's client, to check the address on connect and enforce the deadline
+on every read. Proxy environment variables are ignored, because a proxy would bypass the address check.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FAILURES = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolE
 
 
 class SkipError(Exception):
-    """A URL is skipped. `reason` is one of a few fixed strings, and `detail` is appended to it."""
+    """The crawler skips a URL. The message is `reason`, a fixed category, followed by `detail`."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}{detail}")
@@ -55,10 +55,10 @@ class Response:
 
 
 class Fetcher:
-    """Makes the requests of one crawl, one at a time.
+    """Makes the HTTP requests of one crawl, one at a time.
 
-    In seconds, `timeout` limits each request, `max_seconds` limits all of them, and `delay` is the minimum
-    time between the starts of two requests.
+    `timeout` limits each request, `max_seconds` limits the whole crawl, and `delay` is the minimum time
+    between the starts of two requests. All three are in seconds.
     """
 
     def __init__(self, *, timeout: float, delay: float, max_seconds: float, allow_private: bool) -> None:
@@ -79,7 +79,7 @@ class Fetcher:
         self.connections.close()
 
     def addresses(self, host: str, port: int) -> list[str]:
-        """Return the allowed addresses of `host`, resolving it once per crawl. Raise as `resolve` does."""
+        """Return the IP addresses of `host` that the crawler may connect to, cached from `resolve`."""
         if (host, port) not in self.resolved:
             self.resolved[host, port] = resolve(host, port, allow_private=self.allow_private)
         return self.resolved[host, port]
@@ -91,8 +91,9 @@ class Fetcher:
     def get(self, url: httpx.URL, max_bytes: int, types: tuple[str, ...] = ()) -> Response:
         """Fetch `url` without following redirects.
 
-        Raise `SkipError` if the body exceeds `max_bytes` or is not one of the content `types`,
-        `OutOfTimeError` at the crawl's time limit, and `AddressRefusedError` or one of `FAILURES` otherwise.
+        Raise `SkipError` if the body exceeds `max_bytes` or its content type is not in `types`. Raise
+        `OutOfTimeError` at the crawl's time limit, and `AddressRefusedError` for a private address. Network
+        errors are raised as one of `FAILURES`.
         """
         self._pause()
         self.give_up_at = min(time.monotonic() + self.timeout, self.end)

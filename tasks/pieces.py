@@ -41,16 +41,16 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
 
 
 def bundles(files: Iterable[Path]) -> Iterator[list[str]]:
-    """Read `files` in order, and yield the pieces for one chord at a time."""
+    """Read `files` in order, and yield lists of up to 8 pieces of text. Each list is for one chord."""
     pieces = chunks(_opened(files))
     while bundle := list(itertools.islice(pieces, PIECES_PER_CHORD)):
         yield bundle
 
 
 def chunks(files: Iterable[BinaryIO], size: int = CHUNK_BYTES) -> Iterator[str]:
-    """Split `files` into pieces of at most `size` bytes, without splitting a word.
+    """Split the text of `files` into pieces of at most `size` bytes, without splitting a word.
 
-    Small files share a piece, and the end of a file ends a word. Invalid UTF-8 becomes U+FFFD, which
+    Several small files can share a piece, separated by newlines. Invalid UTF-8 becomes U+FFFD, which
     separates words. Raise `BadInputError` if a word is longer than `size`.
     """
     rest = b""

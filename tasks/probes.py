@@ -35,7 +35,7 @@ ShortJson = Annotated[JsonValue, AfterValidator(_short)]
 @app.task
 @checked
 def echo(value: ShortJson = None) -> JsonValue:
-    """Return ``value``: any JSON of at most 64 KiB."""
+    """Return ``value`` unchanged. It can be any JSON value of at most 64 KiB."""
     return value
 
 
@@ -59,9 +59,9 @@ def fail(message: Annotated[str, Field(max_length=1000)] = "failed on request") 
 def crash(*, again: bool = False, force: bool = False) -> str:
     """Kill this process with SIGKILL, as the out-of-memory killer would.
 
-    The broker redelivers the task, which then succeeds. With `again`, every delivery crashes until the
-    delivery limit dead-letters the message. Outside a prefork pool this would kill the whole worker node,
-    so the task raises `RuntimeError` unless `force` is true.
+    The broker redelivers the task, which then succeeds. With `again`, every delivery crashes until RabbitMQ
+    dead-letters the message at its delivery limit. Outside a prefork pool, the signal would kill the whole
+    worker, so there the task raises `RuntimeError` instead, unless `force` is true.
     """
     if crash.request.delivery_info and crash.request.delivery_info.get("redelivered") and not again:
         return "delivered again, so not killed again"

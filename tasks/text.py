@@ -1,6 +1,6 @@
 r"""Word count as map and reduce: count pieces of text separately, then merge the counts.
 
-A word is a run of the letters A to Z, in lower case, as in `tr -cs 'A-Za-z' '\n' | tr A-Z a-z`.
+A word is a run of the letters A to Z, converted to lower case, as in `tr -cs 'A-Za-z' '\n' | tr A-Z a-z`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def merge_counts(
     counts: Annotated[list[Counts], Field(max_length=MAX_CHUNKS)],
     top: Annotated[int, Field(ge=1)] | None = None,
 ) -> dict[str, int]:
-    """Sum `counts`, ordered by frequency and then alphabetically. `top` limits the number of words."""
+    """Add up the word `counts` and return them, most frequent first. `top` limits the number of words."""
     total: Counter[str] = Counter()
     for count in counts:
         total.update(count)

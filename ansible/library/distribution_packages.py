@@ -230,9 +230,10 @@ class UnknownPackageError(PackagesError):
 
 
 class Apt:
-    """Runs apt with the sources of the host, of a bundle, or of another distribution release.
+    """Runs apt with the host's sources, an offline package `bundle`, or another distribution `release`.
 
-    For another `release`, only the distribution's main source is used, unless the `whole` host is upgraded.
+    For another release, apt uses only the distribution's main source. With `whole` (an upgrade of the whole
+    host), apt uses all of the host's sources.
     """
 
     def __init__(self, bundle: str, lock_timeout: int, release: str = "", *, whole: bool = False) -> None:
@@ -295,7 +296,7 @@ class Apt:
         return version if status == "installed" else ""
 
     def candidate(self, name: str, *, bundle: bool) -> str:
-        """Return the version of a package that the sources, or the bundle, offer."""
+        """Return the version of a package that apt would install, or with `bundle` the bundled version."""
         if bundle:
             # `apt-cache policy` would report the installed version if it is newer than the bundle's.
             lines = self.run(["apt-cache", "madison", name]).splitlines()
@@ -304,26 +305,27 @@ class Apt:
         return found[1] if found and found[1] != "(none)" else ""
 
     def order(self, version: str, installed: str) -> str:
-        """Return whether `version` is "newer", the "same" or "older" than the installed one."""
+        """Compare `version` with the `installed` version, and return "newer", "same" or "older"."""
         if version == installed:
             return "same"
         newer = self.run_once(["dpkg", "--compare-versions", version, "gt", installed]).returncode == 0
         return "newer" if newer else "older"
 
     def choose(self, names: list[str]) -> str | None:
-        """Return the first of the package names that apt knows."""
+        """Return the first of `names` that is in apt's package lists, or None."""
         return next(
             (name for name in names if self.run_once(["apt-cache", "show", name]).returncode == 0), None
         )
 
 
 def bundle_configuration(bundle: Path) -> Path:
-    """Write the apt configuration for a bundle and return its path.
+    """Write the apt configuration for `bundle`, a directory of packages, and return the file's path.
 
-    The bundle is the only source, unless it names a source or contains the operator's own packages.
+    An offline bundle becomes apt's only source. If bundle.json has a `source` key (for a custom repository or
+    user-supplied .deb files), the host's sources are used too.
 
     Raises:
-        PackagesError: The bundle was built for another release or architecture.
+        PackagesError: The bundle was built for another distribution release or architecture.
     """
     metadata = json.loads(Path(bundle, "bundle.json").read_text(encoding="utf-8"))
     if "source" in metadata:
@@ -340,7 +342,7 @@ def bundle_configuration(bundle: Path) -> Path:
 
 
 def release_configuration(directory: Path, release: str) -> Path:
-    """Write an apt configuration with another release as the only source and return its path."""
+    """Write an apt configuration whose only source is the distribution `release`; return its path."""
     files = [_SOURCES, *sorted(_SOURCES_PARTS.glob("*.list")), *sorted(_SOURCES_PARTS.glob("*.sources"))]
     lines = [
         line
@@ -368,7 +370,7 @@ def whole_configuration(directory: Path, release: str) -> Path:
 
 
 def switched_sources(release: str) -> dict[Path, str]:
-    """Return the contents of the host's apt source files, switched to `release`."""
+    """Return the text of each apt source file, with the host's codename replaced by `release`."""
     files = [_SOURCES, *_SOURCES_PARTS.glob("*.list"), *_SOURCES_PARTS.glob("*.sources")]
     return {
         path: switch_suite(
@@ -380,9 +382,9 @@ def switched_sources(release: str) -> dict[Path, str]:
 
 
 def switch_suite(text: str, here: str, release: str, *, by_line: bool) -> str:
-    """Replace the suite `here` with `release` in a sources file, including -updates and -security.
+    """Return the apt sources `text` with the suite `here` (such as trixie) replaced by `release`.
 
-    Third-party sources are unchanged: they have no `main` component, or use their own suite names.
+    The -updates and -security suites are replaced too. Entries without a `main` component are unchanged.
     """
     suite = re.compile(rf"(?<!\S){re.escape(here)}(?=(-updates|-security)?(?!\S))")
     entries = re.split(r"(\n)" if by_line else r"(\n\s*\n)", text)
@@ -392,10 +394,10 @@ def switch_suite(text: str, here: str, release: str, *, by_line: bool) -> str:
 
 
 def sources_of(text: str, here: str, release: str) -> list[str]:
-    """Return a one-line source for `release` for each main source of the suite `here` in a sources file.
+    """Return `deb` lines for the suite `release`, derived from the entries for the suite `here` in `text`.
 
-    Reads both formats of sources.list(5). Skips updates and third-party sources, which the next release may
-    not have yet.
+    `text` is an apt sources file in one-line or deb822 format. Entries for updates and entries without a
+    `main` component (third parties) are skipped, because they may not exist for `release` yet.
     """
     found = []
     for line in text.splitlines():
@@ -430,7 +432,7 @@ def exclusive_configuration(directory: Path, sources_list: str, parts: Path = Pa
 
 
 def additional_configuration(bundle: Path, source: str) -> Path:
-    """Write an apt configuration that adds `source` (if empty, the bundle) to the host's sources."""
+    """Write an apt configuration with the host's sources plus one more: `source` (default: `bundle`)."""
     parts = bundle / "sources.list.d"
     parts.mkdir(exist_ok=True)
     for path in _SOURCES_PARTS.glob("*"):
@@ -465,7 +467,7 @@ def write_configuration(path: Path, settings: Mapping[str, object]) -> Path:
 
 
 def release_name() -> str:
-    """Return the codename of the host's release, such as trixie."""
+    """Return the codename of the host's distribution release, such as trixie."""
     return get_distribution_codename() or ""
 
 
@@ -507,7 +509,7 @@ def install_from_lists(apt: Apt, wanted: list[list[str]]) -> list[str]:
 
 
 def inspect(apt: Apt, name: str, bundle: str) -> dict[str, Any]:
-    """Return what upgrading the package would change."""
+    """Return the installed and candidate versions of a package, and what an upgrade would install."""
     apt.update()
     version, candidate = apt.installed(name), apt.candidate(name, bundle=bool(bundle))
     if not candidate:
@@ -528,7 +530,7 @@ def inspect(apt: Apt, name: str, bundle: str) -> dict[str, Any]:
 
 
 def upgrade(apt: Apt, name: str, version: str) -> bool:
-    """Install `version` of a package unless it is installed. Return whether anything changed."""
+    """Install `version` of a package unless the host has that version. Return whether the host changed."""
     if apt.installed(name) == version:
         return False
     with block_service_starts():
@@ -537,10 +539,10 @@ def upgrade(apt: Apt, name: str, version: str) -> bool:
 
 
 def inspect_host(apt: Apt, release: str) -> dict[str, Any]:
-    """Return what upgrading the whole host to `release` would change.
+    """Return the package changes that upgrading the host to the distribution `release` would make.
 
     Raises:
-        PackagesError: A source lacks the release, packages conflict, or disk space is short.
+        PackagesError: An apt source lacks the release, packages conflict, or there is too little disk space.
     """
     here = release_name()
     found = {"version": here, "candidate": release, "order": "same" if here == release else "newer"}
@@ -568,7 +570,7 @@ def inspect_host(apt: Apt, release: str) -> dict[str, Any]:
 
 
 def python_version(apt: Apt, changes: Mapping[str, str]) -> str:
-    """Return the version of Python, such as 3.14, that the host has after these changes."""
+    """Return the host's Python version, such as 3.14, after the package `changes` (name -> version)."""
     return ".".join((changes.get("python3") or apt.installed("python3")).split(".")[:2])
 
 
@@ -585,9 +587,9 @@ def upgrade_host(apt: Apt, release: str) -> None:
 
 @contextlib.contextmanager
 def block_service_starts() -> Iterator[None]:
-    """Prevent packages from starting their services: policy-rc.d exits with 101 (see invoke-rc.d(8)).
+    """Prevent packages that are installed inside the `with` block from starting their services.
 
-    The policy applies only while this process exists, so a file left behind by a killed run is harmless.
+    The temporary policy-rc.d applies only while this process exists, so a killed run leaves no block behind.
     """
     if _POLICY.exists() and not _POLICY_BEFORE.exists():
         _POLICY.rename(_POLICY_BEFORE)
@@ -628,7 +630,7 @@ def disable(apt: Apt, services: list[str]) -> None:
 
 
 def failure_message(error: PackagesError, missing: list[str], bundle: str) -> str:
-    """Return the message for a failed installation, with advice on how to fix it."""
+    """Return the error message for a failed installation, with advice if the cause is recognized."""
     text = f"cannot install {', '.join(missing)}: {error}"
     if isinstance(error, UnknownPackageError) and not bundle:
         return f"{text}. Correct the name, or add an apt source that has the package"

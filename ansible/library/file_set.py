@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: write the directories and files of one component in one call."""
+"""Ansible module: create several directories and write several files in one call."""
 
 from __future__ import annotations
 

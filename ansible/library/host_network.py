@@ -236,7 +236,7 @@ class HostNetwork:
             self._systemctl("enable", unit)
 
     def _nft(self) -> str:
-        """Return the path of nft after checking that the kernel supports it."""
+        """Return the path of nft. Raise HostNetworkError if nft or kernel support for it is missing."""
         nft: str | None = self._module.get_bin_path("nft")
         problem = kernel_problem() if nft else "the package nftables is not installed"
         if problem or not nft:
@@ -269,7 +269,7 @@ class HostNetwork:
         return f"clusterkit-firewall-{self._cluster}.service"
 
     def _firewall_files(self) -> tuple[Path, Path, Path]:
-        """Return the paths of the rules, the record of the loaded rules, and the nftables.service drop-in."""
+        """Return the paths of three files: the rules, a record of the loaded rules, a systemd drop-in."""
         return (
             self._config / f"firewall-{self._cluster}.nft",
             self._config / f"firewall-{self._cluster}.loaded",
@@ -282,9 +282,9 @@ class HostNetwork:
             raise HostNetworkError(f"nft rejected the firewall rules: {err.strip()}")
 
     def _loaded_record(self, nft: str, wanted: str) -> bytes:
-        """Return a record that changes whenever the wanted rules or the rules in the kernel change.
+        """Return a hash of the `wanted` firewall files, followed by nft's listing of the loaded rules.
 
-        It includes nft's own listing, without counters, because that never exactly matches the input file.
+        Comparing the result with the one saved by the previous run detects a change to either part.
         """
         command = [nft, "--stateless", "list", "table", "inet", table(self._cluster)]
         code, out, _ = self._module.run_command(command)
@@ -292,7 +292,7 @@ class HostNetwork:
         return f"{hashlib.sha256(wanted.encode()).hexdigest()}\n{listed}".encode()
 
     def _write(self, path: Path, text: str, mode: int = 0o600, check: Any = None) -> bool:
-        """Write a file if its content differs, and return whether it did."""
+        """Write `text` to `path` unless the file has that content. Return whether the file changed."""
         if read(path) == text.encode():
             return False
         self.changed_paths.append(str(path))
@@ -305,7 +305,6 @@ class HostNetwork:
         return (self._units / "multi-user.target.wants" / unit).is_symlink()
 
     def _remove_unit(self, unit: str, files: tuple[Path, ...]) -> None:
-        """Stop and remove a unit and the files it reads, if they exist."""
         paths = [path for path in (self._units / unit, *files) if path.exists()]
         if not paths:
             return

@@ -120,7 +120,7 @@ def memory_of(root: Path) -> tuple[int, int]:
 
 
 def _groups(root: Path, controller: str) -> list[Path]:
-    """Return the directories of this process's cgroup (v1 or v2) and its ancestors."""
+    """Return the directories of this process's cgroup (v1 or v2) and of all its parent cgroups."""
     found = []
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
@@ -157,7 +157,7 @@ def _text(path: Path) -> str:
 
 
 def process_tree(root: Path, process: int) -> list[int]:
-    """Return the IDs of a process and its descendants, or an empty list if it is not running."""
+    """Return the PIDs of `process` and its descendants, or an empty list if `process` is not running."""
     children: dict[int, list[int]] = {}
     for path in (root / "proc").glob("[0-9]*/stat"):
         if fields := _fields(path):
@@ -188,12 +188,12 @@ def _pss(path: Path) -> int:
 
 
 def _fields(path: Path) -> list[str]:
-    """Return the fields of /proc/PID/stat after the name, which may contain spaces."""
+    """Return the fields of /proc/PID/stat that follow the process name."""
     return _text(path).rpartition(")")[2].split()
 
 
 def sample_usage(root: Path, seconds: float, processes: dict[str, int]) -> dict[str, Any]:
-    """Sample CPU and memory usage for `seconds`."""
+    """Measure the host's CPU usage, and each process tree's CPU and memory usage, over `seconds`."""
     before = {name: cpu_seconds(root, process_tree(root, process)) for name, process in processes.items()}
     busy, started_at, started = host_cpu_seconds(root), time.time(), time.monotonic()
     time.sleep(seconds)

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: terminate the processes that a cluster left behind."""
+"""Ansible module: terminate a cluster's processes that are still running after the cluster was stopped."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ _KILL_TIMEOUT = 5.0
 
 
 def send_signal(processes: Iterable[Process], home: str, number: signal.Signals) -> None:
-    """Signal the `processes` that still belong to the cluster. A process ID may have been reused."""
+    """Send a signal to `processes`, skipping any PID that now belongs to a process outside the cluster."""
     for process in processes:
         if belongs_to(process.pid, home):
             try:
@@ -86,7 +86,7 @@ def wait_for_exit(processes: Iterable[Process], timeout: float) -> list[Process]
 
 
 def terminate(home: str, timeout: float) -> tuple[list[Process], list[Process]]:
-    """Terminate the processes of the cluster in `home`. Return those found and those that survived."""
+    """Terminate the processes of the cluster installed in `home`. Return (all found, survivors)."""
     found = cluster_processes(home)
     pids = {process.pid for process in found}
     # Signal only top-level processes: a worker shuts down its own children gracefully.

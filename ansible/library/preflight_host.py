@@ -250,12 +250,12 @@ class Host:
     left: tuple[Process, ...]
 
     def set_variable(self, name: str) -> str:
-        """Return a phrase such as "set `name` in FILE"."""
+        """Return the advice "set `name` in FILE" for an error message. FILE is an inventory file."""
         return f"set `{name}`" + (f" in {self.variables_file}" if self.variables_file else "")
 
 
 def supervisor_pid(home: str) -> int:
-    """Return the id of the running supervisord of the cluster in `home`, or 0."""
+    """Return the PID of supervisord for the cluster installed in `home`, or 0 if it is not running."""
     try:
         pid = int(Path(home, "supervisor", "supervisord.pid").read_text(encoding="ascii"))
     except (OSError, ValueError):
@@ -297,7 +297,7 @@ def check_ports(host: Host, ports: list[Mapping[str, Any]]) -> Iterator[Problem]
 
 
 def check_port(host: Host, entry: Mapping[str, Any], held: str) -> Iterator[Problem]:
-    """Yield a problem if the port of `entry` cannot be bound. `held` describes its current owner."""
+    """Yield a problem if the port of `entry` cannot be bound. `held` names the process using the port."""
     error = bind_error(entry["address"], entry["port"])
     if not error:
         return
@@ -338,7 +338,7 @@ def describe_owner(listener: Listener | None, owner: int) -> str:
 
 
 def check_leftovers(host: Host) -> Iterator[Problem]:
-    """Yield a problem when processes of this cluster run without their supervisor."""
+    """Yield a problem if the cluster's supervisord has died but its services are still running."""
     if host.left:
         shown = host.left[:_MAX_LISTED]
         names = ", ".join(f"{process.pid} ({process.command[:40]})" for process in shown)
@@ -381,7 +381,7 @@ def can_become_root() -> bool:
 
 
 def missing_packages(packages: list[Mapping[str, Any]], programs: Mapping[str, str]) -> list[str]:
-    """Return the distribution's name for each package that is not installed."""
+    """Return the apt package name of each of `packages` that is not installed."""
     missing = [package["names"] for package in packages if not programs[package["names"][0]]]
     return [next((name for name in names if is_known(name)), names[-1]) for names in missing]
 
@@ -414,7 +414,7 @@ def check_python(wanted: str, actual: tuple[int, int]) -> Iterator[Problem]:
 
 
 def check_systemd() -> Iterator[Problem]:
-    """Yield a problem for each unmet requirement of the systemd back end."""
+    """Yield a problem if systemd is not running, the user is not root, or the OS is not supported."""
     if not Path("/run/systemd/system").is_dir():
         what = "this host does not run systemd, but service_backend is systemd"
         yield Problem(
@@ -439,7 +439,7 @@ def check_firewall(host: Host) -> Iterator[Problem]:
 
 
 def check_clock(ahead: float, tolerance: int) -> Iterator[Problem]:
-    """Yield a problem if the host's clock is more than `tolerance` seconds off the control machine's."""
+    """Yield a problem if the host's and the control machine's clocks differ by over `tolerance` seconds."""
     if tolerance and abs(ahead) > tolerance:
         what = f"the clock is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
         yield Problem(what, "synchronize the clock: apt-get install systemd-timesyncd (or chrony)")
@@ -458,7 +458,7 @@ def check_owner(host: Host, cluster: str) -> Iterator[Problem]:
 
 
 def control_address() -> str:
-    """Return the SSH client's address. Searches ancestor processes, because sudo removes SSH_CONNECTION."""
+    """Return the IP address from which Ansible connected over SSH, or an empty string if it is unknown."""
     process = os.getpid()
     while process > 1:
         try:
@@ -479,7 +479,7 @@ def nearest_directory(path: Path) -> Path:
 
 
 def check_home(host: Host, disk_free_mb: int) -> Iterator[Problem]:
-    """Yield the problems with the path, permissions and file system of the cluster's home."""
+    """Yield the problems with the cluster's installation directory: path, permissions and file system."""
     directory = nearest_directory(Path(host.home))
     move = f"move the checkout, or {host.set_variable('home')} to another path"
     if not _PLAIN_PATH.fullmatch(host.home):
@@ -523,7 +523,7 @@ def check_writable(paths: list[str], user: str) -> Iterator[Problem]:
 
 
 def may_write(user: str, path: str) -> bool:
-    """Return whether `user` can write to a directory. A user that does not exist yet is tested as nobody."""
+    """Return whether `user` can write to `path`. If `user` does not exist yet, test the user `nobody`."""
     try:
         pwd.getpwnam(user)
     except KeyError:
@@ -532,9 +532,9 @@ def may_write(user: str, path: str) -> bool:
 
 
 def check_sockets(directory: Path, move: str) -> Iterator[Problem]:
-    """Yield a problem if Unix sockets cannot be created and hard-linked, as on a shared folder.
+    """Yield a problem if `directory` does not support Unix sockets and hard links to them.
 
-    supervisord links its socket to the final name, and would retry forever if that failed.
+    supervisord hard-links its socket, and retries forever if that fails, as it does on a shared folder.
     """
     with tempfile.TemporaryDirectory(dir=directory, prefix=".preflight-") as place:
         here = Path.cwd()
@@ -551,7 +551,7 @@ def check_sockets(directory: Path, move: str) -> Iterator[Problem]:
 
 
 def read_number(path: str) -> int | None:
-    """Return the number in a /proc or /sys file, or None if it is missing or not a number (`max`)."""
+    """Return the integer in a /proc or /sys file, or None if the file is missing or has other text."""
     try:
         return int(Path(path).read_text(encoding="ascii"))
     except (OSError, ValueError):

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: wait for a RabbitMQ node, then apply users, policies and topology to it."""
+"""Ansible module: wait for a RabbitMQ node, then import users, policies, exchanges, queues and bindings."""
 
 from __future__ import annotations
 
@@ -104,12 +104,12 @@ Definitions = Mapping[str, list[dict[str, Any]]]
 
 
 def identity(section: str, item: Mapping[str, Any]) -> str:
-    """Return a comparable key that identifies `item` within its section."""
+    """Return a string that identifies `item` within a `section` of RabbitMQ's definitions."""
     return json.dumps([item.get(key) for key in KEYS[section]], sort_keys=True)
 
 
 def title(section: str, item: Mapping[str, Any]) -> str:
-    """Return a description of `item` for messages."""
+    """Return a label for `item` in messages, such as "queue cpu in /"."""
     kind = "policy" if section == "policies" else section[:-1].replace("_", " ")
     if section == "bindings":
         return f"{kind} {item['source']} -> {item['destination']} with key {item['routing_key']!r}"
@@ -118,9 +118,9 @@ def title(section: str, item: Mapping[str, Any]) -> str:
 
 
 def same(wanted: object, actual: object) -> bool:
-    """Return whether two values are equal, allowing for differences between RabbitMQ versions.
+    """Return whether two values from RabbitMQ definitions are equal, ignoring differences in format.
 
-    User tags are a string before 3.9. False values may be omitted (an exchange's `internal` from 4.3).
+    RabbitMQ before 3.9 exports user tags as one string. RabbitMQ 4.3 and later may omit false values.
     """
     if wanted is False:
         return not actual
@@ -179,7 +179,7 @@ class Difference:
                 self.changes.append(f"{title(section, item)} is not in the definitions")
 
     def _find_duplicate_bindings(self, wanted: Definitions, actual: Definitions) -> None:
-        """Find stale bindings that redirected a removed queue's messages, now that the queue is back."""
+        """Find obsolete bindings that would route a queue's messages to a second queue as well."""
         names = {identity("bindings", item) for item in wanted.get("bindings", [])}
         keys = {(item["source"], item["routing_key"]) for item in wanted.get("bindings", [])}
         queues = names_of("queues", wanted)
@@ -207,7 +207,7 @@ def conflict(section: str, wanted: Mapping[str, Any], actual: Mapping[str, Any],
 
 
 def remove(api: Api, section: str, item: Mapping[str, Any]) -> None:
-    """Delete a user, permission, policy or binding, ignoring one that no longer exists."""
+    """Delete a user, permission, policy or binding. Do nothing if the object is already gone."""
     paths = {
         "users": ("users", item.get("name")),
         "permissions": ("permissions", item.get("vhost"), item.get("user")),
@@ -227,7 +227,7 @@ def remove(api: Api, section: str, item: Mapping[str, Any]) -> None:
 
 
 def reconcile(api: Api, wanted: Definitions, own_name: str, *, check_mode: bool) -> list[str]:
-    """Apply `wanted` to the broker and return the changes. In check mode, only return them.
+    """Apply the `wanted` definitions to the broker, except in check mode, and return the list of changes.
 
     Raises:
         BrokerError: A queue or exchange exists with different properties, or the import had no effect.

@@ -162,7 +162,7 @@ ok = dets:delete(ra_directory_reverse, element(1, amqqueue:get_pid(Queue))).
 
 
 def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Wait until this node can be restarted safely. Return the repairs made and the node's version.
+    """Wait until this RabbitMQ node can be restarted safely, adding any missing quorum queue members.
 
     Raises:
         BrokerError: A restart is still unsafe after the timeout. The message gives the reason and the fix.
@@ -188,9 +188,9 @@ def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
 
 
 def _lost_metadata(options: Mapping[str, Any], api: Api) -> bool:
-    """Return whether the node rejects the login because it has no users, in a cluster of three or more.
+    """Return whether this node has lost its users. Always false in a cluster of fewer than three nodes.
 
-    After a full disk, RabbitMQ 4.3.6 keeps running without its metadata store until it is restarted.
+    After its disk has filled up, a RabbitMQ 4.3.6 node runs without its metadata store until it is restarted.
     """
     if len(options["members"]) < _MIN_REDUNDANT_MEMBERS:
         return False
@@ -289,15 +289,15 @@ def quorum_problems(options: Mapping[str, Any], api: Api) -> list[str]:
 
 
 def critical(api: Api) -> list[str]:
-    """Return the failure of RabbitMQ's quorum-critical health check, if any."""
+    """Run RabbitMQ's node-is-quorum-critical check. Return a list with its error, empty if it passes."""
     reason = api.problem("node-is-quorum-critical")
     return [f"queues would lose their quorum: {reason}"] if reason else []
 
 
 def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = "") -> list[str]:
-    """Describe the queue members that are unresponsive or lagging, ignoring those on the node `exclude`.
+    """Return messages about unresponsive or lagging quorum queue members, except on the node `exclude`.
 
-    `via` is the node to query instead of this one.
+    If `via` is given, that node is queried instead of the local node.
     """
     if len(options["members"]) == 1:
         return []
@@ -317,10 +317,10 @@ def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = ""
 
 
 def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
-    """Replace this node's members that stay down with fresh copies from the leader; return what was changed.
+    """Delete and re-add the quorum queue members that stay down on this node. Return the list of changes.
 
-    A full disk can leave a gap in a member's log, and the member then crashes at every start (RabbitMQ 4.0.5:
-    `missing_key`). A queue that has a member down on another node too is left alone.
+    A full disk can leave a gap in a member's Raft log, and the member then crashes at every start (RabbitMQ
+    4.0.5: `missing_key`). A queue is skipped if it also has a member down on another node.
 
     Raises:
         BrokerError: RabbitMQ refused to delete or add a member.
@@ -375,7 +375,7 @@ def await_synced(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
 
 
 def check_removable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Return whether the leaving node is a cluster member, and which queues have a member on it.
+    """Check that the node in the `leaving` option can be removed. Return its membership and its queues.
 
     Raises:
         BrokerError: Removing the node would lose a quorum or messages.

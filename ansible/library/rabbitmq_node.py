@@ -145,7 +145,7 @@ _DISCOVERY_ADVICE = (
 
 @dataclass(frozen=True)
 class NodeState:
-    """The state of one host's node, from its data directory and its API. See RETURN for the fields."""
+    """The state of a RabbitMQ node, from its data directory and API. RETURN above describes the fields."""
 
     node: str
     data: bool = False
@@ -210,7 +210,7 @@ def text_of(path: Path) -> str:
 
 
 def query_membership(options: Mapping[str, Any], api: Api) -> tuple[frozenset[str], bool]:
-    """Return the members that the node lists, and whether it accepts clients in a complete cluster."""
+    """Return the cluster's node names, and whether all expected nodes run and this one accepts clients."""
     wanted = frozenset(options["members"])
     try:
         view = View.of(api)
@@ -224,13 +224,13 @@ def query_membership(options: Mapping[str, Any], api: Api) -> tuple[frozenset[st
 
 
 def check_startable(options: Mapping[str, Any], _: Api) -> dict[str, Any]:
-    """Raise BrokerError if the node would not join the wanted cluster when started."""
+    """Raise BrokerError if the node, once started, would not join the cluster that the inventory defines."""
     StartCheck(options).check()
     return {}
 
 
 class StartCheck:
-    """Checks that a node would join the wanted cluster when started."""
+    """Checks that a RabbitMQ node, once started, would join the cluster that the inventory defines."""
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         hosts = {found.node: found for found in map(NodeState.of, options["found"])}
@@ -274,9 +274,9 @@ class StartCheck:
             )
 
     def _check_own_view(self) -> None:
-        """Check the other nodes' member lists: from running nodes if there are any, otherwise from disk.
+        """Raise BrokerError if this node is a member but has no data, or has data but is not a member.
 
-        A stopped Khepri cluster has no readable list. A node that starts on its own is then detected later.
+        Membership comes from the other nodes. Stopped Khepri nodes have no readable member list to check.
         """
         own = self._own.node
         views = [found.listed for found in self._others if found.listed]
@@ -296,7 +296,7 @@ class StartCheck:
 
 
 def await_joined(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Wait until the node accepts clients and all members are running. Return its version.
+    """Wait until the node accepts clients and all cluster nodes are running. Return the RabbitMQ version.
 
     Raises:
         NotUpError: The node does not accept clients.

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: give the quorum queues of a RabbitMQ cluster their members, and spread their leaders."""
+"""Ansible module: replicate each quorum queue to every RabbitMQ node, and rebalance the queue leaders."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: install a release, import its app once, and remove old releases."""
+"""Ansible module: install a release of the Celery app, check that the app imports, and prune old releases."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def _digest(value: object) -> str:
 
 
 class Release:
-    """A release directory on this host."""
+    """The directory of one release (a built version of the Celery app) on this host."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self._options = options
@@ -146,7 +146,7 @@ class Release:
         self._inputs = self._path / "import.sha256"
 
     def install(self) -> list[str]:
-        """Install the environment and the release, or return the wheels that must be uploaded first."""
+        """Install the app and its dependencies. If wheels are missing, only return their file names."""
         wheels, own = self._options["wheels"], self._options["app_wheels"]
         shared = {name: digest for name, digest in sorted(wheels.items()) if name not in own}
         python = self.manifest.stem.removeprefix(self._options["id"])
@@ -180,11 +180,11 @@ class Release:
         return _digest([self._options[name] for name in names]).encode()
 
     def is_imported(self) -> bool:
-        """Return whether the app was imported with these options."""
+        """Return whether `import_app` has already succeeded with the module's current options."""
         return self.manifest.exists() and bool(read(self._inputs) == self._wanted_inputs())
 
     def import_app(self) -> None:
-        """Import the app and write its manifest. Raise CalledProcessError if the import fails."""
+        """Import the app in a subprocess and save its task list. Raise CalledProcessError on failure."""
         options, python = self._options, "venv/bin/python"
         replace(self._path / "cluster-file", options["cluster_file"].encode(), 0o644)
         command = [
@@ -210,7 +210,7 @@ class Release:
         return self._path.resolve() == (self._releases / "current").resolve()
 
     def prune(self) -> None:
-        """Remove the oldest releases and unreferenced environments, except those that a process is using."""
+        """Remove old releases and their virtual environments, unless a running process uses them."""
         protected = {self._path.name, (self._releases / "current").resolve().name, _ENVIRONMENTS}
         others = [
             path
@@ -224,7 +224,7 @@ class Release:
 
 
 def _uploaded(options: dict[str, Any]) -> tarfile.TarFile:
-    """Open the uploaded wheels; the archive is empty if there are none."""
+    """Open the tar archive of uploaded wheels. The archive is empty if nothing was uploaded."""
     if options["upload"]:
         return tarfile.open(options["upload"])
     content = base64.b64decode(options["inline"]) or bytes(tarfile.RECORDSIZE)

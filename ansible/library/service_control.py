@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: list, stop, restart, hand over or remove the kit's services."""
+"""Ansible module: list, stop, restart or remove services, or switch to a service's new instance."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def listed(backend: Backend) -> list[dict[str, Any]]:
 
 
 def selected(installed: Mapping[str, Installed], options: Mapping[str, Any]) -> list[str]:
-    """Return the services that the options select (by default all), in start order.
+    """Return the names of the services that the module's options select (by default all), in start order.
 
     Raises:
         ValueError: A service does not exist.
@@ -118,7 +118,7 @@ def selected(installed: Mapping[str, Installed], options: Mapping[str, Any]) -> 
 
 
 class Run:
-    """One run of the module. Each `state` has a method of that name, which returns the affected services."""
+    """One module run. Each value of the `state` option has a method that returns the affected services."""
 
     def __init__(self, backend: Backend, options: Mapping[str, Any], *, check_mode: bool) -> None:
         self.backend = backend
@@ -167,7 +167,7 @@ class Run:
         return self.names
 
     def promoted(self) -> list[str]:
-        """Mark the services as active and retire the slots that they replace."""
+        """Make the selected new service instances active. Stop the old instances; return their names."""
         services = {base(name) for name in self.names}
         old = [
             name
@@ -182,7 +182,7 @@ class Run:
         return old
 
     def discarded(self) -> list[str]:
-        """Stop the new slots that have not been promoted."""
+        """Stop the selected service instances that are new and not yet active. Return their names."""
         new = [name for name in self.names if self.installed[name].mark == NEW]
         for name in new:
             if name in self.log_starts:

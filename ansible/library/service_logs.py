@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: read the logs of the kit's services on a host."""
+"""Ansible module: read the logs of the cluster's services on a host."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def main() -> None:
 
 
 def _read(service: str, file: FileLog | None, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the requested part of a service's log, from `file` or else from the journal."""
+    """Return the requested part of a service's log from `file`, or from the journal if `file` is None."""
     count, cursor = options["lines"], options["cursors"].get(service, "")
     if options["task_id"]:
         everything = file.lines() if file else journal_lines(service)

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: bring a set of services into the wanted state, under systemd or a private supervisord."""
+"""Ansible module: install, start, restart and remove a group of services, under systemd or supervisord."""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ class NotReadyError(Exception):
 
 
 class WrongServerError(Exception):
-    """The server is not the expected one or rejects the password. Retrying does not help."""
+    """An unexpected server is on the port, or the server rejects the password. Retrying does not help."""
 
 
 def command(*words: str) -> bytes:
@@ -170,7 +170,7 @@ def command(*words: str) -> bytes:
 
 
 def reply(stream: BinaryIO) -> Any:
-    """Read one RESP reply: a string, or a list of replies.
+    """Read one reply in the Redis protocol (RESP), and return it as a string or a list of replies.
 
     Raises:
         ReplyError: The reply is an error.
@@ -195,7 +195,7 @@ def pairs(values: list[str]) -> dict[str, str]:
 
 
 def fields(text: str) -> dict[str, str]:
-    """Parse the reply to INFO."""
+    """Parse the reply to the INFO command into a dict."""
     return dict(line.partition(":")[::2] for line in text.splitlines() if ":" in line)
 
 
@@ -231,7 +231,7 @@ class Server:
 
 
 class Cluster:
-    """This host's server and Sentinel. Each `state` of the module has a method of that name."""
+    """This host's Valkey server and Sentinel. Each value of the `state` option has a method here."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self.options = options
@@ -259,7 +259,7 @@ class Cluster:
         return context
 
     def asked(self) -> dict[str, Any]:
-        """Return the current master, and which server files and data this host has."""
+        """Ask the Sentinels for the master. Also return which Valkey files and data this host has."""
         existing = [str(path) for path in self.files if path.exists()]
         epoch, master = max(self._reported_masters(), default=(-1, ""))
         if master == self.address and str(self.files[0]) not in existing:
@@ -274,7 +274,7 @@ class Cluster:
         }
 
     def _reported_masters(self) -> list[tuple[int, str]]:
-        """Return (epoch, master) from each running Sentinel, or else from the local sentinel.conf."""
+        """Return (epoch, master) from each running Sentinel or, if none responds, from sentinel.conf."""
         found = []
         for address in [self.address, *self.others]:
             sentinel = self._server(address, self.options["sentinel_port"])
@@ -296,7 +296,7 @@ class Cluster:
         return [(int(epoch[1]) if epoch else 0, master[1])] if master else []
 
     def ready(self) -> dict[str, Any]:
-        """Update the running processes, and return the server's version and the master.
+        """Check that the server is ready, and update its users and certificate. Return version and master.
 
         Raises:
             WrongServerError: A different server listens on the port.
@@ -327,7 +327,7 @@ class Cluster:
         }
 
     def _joined(self, info: dict[str, str]) -> str:
-        """Return the master. Raise NotReadyError until server and Sentinel agree on it and see all hosts."""
+        """Return the master's address. Raise NotReadyError until replication and Sentinel are ready."""
         state, replicas, sentinels = self.sentinel.execute(
             ("SENTINEL", "MASTER", self.name),
             ("SENTINEL", "REPLICAS", self.name),
@@ -353,7 +353,7 @@ class Cluster:
         return master
 
     def _known(self, what: str, replies: Iterable[list[str]], wanted: Iterable[str]) -> set[str]:
-        """Return the addresses in a Sentinel's replies. Raise NotReadyError if one of `wanted` is not up."""
+        """Return the addresses in Sentinel's `replies`. Raise NotReadyError unless all `wanted` are up."""
         states = [pairs(response) for response in replies]
         for address in wanted:
             flags = {flag for state in states if state["ip"] == address for flag in state["flags"].split(",")}
@@ -395,9 +395,9 @@ class Cluster:
             self.updated.append("certificate")
 
     def renewed(self) -> dict[str, Any]:
-        """Reload the server's certificate, and return whether the Sentinel's has expired.
+        """Reload the server's TLS certificate, and return whether the Sentinel's certificate has expired.
 
-        A Sentinel with an expired certificate is unusable, so it need not wait for a rolling restart.
+        Such a Sentinel is already unusable, so the caller can restart it without waiting for its turn.
         """
         self.expired_server.execute(("PING",))
         self._reload_certificate()
@@ -410,10 +410,10 @@ class Cluster:
         return {"ended": False}
 
     def replica(self) -> dict[str, Any]:
-        """Fail over if this host is the master, and return the new master once this host replicates it.
+        """Make this host's server a replica, by a failover if it is the master. Return the master's address.
 
-        No acknowledged write is lost: writes are paused until the replicas have caught up, which Sentinel
-        alone would not wait for.
+        Writes are paused until the replicas have caught up, so that no acknowledged write is lost. Sentinel
+        alone would not wait for the replicas.
 
         Raises:
             NotReadyError, ReplyError: The failover has not finished or cannot start yet. Call again.
@@ -485,7 +485,7 @@ def recent_log(module: AnsibleModule, name: str) -> list[str]:
 
 
 def retry(timeout: float, attempt: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Retry `attempt` until it returns. After `timeout` seconds, re-raise its last error."""
+    """Call `attempt` until it succeeds, and return its result. After `timeout` seconds, raise its error."""
     deadline = time.monotonic() + timeout
     while True:
         try:

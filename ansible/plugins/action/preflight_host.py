@@ -15,15 +15,15 @@ from ansible.plugins.action import ActionBase
 
 
 def clock_skew(clock: float, before: float, after: float) -> float:
-    """Return the seconds by which `clock` is later than `after` (positive) or earlier than `before`."""
+    """Return how many seconds `clock` lies after (+) or before (-) the interval `before` to `after`."""
     return max(clock - after, 0.0) + min(clock - before, 0.0)
 
 
 class ActionModule(ActionBase):
-    """Runs the module, after measuring the clock skew unless `clock_tolerance` is 0."""
+    """Measures the host's clock skew (unless `clock_tolerance` is 0), then runs `preflight_host`."""
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Return the module's result."""
+        """Run the `preflight_host` module with the measured clock skew, and return its result."""
         result: dict[str, Any] = super().run(tmp, task_vars)
         arguments = dict(self._task.args)
         if int(arguments.get("clock_tolerance") or 0):

@@ -19,9 +19,9 @@ _MAX_INLINE_BYTES = 2_000_000
 
 
 def describe(archive: tarfile.TarFile) -> dict[str, Any]:
-    """Return the module's options `wheels` and `app_wheels` for a release's archive.
+    """Return `wheels` (a digest per wheel) and `app_wheels` (the app's wheel names) for an app `archive`.
 
-    A digest covers the wheel's contents rather than its bytes, because rebuilding changes the timestamps.
+    A digest covers the files inside the wheel, not the wheel's bytes, because a rebuild changes timestamps.
     """
     wheels, own = {}, []
     for member in archive:
@@ -36,10 +36,10 @@ def describe(archive: tarfile.TarFile) -> dict[str, Any]:
 
 
 class ActionModule(ActionBase):
-    """Runs the module, and again with a larger upload if it returns `missing`."""
+    """Runs the `release_install` module. If the host lacks wheels, uploads them and runs it again."""
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Return the module's result."""
+        """Install the release on the host, uploading wheels as needed, and return the module's result."""
         result: dict[str, Any] = super().run(tmp, task_vars)
         with tarfile.open(self._task.args["archive"]) as archive:
             arguments = {**self._task.args, **describe(archive)}

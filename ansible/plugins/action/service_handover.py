@@ -1,7 +1,7 @@
-"""Ansible action: run a readiness command on the control machine while watching new services on the host.
+"""Ansible action: wait until newly started services are ready, using a command on the control machine.
 
-Unlike a task delegated to localhost, it never uses `become`, so deploying as root does not need local root.
-The task fails with the command's stderr if the command fails, or early if one of the services exits.
+The task fails with the command's stderr if the command fails, and fails early if a service exits on the host.
+Unlike a task delegated to localhost, this action never uses `become`, so it needs no local root access.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ _FIRST_CHECK_DELAY = 4.0
 
 
 class ActionModule(ActionBase):
-    """Runs the command `argv` (a list) and watches `pids`, as returned by the `services` module.
+    """Runs the readiness command `argv`, and checks that the processes in `pids` (by service) keep running.
 
-    `backend` and `home` are passed to `service_control`. The command must print the services that are not
-    ready. They usually fail for the same reason, so the result's `service` names only the first.
+    The command must print the names of the services that are not ready. The result's `service` is the first
+    of those names. The arguments `backend` and `home` are passed to the `service_control` module.
     """
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:

@@ -1,8 +1,8 @@
 """Ansible callback: abort the run when a host is unreachable in a play with `any_errors_fatal`.
 
-Ansible aborts only that play's current batch, then continues with the next batch and the next play
-(findings/ansible-goes-on-after-an-unreachable-host-despite-any-errors-fatal.sh). A rolling release would
-switch the schedulers to a release that one worker host does not have.
+By default, Ansible aborts only the current batch, then continues with the next batch and the next play
+(findings/ansible-goes-on-after-an-unreachable-host-despite-any-errors-fatal.sh). A rolling deployment would
+then switch the schedulers to an app version that the unreachable worker host does not have.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ansible.plugins.callback import CallbackBase
 
 
 class CallbackModule(CallbackBase):
-    """Exits before the next batch or play, so that the other hosts of this one still run their rescue."""
+    """Exits Ansible after an unreachable host, once the current batch has run its `rescue` tasks."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"
@@ -25,10 +25,10 @@ class CallbackModule(CallbackBase):
     _fatal = False
 
     def v2_runner_on_unreachable(self, result: Any) -> None:
-        """Record whether the error is fatal."""
+        """Record that the run must be aborted, if the failed task has `any_errors_fatal`."""
         self._fatal |= bool(result.task.any_errors_fatal and not result.task.ignore_unreachable)
 
     def v2_playbook_on_play_start(self, _play: Any) -> None:
-        """Exit after a fatal error. Ansible would turn any other exception into a warning."""
+        """Exit if a host was unreachable. Uses sys.exit, as Ansible only warns about other exceptions."""
         if self._fatal:
             sys.exit(ExitCode.HOST_UNREACHABLE)

@@ -1,11 +1,11 @@
-"""Ansible callback that caches module packages between runs, and their bytecode on the hosts.
+"""Ansible callback that caches AnsiballZ module archives between runs, and their bytecode on the hosts.
 
-Ansible packs each module with its libraries in every run, and Python compiles them in every task, which is
-half of a task's CPU time on the host. This plugin keeps the packages and adds code that unpacks them into a
-persistent directory on the host, where Python caches the bytecode as usual.
+Ansible zips each module with its libraries in every run, and the host compiles them in every task. Compiling
+takes half of a task's CPU time on the host. This plugin keeps the archives, and adds code that unpacks them
+into a persistent directory on the host, where Python caches the bytecode as usual.
 
-It relies on internals of ansible-core 2.19 and 2.21. If Ansible moves its packages, nothing is cached; if
-their class changes, Ansible warns and continues without the plugin.
+The plugin relies on internals of ansible-core 2.19 and 2.21. If Ansible stores the archives elsewhere,
+nothing is cached. If its `_CachedModule` class changes, Ansible warns and continues without the plugin.
 """
 
 from __future__ import annotations
@@ -94,14 +94,14 @@ def self_unpacking(package: bytes, folder: str) -> bytes:
 
 
 class CallbackModule(CallbackBase):
-    """Reuses the packages of earlier runs, and makes new packages self-unpacking."""
+    """Reuses the zipped Ansible modules of earlier runs, and makes new ones unpack on the host."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"
     CALLBACK_NAME = "kept_modules"
 
     def v2_playbook_on_start(self, _playbook: Any) -> None:
-        """Link Ansible's per-run package cache to the persistent directory."""
+        """Replace Ansible's per-run cache of zipped modules with a symlink to a persistent directory."""
         name, remote = sources_digest(), os.environ.get(_VARIABLE, "")
         own = Path(constants.config.get_config_value("ANSIBLE_HOME"), "modules")
         folder = own / f"{name}-{'hosts' if remote else 'here'}"

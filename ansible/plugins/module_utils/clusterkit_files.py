@@ -105,7 +105,7 @@ def replace(
 class FileSet:
     """Writes the directories and files of one module call, and records the modified paths in `changed`.
 
-    `owner` is the default owner, with that user's primary group. If empty, ownership is not changed.
+    `owner` is the default owner; the group is that user's primary group. If `owner` is empty, none is set.
     """
 
     def __init__(self, module: AnsibleModule, owner: str = "") -> None:

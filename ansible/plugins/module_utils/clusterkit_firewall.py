@@ -22,12 +22,12 @@ _HEADER = struct.Struct("=IHHII")
 
 
 def table(cluster: str) -> str:
-    """Return the name of the cluster's table."""
+    """Return the name of the cluster's nftables table."""
     return f"clusterkit_{cluster}"
 
 
 def networks(sources: Iterable[str]) -> list[Network]:
-    """Return the sorted address ranges, without those contained in another: nft rejects overlaps."""
+    """Return `sources` as sorted IP networks, omitting nested networks because nft rejects overlaps."""
     # A link-local address has a %interface suffix.
     wanted = {ipaddress.ip_network(source.partition("%")[0]) for source in sources}
     outermost = [
@@ -42,9 +42,9 @@ def networks(sources: Iterable[str]) -> list[Network]:
 
 
 def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], control_address: str = "") -> str:
-    """Return an nft script that atomically replaces the cluster's table and no other.
+    """Return an nft script that atomically replaces the cluster's nftables table, leaving other tables alone.
 
-    Each opening has a `port`, the allowed `sources`, and `control`, which also allows `control_address`.
+    Each of `openings` limits a `port` to its `sources`, plus `control_address` if its `control` key is true.
     """
     name = table(cluster)
     openings = list(openings)

@@ -10,27 +10,27 @@ if TYPE_CHECKING:
 
 
 class HostsFileError(Exception):
-    """The cluster's block in /etc/hosts is damaged, or the host's resolver ignores it."""
+    """The cluster's block in /etc/hosts has invalid marker lines, or its names do not resolve."""
 
 
 def begin_marker(cluster: str) -> str:
-    """Return the first line of the cluster's block."""
+    """Return the comment line that starts the cluster's block in /etc/hosts."""
     return f"# BEGIN clusterkit {cluster}"
 
 
 def end_marker(cluster: str) -> str:
-    """Return the last line of the cluster's block."""
+    """Return the comment line that ends the cluster's block in /etc/hosts."""
     return f"# END clusterkit {cluster}"
 
 
 def block(cluster: str, entries: Iterable[Mapping[str, str]]) -> str:
-    """Return the block, with one line per entry, or an empty string if there are no entries."""
+    """Return the cluster's block for /etc/hosts, or an empty string if there are no `entries`."""
     lines = [f"{entry['address']} {entry['name']}\n" for entry in entries]
     return "".join([f"{begin_marker(cluster)}\n", *lines, f"{end_marker(cluster)}\n"]) if lines else ""
 
 
 def with_block(text: str, cluster: str, wanted: str) -> str:
-    """Return `text` with the cluster's block replaced by `wanted`, or with `wanted` appended.
+    """Return the hosts file `text` with the cluster's block set to `wanted`. A new block is appended.
 
     Raises:
         HostsFileError: A marker line is missing, duplicated or out of order.

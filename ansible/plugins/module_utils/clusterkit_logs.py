@@ -39,7 +39,7 @@ _MAX_BYTES = 256 * 1024
 
 
 def size(path: Path | str) -> int:
-    """Return the size of a log in bytes, or 0 if it does not exist."""
+    """Return the size of a log file in bytes, or 0 if the file does not exist."""
     try:
         return Path(path).stat().st_size
     except OSError:
@@ -65,7 +65,7 @@ def last_lines(path: Path | str, count: int = _TAIL_LINES) -> list[str]:
 def entries_of(word: str, lines: Iterable[str], count: int) -> list[dict[str, Any]]:
     """Return the last `count` entries of a worker log that contain `word`, including their tracebacks.
 
-    Each has its `time`, in seconds since the epoch, and its `lines`.
+    Each entry is a dict with `time` (seconds since the epoch) and `lines`.
     """
     found: deque[dict[str, Any]] = deque(maxlen=count)
     entry: dict[str, Any] = {}
@@ -83,7 +83,7 @@ def entries_of(word: str, lines: Iterable[str], count: int) -> list[dict[str, An
 
 
 def with_log(message: str, path: Path | str, start: int | None = None) -> str:
-    """Return `message` followed by an excerpt of the log: its last lines, or those after offset `start`."""
+    """Return `message` plus the log's lines after byte `start`, or its last lines if `start` is None."""
     lines = last_lines(path) if start is None else lines_since(path, start)
     return with_lines(message, path, lines)
 
@@ -96,7 +96,7 @@ def with_lines(message: str, source: Path | str, lines: list[str]) -> str:
 
 
 def _excerpt(lines: list[str]) -> list[str]:
-    """Return the last traceback (or else the first lines) and the last lines."""
+    """Shorten a log to its last traceback and last lines. Without a traceback, keep the first lines too."""
     start, end = _last_traceback(lines) or (0, _HEAD_LINES)
     rest = max(end, len(lines) - _TAIL_LINES)
     hidden = [f"... {rest - end} lines ..."] if rest > end else []
@@ -125,7 +125,7 @@ class FileLog:
         self._path = path
 
     def read(self, cursor: str, count: int) -> tuple[list[str], str]:
-        """Return up to `count` lines (the first after `cursor`, or else the last) and a new cursor.
+        """Return up to `count` lines after `cursor`, and a new cursor. Without a cursor, read the last lines.
 
         Raises:
             ValueError: The cursor is malformed.

@@ -19,9 +19,10 @@ _LIST = ["dpkg-query", "--show", "--showformat=${db:Status-Status}\t${Package}\t
 
 
 def found(packages: list[Mapping[str, Any]]) -> dict[str, str]:
-    """Map each package's first name to evidence that it is installed, or to an empty string.
+    """Check which `packages` are installed. Return a dict keyed by the first of each package's `names`.
 
-    The evidence is the first existing path in `provides` or, if that is empty, the installed package's name.
+    A value is the first existing path in the package's `provides` list. For a package without that list, it
+    is the name that dpkg reports. The value is an empty string if the package is not installed.
     """
     by_name = {} if all(package["provides"] for package in packages) else _installed()
     return {
@@ -36,9 +37,9 @@ def found(packages: list[Mapping[str, Any]]) -> dict[str, str]:
 
 
 def _installed() -> dict[str, str]:
-    """Map package names, including virtual ones (Provides), to the installed package.
+    """Map each installed package name, and each virtual name that a package provides, to that package.
 
-    Debian 13 has `libmagic1t64` where Debian 12 had `libmagic1`, and installs it under both names.
+    For example, `libmagic1` maps to `libmagic1t64` on Debian 13.
     """
     try:
         listed = subprocess.run(_LIST, capture_output=True, text=True, check=False).stdout

@@ -1,7 +1,7 @@
 """Finds a cluster's processes and the owners of listening ports, using only /proc.
 
-Every process of a cluster inherits ``CLUSTERKIT_HOME=<home>`` from supervisord. This module must run on
-Python 3.9, so that the preflight check can report that a host's Python is too old.
+Every process of a cluster has ``CLUSTERKIT_HOME`` set to the cluster's installation directory. This module
+must run on Python 3.9, so that the preflight check can report that a host's Python is too old.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _LISTEN = "0A"
 
 @dataclass(frozen=True)
 class Process:
-    """A running process: its id, its parent's and its command line on one line."""
+    """A running process: its PID, its parent's PID and its command line."""
 
     pid: int
     parent: int
@@ -41,7 +41,6 @@ class Listener:
 
 
 def _read(path: str) -> bytes:
-    """Return the content of `path`, or empty bytes if it is missing or unreadable."""
     try:
         return Path(path).read_bytes()
     except OSError:
@@ -49,22 +48,22 @@ def _read(path: str) -> bytes:
 
 
 def environment(pid: int) -> dict[str, str]:
-    """Return the initial environment of `pid`. It is empty if the process has exited or is another user's."""
+    """Return the environment that `pid` started with, or {} if it has exited or belongs to another user."""
     pairs = (item.partition(b"=") for item in _read(f"/proc/{pid}/environ").split(b"\0"))
     return {os.fsdecode(name): os.fsdecode(value) for name, sign, value in pairs if sign}
 
 
 def home_of(pid: int) -> str | None:
-    """Return the home of the cluster that `pid` belongs to, or None."""
+    """Return the installation directory of the cluster that the process `pid` belongs to, or None."""
     home = environment(pid).get(MARKER)
     return os.path.realpath(home) if home else None
 
 
 def belongs_to(pid: int, home: str) -> bool:
-    """Return whether `pid` belongs to the cluster in `home` (an absolute path).
+    """Return whether the process `pid` belongs to the cluster installed in `home` (an absolute path).
 
-    setproctitle overwrites a process's environment, so a process without any variables belongs to the cluster
-    if its working directory is inside `home`.
+    The test is the variable CLUSTERKIT_HOME. If setproctitle has erased the process's environment, the test
+    is whether the working directory is inside `home`.
     """
     variables = environment(pid)
     if variables:
@@ -96,7 +95,7 @@ def all_pids() -> list[int]:
 
 
 def cluster_processes(home: str) -> list[Process]:
-    """Return the processes of the cluster in `home`, except the current process and its ancestors."""
+    """Return the processes of the cluster installed in `home`, except this process and its ancestors."""
     home = os.path.realpath(home)
     excluded = set(ancestors(os.getpid()))
     found = (describe(pid) for pid in all_pids() if pid not in excluded and belongs_to(pid, home))
@@ -119,7 +118,7 @@ def _address(hexadecimal: str) -> str:
 
 
 def listeners() -> list[Listener]:
-    """Return every listening TCP socket of this machine (of this network namespace)."""
+    """Return every listening TCP socket in the current network namespace."""
     found = []
     for table in ("tcp", "tcp6"):
         for line in _read(f"/proc/net/{table}").decode().splitlines()[1:]:
@@ -131,9 +130,9 @@ def listeners() -> list[Listener]:
 
 
 def overlaps(listener: Listener, address: str) -> bool:
-    """Return whether `listener` may prevent binding its port on `address`.
+    """Return whether the socket `listener` may prevent another socket from binding the port on `address`.
 
-    ``::`` also covers IPv4 unless IPV6_V6ONLY is set, which /proc does not show, so confirm by binding.
+    Confirm by binding: a listener on ``::`` blocks IPv4 only without IPV6_V6ONLY, which /proc does not show.
     """
     wildcards = {"0.0.0.0", "::"}  # noqa: S104
     return listener.address == address or listener.address in wildcards or address in wildcards
@@ -152,7 +151,6 @@ def socket_owners(inodes: Iterable[int]) -> dict[int, int]:
 
 
 def _open_files(pid: int) -> Iterator[str]:
-    """Yield the targets of the readable file descriptors of `pid`, such as ``socket:[1234]``."""
     try:
         links = list(Path(f"/proc/{pid}/fd").iterdir())
     except OSError:

@@ -1,4 +1,4 @@
-"""Paths and contents of the configuration files of a cluster's private supervisord."""
+"""Paths and contents of the configuration files of the supervisord instance that runs one cluster."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ _UNWRITABLE_TEXT = "a line break, a space before ; or #, or %(here)s"
 
 @dataclass(frozen=True)
 class Layout:
-    """The paths of one cluster's supervisord files. `home` is absolute, with symlinks resolved."""
+    """The paths of supervisord's files under `home`, the cluster's resolved installation directory."""
 
     home: Path
 
     @property
     def directory(self) -> Path:
-        """The directory of everything that supervisord reads."""
+        """The directory that contains supervisord's configuration."""
         return self.home / "supervisor"
 
     @property
     def sets(self) -> Path:
-        """The directory that holds one file of programs per set."""
+        """The directory with one configuration file per service set (services deployed together)."""
         return self.directory / "sets"
 
     @property
@@ -60,9 +60,9 @@ class Layout:
 
     @property
     def socket(self) -> Path:
-        """The Unix socket, which is under /tmp if the home's path is too long for a socket address.
+        """The path of supervisord's Unix socket. It is under /tmp if the usual path would be too long.
 
-        $XDG_RUNTIME_DIR is unsuitable: it is removed at logout, while the cluster keeps running.
+        $XDG_RUNTIME_DIR is not used, because it is removed at logout while the cluster keeps running.
         """
         path = self.directory / "supervisor.sock"
         if len(os.fsencode(path)) <= _LONGEST_SOCKET_PATH:
@@ -72,15 +72,15 @@ class Layout:
         return Path(f"/tmp/clusterkit-{os.geteuid()}-{digest}/supervisor.sock")  # noqa: S108
 
     def set_file(self, name: str) -> Path:
-        """Return the file of the programs of set `name`."""
+        """Return the path of the configuration file for the group of services called `name`."""
         return self.sets / f"{name}.conf"
 
     def set_names(self) -> list[str]:
-        """Return the sorted names of the existing sets."""
+        """Return the sorted names of the service sets (groups of services) that have a file."""
         return sorted(path.stem for path in self.sets.glob("*.conf"))
 
     def programs(self, set_name: str) -> dict[str, dict[str, str]]:
-        """Return the options of a set's programs by name, or an empty dict if the set does not exist."""
+        """Return the [program] options of each service in the group `set_name`, by service name."""
         parser = configparser.RawConfigParser()
         parser.read(self.set_file(set_name), encoding="utf-8")
         return {
@@ -90,7 +90,7 @@ class Layout:
         }
 
     def write(self, set_name: str, programs: Mapping[str, Mapping[str, str]]) -> None:
-        """Write a set's file from the options of each program, or remove it if `programs` is empty."""
+        """Write the configuration file of a group of services, or delete it if `programs` is empty."""
         if programs:
             replace(self.set_file(set_name), set_text(programs).encode())
         else:
@@ -98,11 +98,11 @@ class Layout:
 
 
 def check_private(directory: Path) -> None:
-    """Create `directory` with mode 0700, or check that only the current user can access it.
+    """Create `directory` with mode 0700 or, if it exists, check that only the current user can access it.
 
     Raises:
-        ServiceManagerError: It is a symlink, or another user owns it or has access. Anyone could create it
-            first under /tmp, and would then control the socket that starts programs.
+        ServiceManagerError: The directory is a symlink, or another user owns it or can access it. That user
+            could control supervisord's socket, and so start programs.
     """
     try:
         directory.mkdir(mode=0o700)
@@ -165,7 +165,7 @@ files = {literal(layout.sets)}/*.conf
 
 
 def set_text(programs: Mapping[str, Mapping[str, str]]) -> str:
-    """Render a set's configuration file from the options of each program."""
+    """Render one supervisord [program] section for each of `programs` (name -> options)."""
     return "\n".join(
         f"[program:{name}]\n" + "".join(f"{option} = {value}\n" for option, value in options.items())
         for name, options in programs.items()

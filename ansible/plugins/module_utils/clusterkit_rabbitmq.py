@@ -52,7 +52,7 @@ class BrokerError(Exception):
 
 
 class NotUpError(BrokerError):
-    """The node failed to start. The reason is in its log."""
+    """The RabbitMQ node failed to start. The reason is in the node's log."""
 
 
 class Api:
@@ -83,7 +83,7 @@ class Api:
         return json.loads(text) if text else None
 
     def query(self, path: str) -> Any:
-        """Return the JSON body of `path`, even for a failing health check, or None for other HTTP errors."""
+        """GET `path` and return the JSON body, also for status 503. Return None for other HTTP errors."""
         try:
             return self.request("GET", path)
         except urllib.error.HTTPError as error:
@@ -99,9 +99,9 @@ class Api:
         return True
 
     def alarms(self) -> tuple[str, ...]:
-        """Return the active alarms, as "node: memory" or "node: disk".
+        """Return the active resource alarms, as "<node>: memory" or "<node>: disk".
 
-        The node list has alarms too, but 5 s late, which is long enough to restart a broker by mistake.
+        Uses the health check endpoint, because /api/nodes reports alarms 5 s late.
         """
         try:
             self.request("GET", "health/checks/alarms", timeout=10)
@@ -136,7 +136,7 @@ class View:
 
     @classmethod
     def of(cls, api: Api) -> View:
-        """Query the node. Raises the same errors as `Api.request`."""
+        """Build a View from one node's management API. Raises the same errors as `Api.request`."""
         nodes = api.request("GET", "nodes?columns=name,running,partitions", timeout=10)
         return cls(
             frozenset(node["name"] for node in nodes),
@@ -146,7 +146,7 @@ class View:
         )
 
     def lacks(self, wanted: frozenset[str]) -> list[str]:
-        """Describe the `wanted` nodes that are missing or stopped, and any partitioned nodes."""
+        """Return a message for each `wanted` node that is missing or stopped, and each partitioned node."""
         found = [f"{name} has not joined" for name in sorted(wanted - self.members)]
         found += [f"{name} is not running" for name in sorted((wanted & self.members) - self.running)]
         found += [f"{name} is partitioned from other nodes" for name in sorted(self.partitioned)]
@@ -160,7 +160,7 @@ def version_of(api: Api) -> str:
 
 
 def disabled_flags(api: Api) -> list[str]:
-    """Return the disabled, non-experimental feature flags. Later RabbitMQ versions require them."""
+    """Return the disabled feature flags, except experimental flags and `khepri_db`."""
     return [
         flag["name"]
         for flag in api.request("GET", "feature-flags")
@@ -178,7 +178,7 @@ def path_of(*parts: str) -> str:
 def wait_for_node(api: Api, port: int, timeout: float) -> float:
     """Wait until the node accepts clients on `port`, and return the elapsed seconds.
 
-    The API responds before the node has loaded its users, so a 401 counts only once `port` is open.
+    HTTP 401 is ignored until `port` is open, because the API responds before the node has loaded its users.
 
     Raises:
         NotUpError: The timeout expired, or the node rejected the credentials.
@@ -215,7 +215,7 @@ def error_text(error: urllib.error.HTTPError) -> str:
 
 
 def with_node_log(message: str, log_file: str) -> str:
-    """Return `message` followed by the node's recent log, from `log_file` or else from the journal."""
+    """Return `message` plus the last lines of `log_file`, or of the journal if that file is missing."""
     if not log_file:
         return message
     # If there is no journal either, report the missing file.
@@ -230,7 +230,7 @@ def with_node_log(message: str, log_file: str) -> str:
 def without_progress(lines: list[str]) -> Iterator[str]:
     """Yield the lines of a node's log, without Erlang's progress reports.
 
-    RabbitMQ 4.0 logs a hundred lines of them on each peer discovery attempt.
+    RabbitMQ 4.0 logs a hundred lines of progress reports on each peer discovery attempt.
     """
     progress = False
     for line in lines:

@@ -44,7 +44,7 @@ MEMBER: dict[str, Any] = {
 
 
 def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str, Any]]) -> None:
-    """Call `act`, then exit `module` with its result or with a failure message."""
+    """Call `act(options, api)`, then exit the Ansible `module` with the result or with an error message."""
     options = module.params
     node, log_file = options["node"], options["log_file"]
     api = Api(options["url"], options["username"], options["password"], options["ca"])
@@ -62,7 +62,7 @@ def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str,
 
 
 def remedy(options: Mapping[str, Any], name: str, node: str) -> str:
-    """Return the advice `name` (start, restart, remove or replace) from `remedies`, filled in for `node`."""
+    """Return the advice for an error message: entry `name` of the `remedies` option, applied to `node`."""
     text: str = options["remedies"][name]
     return text.replace("{host}", host_of(node)).replace("{node}", node)
 
@@ -73,7 +73,7 @@ def host_of(node: str) -> str:
 
 
 def wait_until(problems: Callable[[], Sequence[str]], timeout: float) -> Sequence[str]:
-    """Poll `problems` until it returns none or `timeout` seconds have passed. Return its last result."""
+    """Call `problems` until it returns an empty list or `timeout` seconds pass. Return the last list."""
     deadline = time.monotonic() + timeout
     while True:
         try:

@@ -30,7 +30,7 @@ class Queues:
         self.quorum = [queue for queue in self._all if queue["type"] == "quorum"]
 
     def lacking(self, nodes: Sequence[str]) -> list[str]:
-        """Return which of `nodes` are not members of every quorum queue."""
+        """Return the `nodes` on which at least one quorum queue has no member."""
         return [node for node in nodes if any(node not in queue["members"] for queue in self.quorum)]
 
     def offline(self) -> list[tuple[str, str]]:
@@ -46,13 +46,13 @@ class Queues:
         return [queue["name"] for queue in self.quorum if node in queue["members"]]
 
     def skewed(self, nodes: Sequence[str]) -> bool:
-        """Return whether any node leads clearly more than its share of the queues."""
+        """Return whether a node leads more quorum queues than an even share (rounded down) plus two."""
         leaders = Counter(queue.get("leader") for queue in self.quorum)
         # RabbitMQ's own rebalancing accepts one more than the share, rounded down.
         return any(leaders[node] > len(self.quorum) // len(nodes) + 2 for node in nodes)
 
     def lost_with(self, leaving: str, staying: frozenset[str]) -> list[str]:
-        """Describe the quorums and messages that would be lost by removing the node `leaving`."""
+        """Return a message for the queues that would lose quorum or messages without the node `leaving`."""
         without = [
             queue["name"]
             for queue in self.quorum
@@ -76,7 +76,7 @@ def abbreviate(names: Sequence[str]) -> str:
 
 
 def repair_advice(options: Mapping[str, Any], node: str) -> str:
-    """Return how to repair the queue members on `node`."""
+    """Return advice, for an error message, on how to repair the quorum queue members on `node`."""
     otherwise = (
         remedy(options, "replace", node)
         if len(options["members"]) > 1
@@ -117,10 +117,10 @@ def add_missing_members(
 
 
 def _grow(options: Mapping[str, Any], node: str, deadline: float) -> None:
-    """Give every quorum queue a member on `node`.
+    """Give every quorum queue a member on `node`, retrying until `deadline`.
 
-    A queue rejects a new member until the previous one has caught up, yet the command exits with 0. A member
-    that is already started, for example by an interrupted command, joins by itself.
+    A queue rejects a new member until the previously added member has caught up. `rabbitmq-queues grow` still
+    exits with 0, so its output is checked. `already_started` is not an error: that member joins by itself.
     """
 
     def refusals() -> list[str]:
@@ -139,7 +139,7 @@ def _grow(options: Mapping[str, Any], node: str, deadline: float) -> None:
 def _await_members(
     options: Mapping[str, Any], api: Api, nodes: Sequence[str], deadline: float, *, online: bool
 ) -> None:
-    """Wait until every quorum queue has a member on each of `nodes`; with `online`, a responsive one."""
+    """Wait until each quorum queue has a member on all `nodes`. With `online`, members must respond."""
     without: list[tuple[str, str]] = []
 
     def problems() -> list[str]:

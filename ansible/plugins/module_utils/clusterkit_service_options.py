@@ -1,6 +1,6 @@
 """Argument specifications of the `services` and `service_control` modules.
 
-plugins/doc_fragments/clusterkit.py generates documentation from this file, so it must not import the kit.
+Do not import clusterkit code here: plugins/doc_fragments/clusterkit.py runs this file on its own.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from typing import Any
 
 
 def _default(value: object, description: str | list[str], **more: Any) -> dict[str, Any]:
-    """Return the specification of an optional argument, whose type is that of its default."""
     return {"type": type(value).__name__, "default": value, "description": description, **more}
 
 

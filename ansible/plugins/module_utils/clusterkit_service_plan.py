@@ -22,7 +22,7 @@ _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]*")
 
 @dataclass
 class Changes:
-    """The names of the services that a run changes. See RETURN of the `services` module for the fields."""
+    """The services that one run starts, restarts or removes. RETURN in services.py describes the fields."""
 
     started: set[str] = field(default_factory=set)
     restarted: set[str] = field(default_factory=set)
@@ -48,7 +48,7 @@ class Changes:
 
 
 def check(set_name: str, services: Iterable[Mapping[str, Any]], installed: Mapping[str, Installed]) -> None:
-    """Raise ValueError for an invalid name or command, or a name that is already in use in any set."""
+    """Raise ValueError if a service has an invalid name or command, or another service has its name."""
     seen: set[str] = set()
     for service in services:
         name = service["name"]
@@ -70,7 +70,7 @@ def check(set_name: str, services: Iterable[Mapping[str, Any]], installed: Mappi
 def full_definition(
     service: Mapping[str, Any], options: Mapping[str, Any], home: str, suffix: str = "", mark: str = ACTIVE
 ) -> dict[str, Any]:
-    """Return the full definition of a service in the slot `suffix`, with its set's defaults applied."""
+    """Return a service's options merged with the module's defaults. `suffix` names the instance: ".b"."""
     if service["handover"]:
         service = in_slot(service, suffix)
     user = service["user"] or options["user"]
@@ -101,7 +101,7 @@ def _writable(service: Mapping[str, Any], user: str, options: Mapping[str, Any])
 
 
 class Run:
-    """One run for one set of services. The constructor plans the `changes`, and `apply` makes them."""
+    """One run of the `services` module. The constructor plans the changes, and `apply` makes them."""
 
     def __init__(self, backend: Backend, options: Mapping[str, Any]) -> None:
         self._backend = backend
@@ -124,7 +124,7 @@ class Run:
         return full_definition(service, self._options, self._backend.home, suffix, mark)
 
     def _place(self, service: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a service's full definition, choosing a slot if it uses handover."""
+        """Return a service's full definition. If old and new versions may overlap, pick the instance."""
         if not service["handover"]:
             return self._definition(service)
         members = [
@@ -148,7 +148,7 @@ class Run:
         )
 
     def _plan_removals(self) -> None:
-        """Plan the removal of unwanted services. Those with slots are retired, to finish their work."""
+        """Plan to remove unwanted services. Instances with `handover` may finish their work first."""
         wanted = {service["name"] for service in self.services} | set(self.changes.joining.values())
         with_slots = {service["name"] for service in self._options["services"] if service["handover"]}
         for name in self._own.keys() - wanted:
@@ -177,10 +177,10 @@ class Run:
                 (self.changes.restarted if self._options["restart"] else self.changes.pending).add(name)
 
     def apply(self, *, check_mode: bool) -> dict[str, Any]:
-        """Apply the planned changes and return the module's result. In check mode, only return it.
+        """Apply the planned changes, except in check mode, and return the module's result.
 
         Raises:
-            ServiceFailedError: A service did not stay up. The new slots have been discarded.
+            ServiceFailedError: A service did not stay up. Replacement instances have been stopped again.
             ServiceManagerError, ValueError, OSError: The service definitions cannot be written.
         """
         other = self._backend.write(self.services)
@@ -192,7 +192,7 @@ class Run:
         return {**result, "changed": result["changed"] or other or bool(paths), "changed_paths": paths}
 
     def _stop_outgoing(self) -> None:
-        """Stop outgoing services first, because new ones may need their ports."""
+        """Stop the services that are no longer wanted, because new services may need their ports."""
         if self.changes.removed:
             self._backend.stop(name for name in self.changes.removed if self._states[name].alive)
             self._backend.forget(self.changes.removed)

@@ -36,7 +36,7 @@ class ServiceFailedError(ServiceManagerError):
 
 @dataclass(frozen=True)
 class State:
-    """The state of a service. `word` is supervisord's state name, and `uptime` is in seconds."""
+    """The state of a service. `word` is a supervisord state such as RUNNING; `uptime` is in seconds."""
 
     word: str = "STOPPED"
     pid: int = 0
@@ -63,7 +63,7 @@ class State:
 
 @dataclass(frozen=True)
 class Installed:
-    """A service that is defined in the back end."""
+    """A service that has a systemd unit or a supervisord program section on this host."""
 
     name: str
     set_name: str
@@ -77,9 +77,10 @@ class Installed:
 
 
 class Backend(Protocol):
-    """A service manager. A `service` argument is a result of `clusterkit_service_plan.full_definition`.
+    """The interface to a service manager: systemd or supervisord.
 
-    In check mode, methods that return a bool change nothing, and other modifying methods are not called.
+    A `service` argument is a dict from `clusterkit_service_plan.full_definition`. In Ansible's check mode,
+    `write`, `shut_down` and `erase` must change nothing; the other modifying methods are not called.
     """
 
     # The cluster's home, as services see it.
@@ -88,22 +89,22 @@ class Backend(Protocol):
     files: FileSet
 
     def installed(self) -> dict[str, Installed]:
-        """Return the installed services of all sets, by name."""
+        """Return all installed services of the cluster on this host, by name."""
 
     def states(self, names: Iterable[str]) -> Mapping[str, State]:
-        """Return the state of each service, even if it is not installed."""
+        """Return the state of each named service. A service that is not installed is STOPPED."""
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
         """Return whether the running service was started with this definition."""
 
     def write(self, services: list[dict[str, Any]]) -> bool:
-        """Write the set's files and definitions without starting. Return whether more than files changed.
+        """Write the services' files and definitions. Return whether anything besides files changed.
 
-        Services that were dropped from the set stay installed until `forget` is called.
+        No service is started. Services that are no longer listed stay installed until `forget` is called.
         """
 
     def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart the services in `restart` by priority. With `wait`, wait for all `names`.
+        """Start or restart the services in `restart`. With `wait`, wait until all `names` are up.
 
         Raises:
             ServiceFailedError: A service did not stay up.
@@ -113,16 +114,16 @@ class Backend(Protocol):
         """Stop services in descending order of priority, and wait for them to exit."""
 
     def log_end(self, name: str) -> float:
-        """Return the current position in a service's log: a byte offset, or seconds since the epoch."""
+        """Return the end position of a service's log: a byte offset (file) or a Unix time (journal)."""
 
     def log_since(self, name: str, start: float) -> list[str]:
         """Return a service's log lines after `start`, a position from `log_end`."""
 
     def promote(self, names: Iterable[str]) -> None:
-        """Mark slots as active."""
+        """Record that these new service instances are now active, in place of the old instances."""
 
     def retire(self, names: Iterable[str]) -> None:
-        """Stop services permanently, without waiting: each may use its whole stop timeout."""
+        """Tell services to stop and keep them from restarting. Do not wait for them to exit."""
 
     def forget(self, names: Iterable[str]) -> None:
         """Remove the definitions of stopped services."""
@@ -131,7 +132,7 @@ class Backend(Protocol):
         """Prevent stopped services from starting again automatically. Return whether anything changed."""
 
     def erase(self) -> bool:
-        """Remove the back end's remaining files after `forget`. Return whether there were any."""
+        """Remove the files that remain after all services are removed. Return whether any existed."""
 
 
 def priority_groups(names: Iterable[str], installed: Mapping[str, Installed]) -> list[list[str]]:
@@ -144,7 +145,7 @@ def priority_groups(names: Iterable[str], installed: Mapping[str, Installed]) ->
 
 
 def attempts(service: Installed) -> int:
-    """Return how many exits fail a start. A replacement gets one attempt, as the old slot still serves."""
+    """Return the number of start attempts: 3, or 1 for a new instance that replaces a running instance."""
     return 1 if service.mark == NEW else _ATTEMPTS
 
 
@@ -159,7 +160,7 @@ def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.1
 
 
 def discard(backend: Backend, names: Iterable[str]) -> None:
-    """Retire new slots that failed, and remove those that exit within a few seconds."""
+    """Stop new service instances that failed, and uninstall those that exit within 5 seconds."""
     names = set(names)
     if not names:
         return
@@ -173,7 +174,7 @@ def discard(backend: Backend, names: Iterable[str]) -> None:
 
 
 def backend_of(module: AnsibleModule) -> Backend:
-    """Return the back end that the option `backend` names."""
+    """Return the systemd or supervisord back end, according to the module's `backend` option."""
     # Import lazily: the host compiles every imported module on each call.
     if module.params["backend"] == "systemd":
         from ansible.module_utils.clusterkit_systemd import Systemd  # noqa: PLC0415

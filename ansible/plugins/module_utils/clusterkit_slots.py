@@ -1,8 +1,8 @@
-"""Slots for service handover, in which a new version runs next to the old one until it is ready.
+"""Slots: the instances of a service, which let a new version run next to the old version until it is ready.
 
-`worker-cpu`, `worker-cpu.b` and `worker-cpu.c` are slots of one service. Each slot stores a mark,
-so that the next run can resume or clean up an interrupted handover: `active` is serving, `new` has not been
-verified yet, and `retired` has been stopped permanently.
+`worker-cpu`, `worker-cpu.b` and `worker-cpu.c` are slots of one service. Each slot stores its state (`mark`),
+so that the next Ansible run can resume or clean up an interrupted replacement: `active` is serving, `new` has
+not been verified yet, and `retired` has been stopped permanently.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ _SLOTS = ("", *(f".{letter}" for letter in string.ascii_lowercase[1:]))
 
 
 def base(name: str) -> str:
-    """Return the service that `name` is a slot of: worker-cpu for worker-cpu.b."""
+    """Return the service name without its instance suffix: worker-cpu for worker-cpu.b."""
     return name.partition(".")[0]
 
 
 def slot(name: str) -> str:
-    """Return the slot suffix of `name`: ".b" for worker-cpu.b, "" for worker-cpu."""
+    """Return the suffix that identifies a service instance: ".b" for worker-cpu.b, "" for worker-cpu."""
     return name.removeprefix(base(name))
 
 
 def in_slot(service: Mapping[str, Any], suffix: str) -> dict[str, Any]:
-    """Return a service's options with the slot `suffix` applied to its name, command and environment."""
+    """Return a service's options with `suffix` added to the name and substituted for "{slot}"."""
     return {
         **service,
         "name": service["name"] + suffix,
@@ -46,7 +46,7 @@ def in_slot(service: Mapping[str, Any], suffix: str) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Member:
-    """The state of one slot of a service."""
+    """The state of one instance of a service, such as worker-cpu.b."""
 
     name: str
     mark: str
@@ -59,12 +59,12 @@ class Member:
 
 
 def decide(service: str, members: Iterable[Member]) -> tuple[str, str]:
-    """Return the slot to run `service` in, and the slot that it replaces (empty if none).
+    """Return the names of the instance that should run `service` and of the instance it replaces, or "".
 
-    All other slots must be stopped, whatever state an interrupted run left them in.
+    `members` are the existing instances. The caller must stop every instance that is not returned.
 
     Raises:
-        ValueError: No slot is free.
+        ValueError: All instance names (worker-cpu, worker-cpu.b, ...) are in use.
     """
     members = list(members)
     serving = [member for member in members if member.mark == ACTIVE]
@@ -88,14 +88,14 @@ def _free(service: str, members: Iterable[Member]) -> str:
     for suffix in _SLOTS:
         if service + suffix not in taken:
             return service + suffix
-    raise ValueError(f"all slots of the service {service} are in use; wait for an old one to exit")
+    raise ValueError(f"the service {service} has too many instances; wait for a stopping instance to exit")
 
 
 def named(wanted: Iterable[str], marks: Mapping[str, str], *, exact: bool = False) -> list[str]:
-    """Resolve `wanted` (if empty, everything) to the names of installed slots that are not retired.
+    """Return the installed service instances that match the names in `wanted`, or all if `wanted` is empty.
 
-    worker-cpu matches all its slots, or with `exact` only the first slot, which has that name. `marks` maps
-    each installed service to its mark.
+    worker-cpu also matches the instance worker-cpu.b, unless `exact` is set. `marks` maps each instance to
+    its state. Instances in the state `retired` (stopped permanently) are never returned.
 
     Raises:
         ValueError: A name matches no service.

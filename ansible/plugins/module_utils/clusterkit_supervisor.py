@@ -1,4 +1,4 @@
-"""Runs services under a cluster's private supervisord, using XML-RPC over an owner-only Unix socket."""
+"""Runs services under the cluster's own supervisord, using XML-RPC over an owner-only Unix socket."""
 
 from __future__ import annotations
 
@@ -60,8 +60,6 @@ _OPEN_FILES = 65536
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    """HTTP over a unix socket."""
-
     def __init__(self, path: str, timeout: float) -> None:
         super().__init__("localhost", timeout=timeout)
         self._path = path
@@ -73,8 +71,6 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class _UnixTransport(xmlrpc.client.Transport):
-    """XML-RPC over a unix socket."""
-
     def __init__(self, path: str, timeout: float) -> None:
         super().__init__()
         self._path = path
@@ -127,7 +123,7 @@ class Supervisor:
         self._server = xmlrpc.client.ServerProxy("http://localhost/RPC2", transport=transport)
 
     def _call(self, method: str, *arguments: object, tolerated: tuple[int, ...] = ()) -> Any:
-        """Call a supervisord method. Return None for a `tolerated` fault code."""
+        """Call a supervisord XML-RPC method. Return None if it fails with a fault code in `tolerated`."""
         try:
             return getattr(self._server.supervisor, method)(*arguments)
         except xmlrpc.client.Fault as fault:
@@ -150,7 +146,7 @@ class Supervisor:
         return set(added), set(changed), set(removed)
 
     def installed(self) -> dict[str, Installed]:
-        """Return the installed services of all sets, by name."""
+        """Return all installed services of the cluster on this host, by name."""
         return {
             name: Installed(
                 name=name,
@@ -172,13 +168,13 @@ class Supervisor:
             return {}
 
     def states(self, names: Iterable[str]) -> dict[str, ProgramState]:
-        """Return the state of each service, even if it is not installed."""
+        """Return the state of each named service. A service that is not installed is STOPPED."""
         known = self._known()
         return {name: known.get(name, ProgramState()) for name in names}
 
     @functools.cached_property
     def _pending_restart(self) -> set[str]:
-        """Programs that an earlier run changed but did not restart."""
+        """The programs whose configuration an earlier Ansible run changed without restarting them."""
         return self._reread()[1]
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
@@ -188,7 +184,7 @@ class Supervisor:
         return service["name"] not in self._pending_restart and {**current, MARK: ""} == {**wanted, MARK: ""}
 
     def write(self, services: list[dict[str, Any]]) -> bool:
-        """Write the set's files and programs. Return whether supervisord had to be started."""
+        """Write the services' files and configuration. Return whether supervisord had to be started."""
         programs = {service["name"]: program(service, self._options["log_directory"]) for service in services}
         self._write_files()
         path = self._layout.set_file(self._options["set"])
@@ -206,7 +202,7 @@ class Supervisor:
         return not running
 
     def _load_set(self, path: Path, previous: bytes | None) -> None:
-        """Load the set's file into supervisord, restoring the previous file if the new one is invalid."""
+        """Load the configuration file `path`. If it is invalid, restore its `previous` content and raise."""
         try:
             self._drop_unlisted()
         except _FaultError as fault:
@@ -218,7 +214,6 @@ class Supervisor:
             raise ServiceManagerError(f"supervisord cannot use {path}: {fault}") from None
 
     def _write_files(self) -> None:
-        """Write supervisord's own files and the set's directories and files."""
         layout, log_directory = self._layout, self._options["log_directory"]
         supervisorctl = Path(self._options["supervisor_bin"], "supervisorctl")
         # A wrapper that passes the configuration, so that supervisorctl finds the socket.
@@ -271,7 +266,7 @@ class Supervisor:
             self._call("removeProcessGroup", name, tolerated=(_BAD_NAME,))
 
     def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart the services in `restart` by priority. See `Backend.start`."""
+        """Start or restart the services in `restart`. With `wait`, wait until all `names` are up."""
         if not self.pid():
             raise ServiceManagerError("supervisord is not running; start the cluster first")
         self.stop(name for name, state in self.states(restart).items() if state.alive)
@@ -307,7 +302,7 @@ class Supervisor:
             raise self._failed(name, f"is {state.word} after {seconds:.0f} s. {state.error}".strip())
 
     def _all_up(self, exits: dict[str, set[int]], max_attempts: dict[str, int]) -> bool:
-        """Return whether all services in `exits` are running, recording the time of each exit there.
+        """Return whether all services named in `exits` are running. Add any exit times to `exits`.
 
         Raises:
             ServiceFailedError: A service has exited `max_attempts` times.
@@ -360,11 +355,11 @@ class Supervisor:
         return lines
 
     def promote(self, names: Iterable[str]) -> None:
-        """Mark slots as active."""
+        """Record that these new service instances are now active, in place of the old instances."""
         self._mark(set(names), ACTIVE)
 
     def retire(self, names: Iterable[str]) -> None:
-        """Stop services permanently, without waiting for them to exit."""
+        """Tell services to stop and keep them from restarting. Do not wait for them to exit."""
         names = set(names)
         self._mark(names, RETIRED)
         self._signal_stop(names)
@@ -380,7 +375,7 @@ class Supervisor:
         return {one.set_name for name, one in self.installed().items() if name in names}
 
     def forget(self, names: Iterable[str]) -> None:
-        """Remove the programs of stopped services."""
+        """Remove stopped services from supervisord's configuration."""
         names = set(names)
         for set_name in self._sets_of(names):
             programs = self._layout.programs(set_name)
@@ -389,7 +384,7 @@ class Supervisor:
             self._drop_unlisted()
 
     def shut_down(self) -> bool:
-        """Stop all programs and supervisord itself. Return whether it was running."""
+        """Stop all programs and supervisord itself. Return whether supervisord was running."""
         pid = self.pid()
         if self._module.check_mode:
             return pid != 0

@@ -73,7 +73,6 @@ class UnitState(State):
 
 
 def _state(properties: Mapping[str, str]) -> UnitState:
-    """Convert the properties from `systemctl show` to a state."""
     active = properties["ActiveState"]
     code, status = int(properties["ExecMainCode"]), int(properties["ExecMainStatus"])
     word = unitstates.supervisor_state(properties)
@@ -97,7 +96,7 @@ def _state(properties: Mapping[str, str]) -> UnitState:
 
 
 def systemctl(*arguments: str, check: bool = True) -> str:
-    """Run systemctl and return its stdout, or raise ServiceManagerError. Without `check`, return stderr."""
+    """Run systemctl. With `check`, return stdout or raise ServiceManagerError; otherwise return stderr."""
     done = _run(["systemctl", "--no-pager", *arguments])
     if check and done.returncode:
         output = (done.stderr or done.stdout).strip()
@@ -120,7 +119,7 @@ def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def installed_units() -> dict[str, Installed]:
-    """Return the services whose units the kit has written, by name."""
+    """Return the services whose systemd units clusterkit has written, by name."""
     found = {}
     for path in units.UNITS.glob(unit_name("*")):
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -150,11 +149,11 @@ class Systemd:
         self._states: dict[str, UnitState] = {}
 
     def installed(self) -> dict[str, Installed]:
-        """Return the installed services of all sets, by name."""
+        """Return all installed services of the cluster on this host, by name."""
         return installed_units()
 
     def states(self, names: Iterable[str]) -> dict[str, UnitState]:
-        """Return the state of each service, even if it is not installed."""
+        """Return the state of each named service. A service that is not installed is STOPPED."""
         by_unit = {unit_name(name): name for name in names}
         if not by_unit:
             return {}
@@ -173,7 +172,7 @@ class Systemd:
         return bool(record.strip() == units.version(service))
 
     def write(self, services: list[dict[str, Any]]) -> bool:
-        """Create the users and write the set's files and units. Return whether more than files changed."""
+        """Create users, files and units. Return whether a user was created or a unit was enabled."""
         texts = {unit_name(service["name"]): units.text(service) for service in services}
         environments = {service["name"]: units.environment_text(service) for service in services}
         # The default owner is needed only if there is something to own.
@@ -210,7 +209,7 @@ class Systemd:
         return bool(missing)
 
     def _write_units(self, texts: Mapping[str, str]) -> bool:
-        """Verify and write unit files, given by name. Return whether any changed."""
+        """Verify and write unit files (`texts` maps name to content). Return whether any file changed."""
         changed = {name: text for name, text in texts.items() if read(units.UNITS / name) != text.encode()}
         if changed and not self._module.check_mode:
             verify(changed)
@@ -224,7 +223,7 @@ class Systemd:
         )
 
     def _enable(self, names: Iterable[str]) -> bool:
-        """Enable services at boot, without reloading systemd. Return whether any was disabled."""
+        """Enable services at boot, without reloading systemd. Return whether any was not yet enabled."""
         disabled = sorted(name for name in names if not self._states[name].enabled)
         if disabled and not self._module.check_mode:
             systemctl("enable", "--no-reload", *map(unit_name, disabled))
@@ -232,7 +231,7 @@ class Systemd:
         return bool(disabled)
 
     def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart the services in `restart` by priority. See `Backend.start`."""
+        """Start or restart the services in `restart`. With `wait`, wait until all `names` are up."""
         installed = self.installed()
         names = list(names)
         self.states({*restart, *names} - self._states.keys())
@@ -249,7 +248,7 @@ class Systemd:
                 self._restart(restart.intersection(batch), {name: installed[name] for name in batch}, timeout)
 
     def _restart(self, restart: Iterable[str], batch: Mapping[str, Installed], timeout: float) -> None:
-        """Restart services together, and wait until all in `wave` stayed up for their `start_seconds`."""
+        """Restart services together, and wait until each in `batch` has run for its `start_seconds`."""
         started = time.time()
         # Do not fail here: if a program exits immediately, the journal explains more than systemctl.
         output = (
@@ -279,21 +278,21 @@ class Systemd:
             systemctl("stop", *map(unit_name, batch))
 
     def log_end(self, name: str) -> float:  # noqa: ARG002 - the journal has all services
-        """Return the current time as the position in the journal."""
+        """Return the current Unix time, which `log_since` accepts as a position in the journal."""
         return time.time()
 
     def log_since(self, name: str, start: float) -> list[str]:
-        """Return a service's log lines since `start`, in seconds since the epoch."""
+        """Return the lines that a service has logged since the Unix time `start`."""
         return logged_since(name, start)
 
     def promote(self, names: Iterable[str]) -> None:
-        """Mark slots as active and enable them at boot."""
+        """Record that these new service instances are now active, and enable their units at boot."""
         names = list(names)
         _mark(names, ACTIVE)
         systemctl("enable", "--no-reload", *map(unit_name, names))  # `retire` follows, and reloads
 
     def retire(self, names: Iterable[str]) -> None:
-        """Stop services permanently, without waiting for them to exit."""
+        """Disable the services' units and tell them to stop. Do not wait for them to exit."""
         names = sorted(names)
         if names:
             _mark(names, RETIRED)
@@ -303,7 +302,7 @@ class Systemd:
             systemctl("daemon-reload")
 
     def forget(self, names: Iterable[str]) -> None:
-        """Remove the units, environment files and version records of stopped services."""
+        """Remove the unit files, environment files and runtime files of stopped services."""
         names = sorted(names)
         if not names:
             return
@@ -316,14 +315,14 @@ class Systemd:
         systemctl("reset-failed", *map(unit_name, names), check=False)
 
     def shut_down(self) -> bool:
-        """Disable all services at boot. Return whether any was enabled."""
+        """Disable the cluster's units, so that none starts at boot. Return whether any was enabled."""
         enabled = [unit_name(name) for name, state in self.states(self.installed()).items() if state.enabled]
         if enabled and not self._module.check_mode:
             systemctl("disable", *enabled)
         return bool(enabled)
 
     def erase(self) -> bool:
-        """Remove environment files, version records and the apps' journal. Return whether any existed."""
+        """Remove clusterkit's environment files, runtime files and journal. Return whether any existed."""
         existed: bool = units.ENVIRONMENTS.is_dir()
         if not self._module.check_mode:
             # Stop its sockets too, or they would restart it. These units exist only if an app has run.
@@ -343,7 +342,7 @@ def _exists(find: Callable[[str], object], name: str) -> bool:
 
 
 def _mark(names: Iterable[str], word: str) -> None:
-    """Rewrite the mark of units' slots. systemd ignores this X- line, so it needs no reload."""
+    """Write the state `word` (active or retired) to the X-ClusterkitSlot line of the services' units."""
     for path in (units.UNITS / unit_name(name) for name in names):
         lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
         at = next(n for n, line in enumerate(lines) if line.startswith("X-ClusterkitStartSeconds=")) + 1
@@ -352,7 +351,7 @@ def _mark(names: Iterable[str], word: str) -> None:
 
 
 def verify(texts: Mapping[str, str]) -> None:
-    """Check unit files, given by name, with systemd-analyze. Raise ServiceManagerError on any finding."""
+    """Check unit files (name -> content) with systemd-analyze. Raise ServiceManagerError on any warning."""
     with tempfile.TemporaryDirectory() as directory:
         paths = [Path(directory, name) for name in texts]
         for path in paths:
@@ -374,7 +373,7 @@ def _failed(service: str, message: str, since: float) -> ServiceFailedError:
 
 
 def journal(service: str, *arguments: str) -> str:
-    """Return a service's journal, including systemd's messages about it, or raise ServiceManagerError."""
+    """Return a service's journal, including systemd's messages. Raise ServiceManagerError on failure."""
     place = f"--unit={unit_name(service)}"
     done = _run(["journalctl", _JOURNALS, "--no-pager", "--quiet", "--output=cat", place, *arguments])
     if done.returncode:
@@ -383,7 +382,7 @@ def journal(service: str, *arguments: str) -> str:
 
 
 def journal_services() -> list[str]:
-    """Return the services that appear in the journal, including removed slots."""
+    """Return the cluster's services that have journal entries, including services since removed."""
     units = _run(["journalctl", _JOURNALS, "--quiet", "--field=_SYSTEMD_UNIT"]).stdout.split()
     prefix, suffix = unit_name("*").split("*")
     return [
@@ -403,7 +402,7 @@ def journal_lines(service: str) -> Iterator[str]:
 
 
 def journal_from(service: str, cursor: str, count: int) -> tuple[list[str], str]:
-    """Return the lines of up to `count` entries (the first after `cursor`, or the last) and a new cursor."""
+    """Return up to `count` entries after `cursor` (the last entries if it is empty) and a new cursor."""
     place = [f"--after-cursor={cursor}"] if cursor else []
     lines = journal(service, f"--lines={count}", "--show-cursor", *place).splitlines()
     if lines and lines[-1].startswith(_CURSOR):
@@ -412,7 +411,7 @@ def journal_from(service: str, cursor: str, count: int) -> tuple[list[str], str]
 
 
 def logged_since(service: str, since: float) -> list[str]:
-    """Return a service's log lines since a time in seconds since the epoch."""
+    """Return the lines that a service has logged since the Unix time `since`."""
     # Flush first: the last lines of a program that has just exited may not be written yet.
     for namespace in ("", units.JOURNAL):
         _run(["journalctl", f"--namespace={namespace}", "--sync"])

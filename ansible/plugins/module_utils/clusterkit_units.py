@@ -42,7 +42,7 @@ def unit_name(service: str) -> str:
 
 
 def _line(value: str) -> str:
-    """Return `value`, or raise ValueError if it has a line break, which would start another option."""
+    """Return `value`. Raise ValueError if it has a line break, which would inject a unit file option."""
     if re.search(r"[\r\n\0]", value):
         raise ValueError(f"{value!r} contains a line break")
     return value
@@ -145,7 +145,7 @@ _ABORT_TIMEOUT, _FIRST_NOTIFY_TIMEOUT = 10, 20
 
 
 def text(service: Mapping[str, Any]) -> str:
-    """Render a service's unit file. Raise ValueError if it has no user or a value has a line break."""
+    """Render a service's unit file. Raise ValueError if the user is unset or a value has a line break."""
     name, watchdog = service["name"], service["watchdog"]
     if not service["user"]:
         raise ValueError(f"the service {name} has no user; set `user` for the service or its set")
@@ -178,7 +178,7 @@ def text(service: Mapping[str, Any]) -> str:
 
 
 def version(service: Mapping[str, Any]) -> str:
-    """Return a hash of everything whose change requires a restart."""
+    """Return a hash of a service's unit, environment and `fingerprint`. A change requires a restart."""
     unit = text({**service, "mark": service["mark"] and ACTIVE})
     variables = (f"{name}={value}" for name, value in sorted(service["environment"].items()))
     return hashlib.sha256("\0".join([unit, service["fingerprint"], *variables]).encode()).hexdigest()
@@ -204,7 +204,7 @@ def environment_text(service: Mapping[str, Any]) -> str:
 
 
 def _limits(service: Mapping[str, Any]) -> str:
-    """Render the options that are passed to systemd unchanged."""
+    """Render the unit lines for options such as CPUQuota and MemoryMax, whose values need no conversion."""
     given = [
         (option["unit_option"], service[name])
         for name, option in SERVICE.items()
@@ -214,11 +214,11 @@ def _limits(service: Mapping[str, Any]) -> str:
 
 
 def _stop_timeout(wanted: int, watchdog: int) -> int:
-    """Return TimeoutStopSec. A service with a watchdog gets a short one, which it extends while tasks run."""
+    """Return TimeoutStopSec. With a watchdog it is short, and the service extends it while tasks run."""
     return min(wanted, watchdog + _FIRST_NOTIFY_TIMEOUT) if watchdog else wanted
 
 
 def _protect_home(used: list[str]) -> str:
-    """Return ProtectHome: home directories are hidden unless the service uses a path inside one."""
+    """Return the ProtectHome value: "read-only" if a `used` path is in a home directory, else "true"."""
     inside = any(Path(path).is_relative_to(home) for path in used for home in _HOMES)
     return "read-only" if inside else "true"

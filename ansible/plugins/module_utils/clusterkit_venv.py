@@ -1,7 +1,7 @@
 """Installs wheels into a virtual environment, hard-linking files that another environment already has.
 
-Hosts have only the standard library, and pip takes seconds to start from its wheel. The wheels are already
-resolved, so installing one means unpacking it as the "Binary distribution format" specification describes.
+pip is not used, because hosts do not have it and it takes seconds to start from its wheel. Dependencies are
+already resolved, so each wheel is just unpacked as the "Binary distribution format" specification describes.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ _CHUNK = 32
 
 
 class Venv:
-    """The virtual environment `directory`/venv, for the Python that runs this code.
+    """The virtual environment in `directory`/venv, built for the Python interpreter that runs this code.
 
-    `directory`/wheels.index is written last, and lists the files of each wheel by the wheel's digest, with
-    size and modification time. Without it the installation was interrupted.
+    `directory`/wheels.index records the size and modification time of each installed file. The index is
+    written last, so a missing index means that the installation was interrupted.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -66,7 +66,7 @@ class Venv:
 
     @functools.cached_property
     def intact(self) -> dict[str, list[str]]:
-        """The relative paths of each installed wheel whose files are all unchanged, by the wheel's digest."""
+        """The installed wheels whose files are all unmodified, as wheel digest -> relative file paths."""
         try:
             index = json.loads(self._index.read_bytes())
         except (OSError, ValueError):
@@ -87,13 +87,15 @@ class Venv:
         return [found.st_size, found.st_mtime_ns]
 
     def clear(self) -> None:
-        """Remove the environment, the index first."""
+        """Delete the virtual environment, starting with the index that marks it as complete."""
         self._index.unlink(missing_ok=True)
         shutil.rmtree(self.path, ignore_errors=True)
         self.intact = {}
 
     def install(self, wheels: Mapping[str, str], source: Venv, folder: Path) -> None:
-        """Install the missing or changed `wheels` (file name -> digest): from `source`, else from `folder`.
+        """Install `wheels` (file name -> digest), skipping those that are installed and unmodified.
+
+        A wheel is hard-linked from the environment `source` if it is there, or else unpacked from `folder`.
 
         Raises:
             OSError, ValueError, zipfile.BadZipFile: A wheel cannot be installed.
@@ -173,7 +175,7 @@ class Venv:
         return f"#!/bin/sh\n'''exec' {shlex.quote(python)} \"$0\" \"$@\"\n' '''\n".encode()
 
     def _compile(self, names: Collection[str]) -> None:
-        """Compile on all cores: the services' users cannot write bytecode here.
+        """Compile the Python files in `names` to bytecode now, because the services cannot write here later.
 
         Errors are ignored: an invalid file, such as a template named *.py, matters only if it is imported.
         """
@@ -189,12 +191,12 @@ class Venv:
 
 
 def _interpreter() -> str:
-    """Return the version and prefix of this Python. An environment built for another one is unusable."""
+    """Return this Python's version and prefix, to detect an environment built for another interpreter."""
     return f"{_PYTHON} {sys.base_prefix}"
 
 
 def _destination(member: str, wheel: Path) -> str:
-    """Return the path of a wheel member relative to the environment. Raise ValueError if it escapes."""
+    """Return where a file in a wheel goes in the environment. Raise ValueError for a path outside it."""
     parts = member.split("/")
     folder: str | None = _PACKAGES
     if parts[0].endswith(".data") and parts[2:]:

@@ -1,10 +1,10 @@
-"""Ships the logs of the kit's services on this host to an OpenTelemetry collector (OTLP, JSON over HTTP).
+"""Ships the logs of the cluster's services on this host to an OpenTelemetry collector (OTLP, JSON over HTTP).
 
-Delivery is at least once. The journal is the buffer: a file holds the cursor of the last accepted entry, and
-shipping resumes there after an outage. Permanently rejected entries are dropped and reported.
+Delivery is at least once. A file holds the journal cursor of the last accepted entry, and shipping resumes
+there after an outage. Entries that the collector rejects permanently are dropped and reported.
 
-The `logs` role runs this as a service in its own directory. Environment variables: COLLECTOR (a URL), CLUSTER
-(its name), OTEL_EXPORTER_OTLP_HEADERS and OTEL_EXPORTER_OTLP_CERTIFICATE.
+The Ansible role `logs` runs this script as a service. Environment variables: COLLECTOR (a URL), CLUSTER
+(the cluster's name), OTEL_EXPORTER_OTLP_HEADERS and OTEL_EXPORTER_OTLP_CERTIFICATE.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def attributes(values: dict[str, str]) -> list[dict[str, Any]]:
 
 
 def text(message: Any) -> str:
-    """Decode a journal field. journalctl returns a list for non-UTF-8 bytes and for a repeated field."""
+    """Return a journal field as text. The field may be a string, a list of bytes or a list of values."""
     if not isinstance(message, list):
         return str(message or "")
     if all(isinstance(one, int) for one in message):
@@ -73,7 +73,7 @@ def text(message: Any) -> str:
 
 
 def fields(message: str) -> dict[str, str]:
-    """Parse a JSON log line (clusterkit.runtime._config.json_log). Treat any other line as plain text."""
+    """Return the fields of a JSON log line. For any other line, return {"message": message}."""
     if message.startswith('{"time"'):
         try:
             return {"message": "", **{key: str(value) for key, value in json.loads(message).items()}}
@@ -83,7 +83,7 @@ def fields(message: str) -> dict[str, str]:
 
 
 def request(entries: Iterable[Entry], cluster: str) -> dict[str, Any]:
-    """Build an OTLP request from the entries of the kit's services, grouped by service, release and host."""
+    """Build an OTLP request body from journal `entries`, grouped by service, app release and host."""
     found = defaultdict(list)
     for entry in entries:
         # systemd's own messages about a service name it in UNIT.
@@ -190,7 +190,7 @@ def _ship(journal: str, file: Path, cluster: str, send: Callable[[dict[str, Any]
 
 
 def _send_batch(entries: list[Entry], cluster: str, send: Callable[[dict[str, Any]], None]) -> None:
-    """Send the entries. Split a batch that is too large, and drop one that is permanently rejected."""
+    """Send `entries`. Split the batch if it is too large; drop it if the collector rejects it for good."""
     content = request(entries, cluster)
     if not content["resourceLogs"]:
         return
@@ -220,7 +220,7 @@ class NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 def sender(environment: dict[str, str]) -> Callable[[dict[str, Any]], None]:
-    """Return a function that posts a request to the collector, verifying its certificate for `https`."""
+    """Return a function that posts an OTLP request to the collector that `environment` configures."""
     given = environment.get("OTEL_EXPORTER_OTLP_HEADERS", "").split(",")
     pairs = (pair.partition("=") for pair in given if "=" in pair)
     headers = {name.strip(): unquote(value.strip()) for name, _, value in pairs}

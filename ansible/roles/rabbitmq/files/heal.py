@@ -1,14 +1,14 @@
 """Recovers a RabbitMQ node from network partitions that RabbitMQ does not handle itself.
 
-* With Khepri (RabbitMQ 4.3 and later), `pause_minority` has no effect: a node without a majority keeps
-  accepting clients but never confirms their messages. This service disconnects them until it has a majority.
-* With Mnesia, the node pauses, but it misses a failure that lasts only milliseconds, and Mnesia never merges
-  partitions (rabbitmq-server #17319, RabbitMQ 3.x to 4.2). The node then accepts clients without seeing
-  queues declared elsewhere. This service stops a node on the smaller side, the service manager restarts it,
-  and it copies the others' state. Quorum queues have their own consensus and lose nothing.
+* With Khepri (RabbitMQ 4.3 and later), `pause_minority` has no effect: a node in the minority accepts clients
+  but never confirms their messages. This script disconnects the clients until the node is in a majority.
+* With Mnesia, a network failure of a few milliseconds can partition a node without pausing it, and the
+  partition never heals (rabbitmq-server #17319, RabbitMQ 3.x to 4.2). The node's clients then miss queues
+  declared elsewhere. This script stops a node in the minority. The service manager restarts that node, which
+  then copies the metadata from the majority. Quorum queues have their own consensus and lose nothing.
 
-The `rabbitmq` role runs this next to each node. Environment variables: NODE (the local node), URL, USER and
-PASSWORD (for the management API), CA (a file, or empty) and COMMAND (rabbitmqctl).
+The `rabbitmq` role runs this script next to each node. Environment variables: NODE (the local node), URL,
+USER and PASSWORD (for the management API), CA (a file, or empty) and COMMAND (rabbitmqctl).
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ end).
 
 
 def nodes_to_rejoin(own: str, nodes: list[dict[str, Any]]) -> set[str]:
-    """Return the nodes that `own` cannot see, if it is on the smaller side of a partition."""
+    """Return the nodes that the node `own` cannot reach, or none unless `own` is in the minority."""
     seen = {node["name"] for node in nodes if node.get("running")}
     gone = {node["name"] for node in nodes} - seen
     if own not in seen:  # the node is stopping
@@ -88,7 +88,7 @@ def nodes_to_rejoin(own: str, nodes: list[dict[str, Any]]) -> set[str]:
 
 
 def query_api(environment: dict[str, str], path: str) -> Any:
-    """Return the API's response for `path`, or None if the request fails."""
+    """Return the RabbitMQ management API's JSON response for `path`, or None if the request fails."""
     login = f"{environment['USER']}:{environment['PASSWORD']}"
     credentials = base64.b64encode(login.encode()).decode()
     address = f"{environment['URL']}/api/{path}"
@@ -122,13 +122,13 @@ def evaluate(command: str, expression: str) -> str:
 
 
 def in_khepri(node: dict[str, Any]) -> bool:
-    """Return whether the node uses Khepri as its metadata store. An upgrade can change this."""
+    """Return whether the node's RabbitMQ version uses Khepri, not Mnesia, as its metadata store."""
     version = next(each["version"] for each in node["applications"] if each["name"] == "rabbit")
     return capabilities.of(version).khepri
 
 
 def watch(environment: dict[str, str]) -> None:
-    """Check the node every few seconds, forever."""
+    """Check the local RabbitMQ node every 10 seconds, forever, and handle network partitions."""
     command, checks, installed_at = environment["COMMAND"], 0, -math.inf
     while True:
         time.sleep(INTERVAL)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class _ProblemsError(ClusterkitError):
-    """An error that lists several problems below one summary line."""
+    """An error whose message is a summary line followed by a list of problems."""
 
     def __init__(self, summary: str, problems: Iterable[object] = (), *, next_step: str = "") -> None:
         self.summary = summary

@@ -8,12 +8,12 @@ from clusterkit.runtime.errors import BadInputError
 
 
 def command_line_variables(flags: str) -> dict[str, str]:
-    """Return the command-line variables in ``flags``, the value of ``MAKEFLAGS``.
+    """Return the NAME=value arguments of make's command line, parsed from ``flags`` (``$MAKEFLAGS``).
 
     make lists them after ``--``, escapes spaces and backslashes with a backslash, and doubles dollar signs.
 
     Raises:
-        BadInputError: make was run with ``-e``, which hides them.
+        BadInputError: make was run with ``-e``, which hides the variables.
     """
     _, _, typed = f" {flags}".partition(" -- ")
     if typed.startswith("$(MAKEOVERRIDES)"):  # `make -e` up to 4.3 leaves this unexpanded

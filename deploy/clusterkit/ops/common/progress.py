@@ -1,6 +1,6 @@
 """Progress output for long-running commands.
 
-A terminal gets a table of phases that is redrawn in place. Other outputs get one plain line per step.
+On a terminal, a table of phases is redrawn in place. In a file or pipe, each step prints one plain line.
 A background thread redraws the table or reports slow steps, so shared state is guarded by a lock.
 """
 
@@ -100,7 +100,7 @@ class Progress:
         return sum(phase.changes for phase in self._phases)
 
     def start(self, name: str) -> None:
-        """Finish the current phase and start ``name``. Does nothing if ``name`` is already current."""
+        """Finish the current phase and start the phase ``name``, unless that phase is already running."""
         if self._current and self._current.name == name:
             return  # a serial play starts once per host
         with self._lock:
@@ -118,12 +118,12 @@ class Progress:
                 self._print(name)
 
     def doing(self, what: str) -> None:
-        """Set the current phase's activity text, without printing a line."""
+        """Set the text that describes what the current phase is doing, without printing a line."""
         if self._current:
             self._current.doing = what
 
     def done(self, what: str, *, changed: bool = False) -> None:
-        """Report a completed step, and count it if it ``changed`` something."""
+        """Report that the step ``what`` has finished. With ``changed``, add it to the count of changes."""
         with self._lock:
             if self._current and changed:
                 self._current.changes += 1
@@ -160,7 +160,7 @@ class Progress:
             self._waits.clear()
 
     def report_slow_steps(self) -> None:
-        """Print a line for each slow step that is due for a reminder."""
+        """Print a "waiting" line for each slow step, unless the step was reported recently."""
         with self._lock:
             for wait in self._waits.pop_due(self._clock()):
                 self._print(f"  waiting {wait}{f': {wait.hint}' if wait.hint else ''}")

@@ -8,9 +8,9 @@ from rich.table import Table
 
 
 def new_table(title: str, *columns: str, right: tuple[str, ...] = (), whole: tuple[str, ...] = ()) -> Table:
-    """Return a borderless table. Columns named in ``right`` are right-aligned.
+    """Return a borderless Rich table. Columns named in ``right`` are right-aligned.
 
-    Long cells wrap instead of being truncated. Columns named in ``whole`` wrap last.
+    Long cells wrap. Columns named in ``whole`` are narrowed only after all the other columns.
     """
     table = Table(
         title=title,

@@ -15,7 +15,7 @@ _PAUSES: Final = (3.0, 7.0, 30.0, 60.0)
 
 @dataclass(frozen=True)
 class Wait:
-    """A step that has been running on ``hosts`` for ``seconds``. ``hint`` names what it waits for."""
+    """A deployment step that has run on ``hosts`` for ``seconds``. ``hint`` says what it waits for."""
 
     hosts: tuple[str, ...]
     task: str
@@ -34,7 +34,7 @@ class _Step:
 
 
 class Waits:
-    """The current step of each host. Hosts on the same step are reported together."""
+    """Tracks the deployment step that each host is running, so that slow steps can be reported."""
 
     def __init__(self) -> None:
         self._steps: dict[str, _Step] = {}
@@ -62,7 +62,7 @@ class Waits:
         return [wait for wait in self._all(now).values() if wait.seconds >= _PAUSES[0]]
 
     def pop_due(self, now: float) -> list[Wait]:
-        """Return the steps that are due for a reminder, and mark them as reported."""
+        """Return the slow steps that should be reported to the user now, and record them as reported."""
         due = {
             key: wait for key, wait in self._all(now).items() if wait.seconds >= _due_at(self._reported[key])
         }
@@ -70,7 +70,6 @@ class Waits:
         return list(due.values())
 
     def _all(self, now: float) -> dict[tuple[str, str], Wait]:
-        """Return all running steps, oldest first."""
         found: dict[tuple[str, str], Wait] = {}
         for host, step in sorted(self._steps.items(), key=lambda item: item[1].started):
             key = (step.task, step.hint)
@@ -84,5 +83,5 @@ class Waits:
 
 
 def _due_at(times: int) -> float:
-    """Return the age in seconds at which a step is due again after ``times`` reminders."""
+    """Return how many seconds after its start a step is next reported, given ``times`` earlier reports."""
     return sum(_PAUSES[: times + 1]) + max(0, times + 1 - len(_PAUSES)) * _PAUSES[-1]

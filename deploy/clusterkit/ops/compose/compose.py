@@ -67,14 +67,14 @@ def up(
 ) -> Up:
     """Build missing images, start or replace containers as needed, then run a health check.
 
-    ``debian`` is the Debian release of the images; it defaults to the one that wrote the project's data.
-    ``allow_missing`` permits a release that lacks some of the running release's task names.
+    ``debian`` is the Debian release of the images. By default, a project with data keeps its Debian release.
+    ``allow_missing`` permits a new app version that lacks some tasks of the running version.
 
     Raises:
-        PreflightError: Docker or Compose is unavailable, or the existing data belongs to a different number
-            of brokers or Debian release.
-        ReleaseError: A hook failed; or, before any container was changed, the app could not be built or
-            imported, lacks task names, or uses unknown queues.
+        PreflightError: Docker or Compose is unavailable, or the existing volumes were created with more
+            brokers or with another Debian release.
+        ReleaseError: A deployment hook failed, or the app cannot be built or imported, lacks tasks, or uses
+            unknown queues. Problems with the app are detected before any container is changed.
         DeployError: A container failed to start. The message includes its log.
         ClusterUnhealthyError: A worker node failed the health check.
     """
@@ -149,7 +149,7 @@ def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
 
 
 def status_of(cluster: Cluster) -> Status:
-    """Return the project's status, limited to container states if the broker or result store is down.
+    """Return the cluster's status. If the broker or result store is down, it has only container states.
 
     Raises:
         NoClusterError: The project has never been started.
@@ -159,7 +159,7 @@ def status_of(cluster: Cluster) -> Status:
 
 
 def current(cluster: Cluster) -> Project:
-    """Return the project with the variants of the last ``up``.
+    """Return the Compose project as it was last started, with the same override files.
 
     Raises:
         NoClusterError: The project has never been started.
@@ -178,7 +178,7 @@ def _environment_file(cluster: Cluster) -> Path:
 
 
 def services(project: Project) -> tuple[ServiceStatus, ...]:
-    """Return the status of each service. A service without a container is `missing`."""
+    """Return the status of each Compose service. A service without a container has the state `missing`."""
     found = {one["Config"]["Labels"][_SERVICE_LABEL]: one for one in _containers(project)}
     return tuple(
         _service(name, _host(project, name), found[name])
@@ -224,7 +224,7 @@ class _Compose:
         self._progress = progress
 
     def check_no_broker_is_dropped(self) -> None:
-        """Raise PreflightError if brokers with data would not be started, which would lose the quorum."""
+        """Raise PreflightError if the project omits a broker that has a volume: queues would lose quorum."""
         left_out = sorted(
             name
             for name in self._with_data()
@@ -237,11 +237,11 @@ class _Compose:
             )
 
     def release(self, requested: ComposeRelease | None) -> ComposeRelease:
-        """Return the Debian release for the images: the one that wrote the existing data, if any.
+        """Return the Debian release for the images. A project that has data keeps its current release.
 
         Raises:
-            PreflightError: ``requested`` differs from it. Clustered RabbitMQ 4.3 nodes may start without
-                the data of 4.0 (docs/howto/brokers.md), and no server reads the data of a newer version.
+            PreflightError: The project has data and ``requested`` is another release. Its servers may not be
+                able to read the data (see docs/howto/brokers.md).
         """
         file = self._project.environment_file
         if not self._with_data():
@@ -262,10 +262,10 @@ class _Compose:
         return has
 
     def up_brokers(self) -> None:
-        """Start the brokers in an order that prevents any from forming a separate cluster.
+        """Start the brokers in an order that prevents any broker from forming a separate cluster.
 
         Running brokers are replaced one at a time, if needed. Stopped brokers start together, because each
-        waits for the one that stopped last. New brokers start last, when there is a cluster to join.
+        waits for the broker that stopped last. New brokers start last, when there is a cluster to join.
         """
         names = self._project.cluster.group("brokers")
         with_data = self._with_data()
@@ -292,7 +292,7 @@ class _Compose:
                 self._progress.done(f"{name}: started", changed=True)
 
     def remove_orphans(self) -> None:
-        """Remove the containers of services no longer in the project. Call it once the others are up."""
+        """Remove containers of services that left the project. Call this after the project is up."""
         if self._starts().keys() - set(self._project.services):
             self.run("up", "--detach", "--no-recreate", "--remove-orphans")
 
@@ -333,13 +333,12 @@ class _Compose:
         }
 
     def _unhealthy_logs(self, logs: str) -> list[str]:
-        """Return the lines of ``logs`` from services that are stopped or unhealthy."""
         unhealthy = tuple(one.name for one in services(self._project) if one.state != "running")
         return [line for line in logs.splitlines() if line.startswith(unhealthy)]
 
 
 def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
-    """Import the current users, queues and policies. The broker itself imports them only on first boot.
+    """Import users, queues and policies into RabbitMQ, which loads them by itself only on first boot.
 
     Raises:
         DeployError: The broker rejected the definitions or did not respond.

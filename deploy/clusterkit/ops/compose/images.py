@@ -46,7 +46,7 @@ _TAIL: Final = 25
 
 
 def target(debian: ComposeRelease) -> Target:
-    """Return the Python version and architecture that releases need for ``debian`` containers."""
+    """Return the Python version and CPU architecture to build the app for, given the Debian release."""
     return Target(_PYTHONS[debian], images.docker("info", "--format", "{{.Architecture}}").strip())
 
 
@@ -56,14 +56,14 @@ def cores() -> int:
 
 
 def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, report: Report) -> dict[str, str]:
-    """Build any missing broker, results and worker images for ``debian``, and return their tags by name.
+    """Build the broker, result store and worker images that are missing. Return all their tags by name.
 
-    Each tag contains a digest of the build inputs, so an image is rebuilt only when they change.
+    Each tag contains a digest of the build inputs, so an image is rebuilt only when its inputs change.
 
     Raises:
         PreflightError: The Debian base image cannot be pulled or built.
         ReleaseError: The app cannot be installed in the worker image.
-        DeployError: Another image cannot be built.
+        DeployError: The broker or result store image cannot be built.
     """
     base = images.docker(
         "image", "inspect", "--format", "{{.Id}}", images.ensure_base(debian, report)
@@ -89,7 +89,7 @@ def release_of(tag: str) -> ComposeRelease:
 
 @dataclass(frozen=True)
 class _Recipe:
-    """The inputs of an image build."""
+    """The inputs of a Docker image build."""
 
     folder: Path
     name: str
@@ -142,9 +142,9 @@ def _build(options: list[str], name: str) -> None:
 
 
 def manifest(cluster: Cluster, image: str, release: str, environment: AppEnvironment) -> dict[str, Any]:
-    """Import the app in the worker ``image`` and return its manifest (`clusterkit.runtime.manifest`).
+    """Import the Celery app in a container of ``image``, and return a description of the app and its tasks.
 
-    This is not a build step, because the image would then retain the app's environment variables.
+    The import is not part of the image build, because the image would retain the app's environment variables.
 
     Raises:
         ReleaseError: The app cannot be imported.
@@ -171,9 +171,10 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
 
 
 def run_hook(network: str, image: str, release: str, order: str) -> str:
-    """Run the hook runner in the worker ``image`` with ``order`` as its input, and return its output.
+    """Run a user's deployment hook in a container of ``image``, and return the output.
 
-    Before the first `up`, ``network`` does not exist yet, and Docker's default bridge is used instead.
+    ``order`` describes the hook, and is passed to `clusterkit.runtime.base.hook` on stdin. If ``network``
+    does not exist yet, the container uses Docker's default bridge network.
     """
     exists = images.docker("network", "ls", "--quiet", "--filter", f"name=^{network}$")
     hardened = ("--init", "--read-only", "--tmpfs=/tmp", "--cap-drop=ALL", "--security-opt=no-new-privileges")
@@ -188,9 +189,9 @@ def run_hook(network: str, image: str, release: str, order: str) -> str:
 
 
 def compose_command(root: Path, report: Report) -> list[str]:
-    """Return the command for Docker Compose 2 or later, fetching it if it is not installed.
+    """Return the command that runs Docker Compose 2 or later, downloading Compose if necessary.
 
-    Debian 12 ships only version 1, but can run the binary from Debian 13's package.
+    The download comes from Debian 13's package. It also runs on Debian 12, which ships only Compose 1.
 
     Raises:
         PreflightError: Compose is not installed and cannot be fetched.

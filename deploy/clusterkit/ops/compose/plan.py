@@ -1,4 +1,4 @@
-"""Plan a Compose project from the inventory and its variants (override files in `compose/variants/`).
+"""Plan a Compose project from the inventory and the chosen variants (override files in `compose/variants/`).
 
 Each service's files, environment and command come from its Ansible role (``config.role_values``).
 """
@@ -50,7 +50,7 @@ _UNQUOTABLE: Final = frozenset("'\\\n")
 
 @dataclass(frozen=True)
 class Project:
-    """A Compose project: the cluster with variants applied, and the Compose files in merge order."""
+    """A Compose project: its files in merge order, and the cluster settings that result from them."""
 
     cluster: Cluster
     files: tuple[Path, ...]
@@ -59,7 +59,7 @@ class Project:
 
     @property
     def name(self) -> str:
-        """The project name, unique to this checkout."""
+        """The Compose project name: the cluster's name plus a hash of the repository's path."""
         place = hashlib.sha256(str(self.cluster.root).encode()).hexdigest()[:6]
         return f"{self.cluster.name}-{place}"
 
@@ -70,7 +70,7 @@ class Project:
 
     @property
     def mounts_file(self) -> Path:
-        """The generated Compose file that mounts the worker nodes' `writable` directories."""
+        """The generated Compose file that mounts the directories that worker nodes may write to."""
         return self.folder / "writable.yaml"
 
     @property
@@ -80,11 +80,11 @@ class Project:
 
 
 def project(cluster: Cluster, variants: list[str]) -> Project:
-    """Return the project for ``cluster`` with the named ``variants`` from `compose/variants/` applied.
+    """Return the Compose project for ``cluster``. ``variants`` names override files in `compose/variants/`.
 
     Raises:
-        BadInputError: A variant does not exist.
-        InventoryError: The worker nodes of the inventory and of the Compose files differ.
+        BadInputError: An override file does not exist.
+        InventoryError: The inventory and the Compose files define different worker nodes.
     """
     folder = cluster.root / "compose"
     files = (folder / "compose.yaml", *(_variant(folder / _VARIANTS, name) for name in variants if name))
@@ -98,7 +98,7 @@ def project(cluster: Cluster, variants: list[str]) -> Project:
 
 
 def variants_in(file: Path) -> list[str]:
-    """Return the variants recorded in the environment file ``file``."""
+    """Return the names of the Compose override files (variants) listed in the env file ``file``."""
     files = map(Path, _value_in(file, _FILES_VARIABLE).split(":"))
     return [file.stem for file in files if file.parent.name == _VARIANTS]
 
@@ -124,7 +124,7 @@ def _variant(folder: Path, name: str) -> Path:
 
 
 def _with_variants(cluster: Cluster, services: dict[str, dict[str, Any]]) -> Cluster:
-    """Return ``cluster`` with the brokers and worker pools that the Compose files define."""
+    """Return a copy of ``cluster`` that has the brokers and worker pools of the Compose ``services``."""
     brokers = tuple(host for host in cluster.group("brokers") if host in services)
     nodes = tuple(_node(node, services.get(f"worker-{node.name}", {})) for node in cluster.worker_nodes)
     return cluster.model_copy(
@@ -165,7 +165,7 @@ def _check(project: Project) -> None:
 
 @dataclass(frozen=True)
 class Service:
-    """A service's files (by path relative to the cluster's home) and environment, including its command."""
+    """The generated configuration of one Compose service: its files and its environment variables."""
 
     name: str
     files: dict[str, str]
@@ -177,7 +177,7 @@ class Service:
 def services(
     project: Project, secrets: Secrets, environment: AppEnvironment, release: str, cores: int
 ) -> list[Service]:
-    """Render the Ansible role of each service in ``project``.
+    """Return the files and environment of each Compose service, rendered from the service's Ansible role.
 
     ``cores`` is the Docker engine's number of CPU cores, used for `concurrency: auto`.
     """
@@ -270,7 +270,7 @@ class _Renderer:
 
 
 def _digest(files: dict[str, str]) -> str:
-    """Return a digest of ``files``, except the broker definitions, which apply without a restart."""
+    """Return a digest of ``files``, omitting RabbitMQ's definitions.json, whose changes need no restart."""
     counted = sorted(item for item in files.items() if not item[0].endswith("definitions.json"))
     return hashlib.sha256(repr(counted).encode()).hexdigest()
 
@@ -294,7 +294,7 @@ def _variables(cluster: Cluster, secrets: Secrets, release: str) -> dict[str, An
 
 
 def cluster_files(cluster: Cluster, secrets: Secrets) -> dict[str, dict[str, Any]]:
-    """Return each role's cluster file, with addresses inside the project's network."""
+    """Return the connection settings of each role, such as worker, using the containers' host names."""
     one_broker = _with_one_broker(_by_name(cluster))
     return {
         role: clusterfiles.to_json(clusterfiles.cluster_file(one_broker, secrets, role))
@@ -312,7 +312,7 @@ def _by_name(cluster: Cluster) -> Cluster:
 
 
 def _with_one_broker(cluster: Cluster) -> Cluster:
-    """Return ``cluster`` with one name for all brokers, since a worker stalls on a dead URL in a list."""
+    """Return ``cluster`` with one DNS name for all brokers: a dead URL in a list would stall a worker."""
     brokers = Host(name="brokers", groups=("brokers",), address=cluster.internal_name("brokers"))
     return cluster.model_copy(
         update={
@@ -323,10 +323,10 @@ def _with_one_broker(cluster: Cluster) -> Cluster:
 
 
 def write(project: Project, planned: list[Service], images: dict[str, str]) -> None:
-    """Write the services' files and Compose's environment file.
+    """Write each service's configuration files, and Compose's environment file.
 
-    Containers run as other users, so the files are world-readable inside a directory that only its owner can
-    enter. Directories are mounted rather than files, so that containers see replaced files immediately.
+    Containers run as other users, so the files are world-readable, but their parent directory has mode 0700.
+    Containers mount directories rather than single files, so that they see a replaced file immediately.
     """
     project.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for service in planned:
@@ -339,7 +339,7 @@ def write(project: Project, planned: list[Service], images: dict[str, str]) -> N
 
 
 def _mounts(project: Project) -> dict[str, Any]:
-    """Create the `writable` directories and return the Compose file that mounts them."""
+    """Create the directories that worker nodes may write to. Return Compose settings that mount them."""
     cluster, services = project.cluster, {}
     for node in cluster.worker_nodes:
         folders = {path: cluster.state_dir / _DATA / path.lstrip("/") for path in cluster.writable_by(node)}
@@ -368,7 +368,7 @@ def _settings(project: Project, planned: list[Service], images: dict[str, str]) 
 
 
 def _kind(service: str) -> str:
-    """Return the base service in `compose/services.yaml`: `broker` for broker1, `worker` for worker-io."""
+    """Return the kind of a Compose service: `broker` for broker1, `worker` for worker-io."""
     return service.partition("-")[0].rstrip("0123456789")
 
 

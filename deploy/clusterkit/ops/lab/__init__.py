@@ -1,1 +1,1 @@
-"""Labs: local containers that act as blank test hosts."""
+"""Labs: groups of local Docker containers that act as freshly installed hosts for test deployments."""

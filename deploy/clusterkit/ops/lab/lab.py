@@ -1,4 +1,4 @@
-"""Create, inspect and delete labs: containers that run systemd and sshd on a private Docker network.
+"""Create, inspect and delete labs: groups of Docker containers that run systemd and sshd as test hosts.
 
 Containers and networks are found by their Docker labels. Only the SSH key pair, known_hosts and the inventory
 are stored on disk.
@@ -42,7 +42,7 @@ _PARALLEL: Final = 4
 
 @dataclass(frozen=True)
 class HostStatus:
-    """The state of one lab host."""
+    """The state of one test host, which is a local Docker container."""
 
     host: str
     address: str
@@ -80,14 +80,15 @@ class Up:
 
 
 def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> Up:
-    """Create missing hosts, start stopped ones, and wait until all are reachable by SSH.
+    """Create the lab's missing hosts (containers), start stopped hosts, and wait until all accept SSH.
 
-    ``hosts`` and ``release`` default to the lab's current values, or 7 hosts with Debian 13. A deleted host
-    is recreated if it is still in the inventory. ``release`` applies only to newly created hosts.
+    ``hosts`` is the number of hosts, and ``release`` is the Debian release of newly created hosts. Both
+    default to the lab's current values; a new lab gets 7 hosts with Debian 13. A deleted host is recreated if
+    it is still in the inventory.
 
     Raises:
         PreflightError: Docker is unavailable, or the lab's name is in use.
-        DeployError: a host could not be created or reached. The message includes its log.
+        DeployError: A host could not be created or reached. The message includes its log.
     """
 
     def report(what: str) -> None:
@@ -174,10 +175,10 @@ def address(lab: Lab, host: str) -> str:
 
 
 def down(lab: Lab) -> list[str]:
-    """Delete the lab's hosts, network, keys and inventory, and return the host names.
+    """Delete the lab's containers, network, SSH keys and inventory. Return the deleted hosts' names.
 
     Raises:
-        PreflightError: Docker is unreachable, or the lab belongs to another checkout.
+        PreflightError: Docker is unreachable, or the lab was created from another clone of the repository.
     """
     _need_engine()
     _check_inventory_is_ours(lab)
@@ -194,10 +195,10 @@ def down(lab: Lab) -> list[str]:
 
 
 def remove(lab: Lab, host: str) -> bool:
-    """Delete ``host``. Return True if it stays in the inventory, so that `up` will recreate it.
+    """Delete the container of ``host``. Return True if the host stays in the inventory for `up` to recreate.
 
-    Only the highest-numbered host leaves the inventory, and only if no other host's groups change as a
-    result. Raises the same errors as `address`.
+    The host leaves the inventory only if it has the highest number and its removal changes no other host's
+    inventory groups. Raises NoClusterError if the lab does not exist, or BadInputError for an unknown host.
     """
     address(lab, host)
     existing = machines.containers(lab)
@@ -244,7 +245,7 @@ def _check_key_exists(lab: Lab, existing: dict[str, Container]) -> None:
 
 
 def _release(lab: Lab, existing: dict[str, Container], requested: str | None, *, adds: bool) -> str:
-    """Return the Debian release for new hosts: ``requested``, or else that of the highest-numbered host."""
+    """Return the Debian release for new hosts: ``requested``, by default the last host's release."""
     installed = {each.release for each in existing.values()}
     if requested and not adds and installed != {requested}:
         raise PreflightError(
@@ -256,7 +257,7 @@ def _release(lab: Lab, existing: dict[str, Container], requested: str | None, *,
 
 
 def _size(lab: Lab, existing: dict[str, Container]) -> int:
-    """Return the number of hosts in the inventory or the highest container number, whichever is larger."""
+    """Return the lab's size: the inventory's host count or the highest host number, whichever is larger."""
     file = lab.inventory / "hosts.yml"
     written = yaml.safe_load(file.read_text(encoding="utf-8"))["all"]["hosts"] if file.exists() else ()
     return max(len(written), _highest(existing))

@@ -47,7 +47,7 @@ _BOOTS_SYSTEMD: Final = (
 
 @dataclass(frozen=True)
 class Lab:
-    """The name and paths of a lab in the checkout ``root``. The lab need not exist yet."""
+    """The name and file paths of a lab (a group of containers used as test hosts), which may not exist."""
 
     name: str
     root: Path
@@ -75,7 +75,7 @@ class Lab:
 
     @property
     def inventory(self) -> Path:
-        """The inventory directory that the lab writes."""
+        """The directory of the Ansible inventory that is generated for the lab."""
         return self.root / "deploy" / "clusters" / self.name
 
     @property
@@ -109,7 +109,7 @@ class Container:
 
 
 def raise_limits(report: Callable[[str], None]) -> None:
-    """Raise the kernel's inotify limit until the next reboot. Without root, report the command instead."""
+    """Raise the kernel's inotify limit until reboot. If not permitted, ``report`` the sysctl command."""
     now = int(_INOTIFY_LIMIT.read_text(encoding="ascii"))
     if now >= _INOTIFY_INSTANCES:
         return
@@ -123,10 +123,10 @@ def raise_limits(report: Callable[[str], None]) -> None:
 
 
 def containers(lab: Lab) -> dict[str, Container]:
-    """Return the lab's containers by host, in order.
+    """Return the lab's containers by host name, sorted by host number.
 
     Raises:
-        PreflightError: they belong to the lab of another checkout.
+        PreflightError: The containers were created from another clone of the repository.
     """
     ids = docker("ps", "--all", "--quiet", "--filter", f"label={_LAB_LABEL}={lab.name}").split()
     if not ids:
@@ -189,7 +189,7 @@ def ensure_network(lab: Lab) -> ipaddress.IPv4Network:
 
 
 def create(lab: Lab, host: str, ip: str, image: str, release: str) -> None:
-    """Create and start a blank container for ``host`` that accepts the lab's SSH key."""
+    """Create and start the container for ``host``: a fresh Debian system that accepts the lab's SSH key."""
     labels = {
         _LAB_LABEL: lab.name,
         _HOST_LABEL: host,
@@ -208,7 +208,7 @@ def create(lab: Lab, host: str, ip: str, image: str, release: str) -> None:
 
 
 def _nameservers() -> list[str]:
-    """Return this machine's non-loopback name servers. If existing are none, Docker forwards DNS queries."""
+    """Return this machine's non-loopback name servers. If there are none, Docker forwards DNS queries."""
     for file in (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf")):
         if file.exists() and (found := plan.nameservers(file.read_text(encoding="utf-8"))):
             return found
@@ -234,7 +234,7 @@ def remove(targets: Iterable[Container]) -> None:
 
 
 def _remove_control_groups(names: list[str]) -> None:
-    """Remove the cgroups that `labinit` creates on cgroup v1 machines, which Docker does not clean up."""
+    """Remove the cgroups that these containers created on a cgroup v1 machine, as Docker leaves them."""
     for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines():
         _, mounted_on, kind, *_ = line.split()
         if kind != "cgroup2":

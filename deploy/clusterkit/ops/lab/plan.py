@@ -1,4 +1,4 @@
-"""Compute a lab's host groups, IP addresses and inventory files."""
+"""Compute the inventory groups, IP addresses and inventory files of a lab (containers used as test hosts)."""
 
 from __future__ import annotations
 
@@ -63,14 +63,14 @@ worker_nodes:
 
 
 def host_names(count: int) -> list[str]:
-    """Return the names of a lab's ``count`` hosts."""
+    """Return ``count`` host names: h1, h2, and so on."""
     return [f"h{number}" for number in range(1, count + 1)]
 
 
 def layout(count: int) -> dict[Group, list[str]]:
-    """Return the hosts of each group in a lab of ``count`` hosts.
+    """Return the hosts of each inventory group, for a lab (test cluster) of ``count`` hosts.
 
-    Every host after the seventh is a worker, so adding one does not change the others' groups.
+    Every host after the seventh is only a worker, so adding such a host changes no other host's groups.
     """
     names = host_names(count)
     majority = names[: _MAJORITY if count >= _MAJORITY else 1]
@@ -96,13 +96,13 @@ def _workers(names: list[str], majority: list[str], monitor: str) -> list[str]:
 
 
 def groups_of(host: str, count: int) -> list[Group]:
-    """Return the groups of ``host`` in a lab of ``count`` hosts."""
+    """Return the inventory groups of ``host`` in a lab (test cluster) of ``count`` hosts."""
     groups = layout(count)
     return [group for group in GROUPS if host in groups[group]]
 
 
 def moved(before: int, now: int) -> list[str]:
-    """Return the hosts whose groups change when a lab goes from ``before`` to ``now`` hosts."""
+    """Return the hosts whose inventory groups change when the host count goes from ``before`` to ``now``."""
     both = host_names(min(before, now))
     return [host for host in both if groups_of(host, before) != groups_of(host, now)]
 
@@ -118,12 +118,12 @@ def address(network: ipaddress.IPv4Network, host: str) -> str:
 
 
 def free_networks(name: str, taken: Iterable[ipaddress.IPv4Network]) -> list[ipaddress.IPv4Network]:
-    """Return the /24 lab subnets that do not overlap ``taken``.
+    """Return the /24 subnets of 198.18.0.0/16 that do not overlap the networks in ``taken``.
 
     The order depends on the lab's ``name``, so a recreated lab gets the same addresses.
 
     Raises:
-        PreflightError: no subnet is free.
+        PreflightError: No subnet is free.
     """
     others = list(taken)
     every = list(LAB_NETWORKS.subnets(new_prefix=24))

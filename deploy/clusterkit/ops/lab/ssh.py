@@ -77,7 +77,6 @@ def pin_host_keys(lab: Lab, addresses: Mapping[str, str]) -> None:
 
 
 def _host_key(lab: Lab, host: str) -> str:
-    """Return the key type and public key of ``host`` in known_hosts format."""
     found: list[str] = []
 
     def read() -> bool:
@@ -91,10 +90,10 @@ def _host_key(lab: Lab, host: str) -> str:
 
 
 def wait(lab: Lab, host: str, address: str, *, boots: bool) -> None:
-    """Wait until ``host`` accepts SSH and, if it ``boots``, until systemd has started all units.
+    """Wait until ``host`` accepts SSH. If ``boots`` is true, also wait until systemd has finished booting.
 
     Raises:
-        DeployError: the host is not ready within BOOT_DEADLINE. The message includes its log.
+        DeployError: The host is not ready within 120 seconds. The message includes its log.
     """
     # Polled, because --wait sometimes misses the end of the boot and hangs (systemd 257).
     check_command = "systemctl is-system-running" if boots else "echo running"
