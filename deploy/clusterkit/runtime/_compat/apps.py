@@ -1,4 +1,4 @@
-"""Installs clusterkit's classes and settings in an app that may have its own, and may already be in use."""
+"""Installs clusterkit's classes and settings in a Celery app that may be customized or already in use."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class _SettingsWithoutEnvironment(Settings):
-    """Settings that ignore the four environment variables that Celery 5.7 prefers to them."""
+    """Celery settings whose broker and backend URLs cannot be overridden by environment variables."""
 
     broker_url = property(lambda self: self["broker_url"])
     broker_read_url = property(lambda self: self["broker_read_url"] or self.broker_url)
@@ -24,7 +24,7 @@ class _SettingsWithoutEnvironment(Settings):
 
 
 def with_own(own: str | type, required: type) -> type:
-    """Combine the app's ``own`` class (or ``module:Class``) with clusterkit's ``required``."""
+    """Return a class that inherits from both the app's class ``own`` and clusterkit's class ``required``."""
     own_class: type = symbol_by_name(own)
     if issubclass(required, own_class):
         return required
@@ -41,9 +41,9 @@ def replace(app: Celery, part: str, required: type) -> None:
 
 
 def hold(app: Celery, **settings: Any) -> None:
-    """Set ``settings`` now, and again after Celery has lazily loaded the app's configuration.
+    """Apply ``settings`` to ``app`` now, and again after Celery has loaded the app's own configuration.
 
-    This reads no setting: that would trigger the loading before the app is ready.
+    This function reads no setting, because a read would make Celery load the configuration too early.
     """
 
     def update(**_: Any) -> None:
@@ -68,9 +68,9 @@ def assigned(app: Celery) -> dict[str, Any]:
 
 
 def renew_tasks(app: Celery, settings: Container[str]) -> None:
-    """Copy the current values of the named ``settings`` into the tasks that ``app`` already has.
+    """Update the already registered tasks of ``app`` with the current values of the named ``settings``.
 
-    Celery copies settings into a task's class when it binds the task, unless the class defines them.
+    Celery copies settings into a task's class only once. Values that the task defines itself are kept.
     """
     for task in app._tasks.values():  # `app.tasks` would finalize the app
         kind = type(task)

@@ -1,4 +1,4 @@
-"""Mixins for the private attributes of Celery's and django-celery-beat's schedulers."""
+"""Helpers that access private attributes of Celery's and django-celery-beat's schedulers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 class EntryClock:
-    """Mixin for a schedule entry: RedBeat's private clock calls the public ``default_now``."""
+    """Mixin that makes a RedBeat schedule entry take the current time from its ``default_now`` method."""
 
     default_now: Any
 
@@ -20,6 +20,6 @@ def invalidate_heap(scheduler: Any) -> None:
 
 
 def reload_if_no_heap(scheduler: Any) -> None:
-    """Make django-celery-beat's ``scheduler`` reread its database if it has no due times yet."""
+    """Make django-celery-beat's ``scheduler`` reread its database if its heap of due times is not built."""
     if scheduler._heap is None:
         scheduler._initial_read = True

@@ -1,4 +1,4 @@
-"""Hooks into Celery's consumer, its broker connections, its timer and its semaphore of pool slots."""
+"""Hooks into private parts of Celery's consumer: its connections, its timer and its pool semaphore."""
 
 from __future__ import annotations
 
@@ -50,19 +50,19 @@ class GreenPidbox(celery.worker.pidbox.gPidbox):
 
     @property
     def stop_event(self) -> Any:
-        """The event that stops the current loop. Each call of ``loop`` creates a new one."""
+        """The event that stops the running ``loop``. Each call of ``loop`` creates a new event."""
         return self._node_shutdown
 
 
 def intercept_jobs(worker: WorkController, pool: Any, process: Any, apply_async: Any) -> tuple[Any, Any]:
-    """Replace the two functions that pass a request to ``pool``, and return the originals."""
+    """Replace ``worker._process_task`` and ``pool.apply_async``, and return the two original functions."""
     originals = worker._process_task, pool.apply_async
     worker._process_task, pool.apply_async = process, apply_async
     return originals
 
 
 def slot_waiters(semaphore: Any) -> deque[Any]:
-    """Return the live queue of ``(callback, args, kwargs)`` that wait for ``semaphore``, if any."""
+    """Return the semaphore's own deque of ``(callback, args, kwargs)`` that wait for a free pool process."""
     return getattr(semaphore, "_waiting", deque())
 
 
@@ -73,10 +73,10 @@ def run_timers(hub: Any) -> None:
 
 
 def drop_cancelled_timers(timer: Any) -> None:
-    """Remove the cancelled entries from kombu's ``timer``. Call it only from the timer's thread.
+    """Remove the cancelled entries from kombu's ``timer``. Call this only from the timer's thread.
 
-    kombu 5.7 keeps them until they are due. At 1,000 tasks per second with a time limit of an hour, that is
-    3.6 million entries.
+    kombu 5.7 keeps cancelled entries until they are due. At 1,000 tasks per second with a time limit of an
+    hour, that is 3.6 million entries.
     """
     queue = timer._queue  # modified in place: the hub holds the same list
     queue[:] = [scheduled for scheduled in queue if not scheduled.entry.canceled]
@@ -99,15 +99,15 @@ def on_connection_retry(connection: Connection, notify: Callable[[], None]) -> N
 
 
 def on_queue_declared(channel: Any, callback: Callable[[str, int, int], None]) -> None:
-    """Pass each queue.declare-ok on ``channel`` to ``callback``: queue, ready messages, consumers."""
+    """Call ``callback(queue, ready_messages, consumers)`` for each queue.declare-ok on ``channel``."""
     channel._callbacks[spec.Queue.DeclareOk] = callback
 
 
 def limit_reply_wait(connection: Connection, seconds: float, on_timeout: Callable[[], None]) -> None:
-    """Call ``on_timeout``, which must raise, when a broker reply on ``connection`` takes over ``seconds``.
+    """Call ``on_timeout`` when a broker reply takes longer than ``seconds``. The callback must raise.
 
-    py-amqp 5.4 waits forever, which blocks a prefork worker's main process. With TLS it uses the connect
-    timeout instead, which is too short for a busy broker.
+    py-amqp 5.4 waits forever, which blocks a prefork worker's main process. With TLS, py-amqp uses the
+    connect timeout instead, which is too short for a busy broker.
     """
     amqp = connection.connection
     read, default = amqp.drain_events, amqp.sock.gettimeout()

@@ -22,15 +22,15 @@ EPOCH: Final = datetime(1970, 1, 2, tzinfo=UTC)
 
 
 def patch_crontab_dst() -> None:
-    """Make Celery's ``crontab`` and its subclasses use `next_time`."""
+    """Patch Celery's ``crontab`` to compute run times correctly across daylight saving time changes."""
     crontab.remaining_delta = _remaining_delta
 
 
 def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
-    """Return the first time after ``last`` at which ``pattern`` is due in ``zone``; both are in UTC.
+    """Return the first UTC time after ``last`` at which ``pattern`` is due in the time zone ``zone``.
 
-    A repeated local time is due only the first time, unless the pattern matches every hour or several
-    minutes. A skipped local time is due later, by as much as the clock moved forward.
+    When clocks go back, a repeated time is due only once, unless the pattern matches every hour or several
+    minutes. When clocks go forward by an hour, a skipped time such as 02:30 is due at 03:30.
     """
     times = _times if isinstance(zone, Hashable) else _times.__wrapped__  # dateutil's are unhashable
     hours, minutes = frozenset(pattern.hour), frozenset(pattern.minute)
@@ -53,7 +53,6 @@ def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
 
 @functools.lru_cache(maxsize=256)
 def _times(day: date, hours: frozenset[int], minutes: frozenset[int], zone: tzinfo) -> list[datetime]:
-    """Return the given local times of ``day`` in UTC, sorted."""
     every_hour = len(hours) == _HOURS_OF_A_DAY
     folds = (0, 1) if every_hour or len(minutes) > 1 else (0,)
     found = set()

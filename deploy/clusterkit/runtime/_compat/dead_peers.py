@@ -30,7 +30,7 @@ _failed_at: dict[str, float] = {}
 
 
 def patch_dead_connections() -> None:
-    """Patch py-amqp's transport and connection classes."""
+    """Patch py-amqp to drop connections to unresponsive brokers, and to try failed addresses last."""
     SSLTransport._shutdown_transport = _shutdown_without_waiting
     for owner, name, wrap in (
         (_AbstractTransport, "read_frame", _reset_on_timeout),
@@ -85,7 +85,7 @@ def _recent_failure_time(address: str) -> float:
 
 
 def _record_failure(collect: Callable[..., None]) -> Callable[..., None]:
-    """Wrap ``collect`` to record the address of a connection that was lost rather than closed."""
+    """Wrap py-amqp's ``Connection.collect`` to record the broker's address when a connection was lost."""
 
     @functools.wraps(collect)
     def call(connection: Any) -> None:

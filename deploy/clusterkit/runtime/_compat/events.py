@@ -1,8 +1,8 @@
 """Event dispatchers that send many events per message and never block a gevent or eventlet worker.
 
-In Celery 5.7 each greenlet sends its own events under a lock. If the holder is killed while reconnecting, or
-gets no reply, all others wait forever and the worker stops taking tasks. The worker's loop also reads that
-connection: it can steal the reply, and waits 0.1 s per message, which limits it to ten tasks per second.
+In Celery 5.7 each greenlet sends its own events under a lock. If the lock's holder is killed or gets no
+reply, all other greenlets wait forever and the worker stops taking tasks. The worker's loop also reads the
+event connection, where it can steal replies and waits 0.1 s per message (ten tasks per second at most).
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ _SHUTDOWN_TIMEOUT = 1.0
 def without_confirms(connection: kombu.Connection) -> kombu.Connection:
     """Turn off publisher confirms on ``connection``, and return it.
 
-    Events, heartbeats and control replies may be lost. With confirms, they would block the worker's main
-    process for as long as the broker has a memory or disk alarm.
+    Losing an event, a heartbeat or a control reply is acceptable. Waiting for confirms would block the
+    worker's main process for as long as the broker has a memory or disk alarm.
     """
     connection.transport_options = {**connection.transport_options, "confirm_publish": False}
     return connection
 
 
 class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
-    """Sends up to 100 task events per message, not Celery's 24. A message costs as much as 20 events."""
+    """An event dispatcher that saves CPU time by sending up to 100 task events per message instead of 24."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, buffer_limit=_MAX_PER_MESSAGE, **kwargs)
 
 
 class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
-    """Sends events from a dedicated thread or greenlet, the only user of the connection."""
+    """An event dispatcher for gevent and eventlet, in which a single greenlet sends all events."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.waiting: deque[tuple[Any, str]] = deque(maxlen=_MAX_WAITING)
@@ -122,7 +122,6 @@ class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
             connection.collect()
 
     def _next(self) -> tuple[Any, str]:
-        """Return the next message's body and routing key. Task events are grouped as on prefork."""
         event, key = self.waiting.popleft()
         if not _is_task_event(event, key):
             return event, key

@@ -19,7 +19,7 @@ _POLL_INTERVAL: Final = 0.05
 
 
 class Greenlets:
-    """Makes Celery's gevent ``pool`` use one greenlet per task instead of two. Create it before the start."""
+    """Makes Celery's gevent ``pool`` use one greenlet per task, not two. Create before the pool starts."""
 
     def __init__(self, pool: BasePool) -> None:
         import gevent  # noqa: PLC0415 - optional dependency
@@ -52,18 +52,18 @@ class Greenlets:
 
 
 def semaphore_of(pool: BasePool) -> Any:
-    """Return the semaphore that counts the free slots of a gevent or eventlet ``pool``."""
+    """Return the semaphore that counts how many more tasks a gevent or eventlet ``pool`` can start."""
     return pool._pool.sem if hasattr(pool._pool, "sem") else pool._pool._semaphore
 
 
 def wait_for_eventlet(sender: BasePool, **_: Any) -> None:
-    """Wait for the pool's tasks. eventlet's own wait hangs while a greenlet is waiting for a slot."""
+    """Wait until the eventlet pool ``sender`` has no running tasks. eventlet's own wait can hang."""
     while sender._pool.running():
         time.sleep(_POLL_INTERVAL)
 
 
 def mark_terminated_greenlets(pool: BasePool) -> None:
-    """Make ``pool.terminate_job`` mark the greenlet, for `is_terminated`.
+    """Make ``pool.terminate_job`` set a flag on the greenlet that it kills, which `is_terminated` reads.
 
     In Celery 5.7 a killed greenlet reports success. After a lost connection the worker would then acknowledge
     the redelivered message without running its task.

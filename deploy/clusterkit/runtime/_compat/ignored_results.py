@@ -30,7 +30,7 @@ def patch_ignore_exception() -> None:
 
 
 def patch_ignored_results() -> None:
-    """Mark the results of ``ignore_result`` tasks in a canvas as ignored, so that no caller waits."""
+    """Patch Celery so that waiting for a group, chain or chord skips its ``ignore_result`` tasks."""
     Signature.freeze = _freeze_and_mark
     group._apply_tasks = _apply_and_mark
 
@@ -59,7 +59,7 @@ def _freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncR
 
 
 def _apply_and_mark(self: group, tasks: Iterable[Any], *args: Any, **options: Any) -> Iterator[AsyncResult]:
-    """Send a group's tasks with the group's ``ignore_result``, except in a chord's header."""
+    """Send a group's tasks, and apply the group's ``ignore_result`` to those outside a chord's header."""
     wanted = options.pop("ignore_result", None)
 
     def marked() -> Iterator[Any]:

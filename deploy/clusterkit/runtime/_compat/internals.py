@@ -1,4 +1,4 @@
-"""Functions that reach private attributes of Celery, py-amqp and redis-py on behalf of other packages."""
+"""Wraps private attributes of Celery, py-amqp and redis-py, so that the rest of clusterkit avoids them."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
 """A task consumer that can change its prefetch count while consuming from quorum queues.
 
-On a quorum queue the prefetch count is per consumer and fixed. To raise it, this class adds a consumer for
-the difference. To lower it, it cancels consumers, whose unacknowledged messages still count until settled.
-Reusing the tag works on RabbitMQ 4.0, but 3.10 closes the connection if messages are unacknowledged.
+On a quorum queue, each AMQP consumer has a fixed prefetch count. To raise the total, `TaskConsumer` adds an
+AMQP consumer. To lower the total, it cancels AMQP consumers, whose unacknowledged messages still count. It
+never reuses a consumer tag: RabbitMQ 3.10 closes the connection if that tag has unacknowledged messages.
 
 RabbitMQ 4.3 cancels a consumer that exceeds the consumer timeout, and requeues only the overdue message.
-This class then starts a replacement consumer. Celery 5.7 would reconnect and rerun all running tasks.
+`TaskConsumer` then starts a replacement consumer. Celery 5.7 would reconnect and rerun all running tasks.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SETTLE_TIME: Final = 0.5
 
 
 class TaskConsumer(kombu.Consumer):
-    """A kombu consumer that may have several broker-side consumers per queue."""
+    """A kombu consumer that changes its prefetch count by adding or cancelling AMQP consumers."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         #: The prefetch count of each queue's first consumer.
@@ -59,14 +59,13 @@ class TaskConsumer(kombu.Consumer):
         return tag
 
     def _watch(self, tag: str) -> None:
-        """Register `_stopped` for a cancellation by the broker. Only py-amqp's channels support this."""
         getattr(self.channel, "cancel_callbacks", {})[tag] = self._stopped
 
     def _stopped(self, tag: str) -> None:
-        """Retire a consumer that the broker has stopped; `fit` starts a replacement.
+        """Handle the broker's cancellation of the consumer ``tag``. The next `fit` starts a replacement.
 
-        It keeps its other messages, so it may be stopped again. If the queue was deleted, the replacement
-        fails and the worker reconnects.
+        The cancelled consumer keeps its other messages, so the broker may cancel it again. If the queue was
+        deleted, starting the replacement fails and the worker reconnects.
         """
         self._watch(tag)
         self.channel.callbacks[tag] = functools.partial(self._resumed, tag)
@@ -81,7 +80,7 @@ class TaskConsumer(kombu.Consumer):
         self.on_stopped(tag)
 
     def _resumed(self, tag: str, message: Message) -> None:
-        """Cancel a retired consumer that the broker has resumed, and process its message."""
+        """Process a message for a consumer that the broker had stopped, and cancel that consumer for good."""
         self.channel.callbacks[tag] = self._receive_callback
         self.channel.basic_cancel(tag, nowait=True)
         self._receive_callback(message)
@@ -89,8 +88,8 @@ class TaskConsumer(kombu.Consumer):
     def fit(self, prefetch: int, held: Mapping[str, int]) -> None:
         """Set each queue's prefetch count to ``prefetch``. Call this only from the connection's loop.
 
-        ``held`` maps consumer tags to unacknowledged messages. While cancelled consumers hold messages,
-        ``fits`` may stay False; call this again later.
+        ``held`` is the number of unacknowledged messages per consumer tag. If those messages prevent the
+        change, ``self.fits`` is False afterwards, and the caller should try again later.
         """
         wanted = {queue: 0 if queue in self.paused else prefetch for queue in self._active_tags}
         queues = [self._fit(queue, count, held) for queue, count in wanted.items()]
@@ -98,16 +97,16 @@ class TaskConsumer(kombu.Consumer):
         self.first_prefetch, self._fitted = prefetch, True
 
     def consumers_of(self, queue: str, held: Mapping[str, int]) -> int:
-        """Return an upper bound for this object's share of the broker's consumer count for ``queue``.
+        """Return the most consumers of ``queue`` that the broker may be counting for this worker.
 
-        RabbitMQ (3.10 and 4.2) counts a cancelled consumer until all its messages are settled. ``held`` maps
-        consumer tags to unacknowledged messages.
+        RabbitMQ (3.10 and 4.2) counts a cancelled consumer as long as it has unacknowledged messages.
+        ``held`` is the number of unacknowledged messages per consumer tag.
         """
         live = len(self._live[queue]) if queue in self._live else int(queue in self._active_tags)
         return live + len(self._prune(queue, held)) + len(self._drained[queue])
 
     def _prune(self, queue: str, held: Mapping[str, int]) -> set[str]:
-        """Return the cancelled consumers that hold messages, or that the broker stopped and may resume."""
+        """Forget the cancelled consumers of ``queue`` that are finished, and return the remaining tags."""
         before, now = self._cancelled.get(queue, set()), time.monotonic()
         cancelled = self._cancelled[queue] = {
             tag for tag in before if held.get(tag) or tag in self.channel.callbacks

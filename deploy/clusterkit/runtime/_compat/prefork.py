@@ -2,7 +2,7 @@
 
 billiard 4 processes exit by themselves at ``max_tasks_per_child`` or ``max_memory_per_child``. They log no
 reason, compare peak memory rather than current memory, and may be sent another task first, which then waits
-for the replacement (celery #9588). Here the main process recycles them instead.
+for the replacement (celery #9588). With this module, the worker's main process replaces them instead.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _POLL_INTERVAL: Final = 0.1
 
 @dataclass
 class Limits:
-    """The tasks that a pool process may still start, and its ``max_memory_per_child`` in KiB."""
+    """The limits of a pool process: the number of tasks it may still start, and its maximum memory in KiB."""
 
     tasks: float = math.inf
     memory: int | None = None
@@ -54,7 +54,7 @@ def _counted(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 
 
 class Pool(AsynPool):
-    """Celery's process pool, which recycles its processes from the main process and counts them by reason."""
+    """Celery's process pool, changed so that the main process replaces children at a task or memory limit."""
 
     def __init__(
         self,
@@ -70,13 +70,13 @@ class Pool(AsynPool):
         super().__init__(*args, **options)
 
     def apply_async(self, func: Callable[..., Any], args: Any = (), *more: Any, **options: Any) -> Any:
-        """Submit a job, which counts as one task of the process that runs it."""
+        """Submit a job, and count it towards the ``max_tasks_per_child`` of the process that runs it."""
         if self.max_tasks:
             func, args = _counted, (func, *args)
         return super().apply_async(func, args, *more, **options)
 
     def on_job_ready(self, job: Any, i: Any, obj: Any, inqW_fd: int) -> None:  # noqa: N803 - billiard's names
-        """Replace a process that has reached a limit, before it can be given another task."""
+        """Handle a finished job, and replace its process if that has reached its task or memory limit."""
         super().on_job_ready(job, i, obj, inqW_fd)
         conclude = getattr(self._cache.get(job), "conclude", None)
         tasks = conclude() if conclude else 1
@@ -118,12 +118,12 @@ class Pool(AsynPool):
 
 
 def use_recycling(pool: BasePool) -> None:
-    """Make Celery's prefork ``pool`` create a `Pool` when it starts."""
+    """Make Celery's prefork ``pool`` use this module's `Pool`, which replaces processes at their limits."""
     pool.Pool = Pool
 
 
 def inner(pool: BasePool) -> Any:
-    """Return the library's pool beneath Celery's ``pool``, or None."""
+    """Return the underlying pool, such as billiard's, that Celery's ``pool`` wraps, or None."""
     return getattr(pool, "_pool", None)
 
 
@@ -133,10 +133,10 @@ def jobs(pool: BasePool) -> dict[int, Any]:
 
 
 def track_job(job: Any, conclude: Callable[[], int]) -> int:
-    """Return the id of ``job``, and call ``conclude`` when it finishes, before its slot is freed.
+    """Return the id of ``job``, and register ``conclude`` to be called as soon as the job finishes.
 
-    ``conclude`` returns the number of tasks that the job ran. The job's own callback runs too late to put
-    unstarted tasks back in order: billiard frees the slot first.
+    ``conclude`` must return the number of tasks that the job ran. Unlike the job's own callback, it runs
+    before the process gets its next job, so it can put unstarted tasks back in their original order.
     """
     job.conclude = conclude
     return int(job._job)
@@ -154,8 +154,8 @@ def discard_unsent_jobs(pool: BasePool) -> dict[int, Any]:
 def harden(pool: BasePool, propagated: tuple[type[BaseException], ...]) -> None:
     """Fix two defects of a prefork ``pool`` that has just registered with the event loop.
 
-    An error while handling a process's result no longer stops the loop, unless it is one of ``propagated``.
-    A hard time limit below the soft limit takes effect; Celery 5.7 starts its timer after the soft limit.
+    First, an error in handling a process's result is logged instead of stopping the loop, unless its class is
+    in ``propagated``. Second, a hard time limit below the soft limit is enforced on time.
     """
     processes = inner(pool)
     if hasattr(processes, "on_timeout_set"):
@@ -194,7 +194,7 @@ def process_ids(pool: BasePool) -> list[int]:
 
 
 def resize(pool: BasePool, wanted: int, max_starts: int) -> None:
-    """Move towards ``wanted`` processes: start at most ``max_starts``, or retire idle ones."""
+    """Move ``pool`` towards ``wanted`` processes: start up to ``max_starts``, or stop idle processes."""
     processes = pool._pool
     change = wanted - processes._processes
     if change > 0:

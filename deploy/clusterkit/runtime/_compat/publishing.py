@@ -38,7 +38,7 @@ class BaseAMQP(celery.app.amqp.AMQP):
         os.register_at_fork(after_in_child=self._forget_connections)
 
     def own_producer_pool(self) -> Any:
-        """Return a pool of this app's ``Producer``. kombu's pool is shared by all apps of a broker."""
+        """Return a producer pool for this app alone. kombu's default pool is shared between apps."""
         if self._producer_pool is None:
             limit = self.app.pool.limit
             connections = kombu.pools.connections[self.app.connection_for_write()]
@@ -50,7 +50,7 @@ class BaseAMQP(celery.app.amqp.AMQP):
         self._rtable = [*self._rtable, route]
 
     def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
-        """Return the function to use as ``send_task_message``, given Celery's."""
+        """Return Celery's function ``send`` for task messages. Subclasses override this to wrap it."""
         return send
 
     def _create_task_sender(self) -> Callable[..., Any]:

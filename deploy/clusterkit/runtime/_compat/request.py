@@ -34,8 +34,8 @@ class BaseRequest(celery.worker.request.Request):
     ) -> Any:
         """Handle a failed task.
 
-        Celery 5.7 acknowledges a task as revoked if its process dies and was ever signalled by the worker,
-        even if the signal was meant for an earlier task. Such a task is treated as lost, so it runs again.
+        If a process dies after the worker sent it a signal, Celery 5.7 acknowledges its task as revoked, even
+        if the signal was for an earlier task. This method reports a lost worker instead, so the task reruns.
         """
         intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
         if isinstance(exception_of(exc_info), Terminated) and not intended:
@@ -47,16 +47,16 @@ class BaseRequest(celery.worker.request.Request):
             self.current_failure = None
 
     def _success_was_stored(self) -> Any:
-        """Return the stored success of a task whose process died. Celery then does not rerun the task.
+        """Return the stored success of a task whose process died, which tells Celery not to rerun it.
 
-        A success from another publish of the same id does not count. Nor does that of a chord's header task:
-        the chord may not have counted it yet, so the message must be redelivered (see `_worker.duplicates`).
+        Ignore a success of another message with the same task id. Also ignore the success of a chord's header
+        task: the chord may not have counted it yet, so the message must be redelivered.
         """
         stored = not self._context.chord and super()._success_was_stored()
         return stored and publish_ids.succeeded(self.request_dict, stored) and stored
 
     def maybe_expire(self) -> bool:
-        """Return whether the message has expired. Celery would also revoke every later use of its id."""
+        """Return whether the message has expired. Unlike Celery, do not add its id to the revoked ids."""
         return bool(self.expires and self.expires.timestamp() < time.time())
 
     def announce_revoked(self) -> None:

@@ -35,7 +35,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
             self._consume_from(initial_task_id)
 
     def consume_from(self, task_id: str) -> None:
-        """Subscribe to a result. During an outage, defer that so that sending a task never blocks."""
+        """Subscribe to a task's result. If the store is down, subscribe later instead of blocking."""
         with self._locked():
             if self._lost_since is None:
                 super().consume_from(task_id)
@@ -45,7 +45,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
             self.subscribed_to.add(key)
 
     def on_wait_for_pending(self, result: Any, **options: Any) -> None:
-        """Fetch the results that are already stored. During an outage, defer that."""
+        """Fetch the results that are already stored. If the store is down, they are fetched later."""
         if self._lost_since is None:
             try:
                 super().on_wait_for_pending(result, **options)
@@ -53,7 +53,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
                 self._mark_lost(error)
 
     def drain_events(self, timeout: float | None = None) -> None:
-        """Wait up to ``timeout`` seconds for messages, or for the store to return.
+        """Wait up to ``timeout`` seconds for result messages. If the connection was lost, try to reconnect.
 
         Raises:
             redis.exceptions.ConnectionError: the outage has exceeded the backend's ``retry_timeout``.

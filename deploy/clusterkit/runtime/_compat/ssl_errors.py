@@ -1,7 +1,7 @@
 """Stops the error of one TLS connection from breaking the thread's other connections.
 
 With OpenSSL 3.4 and later, CPython 3.13 and 3.14 leave a broken connection's error in OpenSSL's per-thread
-queue, and raise it for any other connection that blocks (https://github.com/python/cpython/issues/148594).
+queue, and raise that error on other connections (https://github.com/python/cpython/issues/148594).
 A worker that lost the result store then also dropped its broker connection, and its tasks ran twice.
 """
 

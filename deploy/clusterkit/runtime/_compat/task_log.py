@@ -1,7 +1,7 @@
 """Changes Celery's "received" and "succeeded" log lines: adds the sender, shortens the result, saves time.
 
-``logging`` takes 25 microseconds per line and each task logs two, a third of the cost of a short task. With a
-plain log format, ``logging`` formats one line per second here, which serves as the template for the others.
+The two lines take a third of the time of a short task. To save that time, this module lets ``logging`` format
+only one line per second and reuses it as a template, unless the log format is customized.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _LineWriter:
         type(self.logger)._log(self.logger, level, line, args, **options)
 
     def _write(self, text: str) -> bool:
-        """Write the line from the template; return False if ``logging`` must handle it."""
+        """Write ``text`` directly to the log stream. Return False if ``logging`` must write it instead."""
         now = time.time()
         key = int(now), os.getpid()
         if key != self._second_and_pid:
@@ -98,7 +98,7 @@ received: Final = _Received(strategy.logger, trace.LOG_RECEIVED)
 
 
 def patch_task_log() -> None:
-    """Install the line writers in Celery's two task loggers."""
+    """Patch Celery's loggers to write the "received" and "succeeded" lines of tasks faster."""
     for writer in (received, _Succeeded(trace.logger, trace.LOG_SUCCESS)):
         writer.logger._log = writer  # type: ignore[method-assign,assignment]
 
@@ -109,7 +109,7 @@ def _queue_name(routing_key: str | None, exchange: str | None) -> str | None:
 
 
 def _template(logger: logging.Logger, second: int) -> _Template | None:
-    """Return the template for ``second``, or None if the log has custom handlers, filters or formatting."""
+    """Return the handler and line prefix for the Unix time ``second``, or None if logging is customized."""
     handlers: list[logging.Handler] = []
     current: logging.Logger | None = logger
     while current:

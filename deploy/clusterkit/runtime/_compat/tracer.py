@@ -1,7 +1,7 @@
 """Builds Celery tracers that call a task's body and handlers through wrappers.
 
-``build_tracer`` looks up ``run`` and the handlers once. The wrappers are set on the task only during that
-call, so task code, direct calls and eager calls never see them.
+A tracer is the function that Celery's ``build_tracer`` creates to execute a task. The wrappers are set on the
+task only while the tracer is built, so task code, direct calls and eager calls never see them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _built: Final[dict[Any, Callable[..., Any]]] = {}
 
 
 def patch_tracer_builder() -> None:
-    """Make ``build_tracer`` use ``task.run`` during `replace`, even if the task defines ``__call__``."""
+    """Patch Celery so that the tracers built by `replace` call ``task.run`` even if ``__call__`` exists."""
 
     def task_has_custom(task: Any, attr: str) -> Any:
         return not (attr == "__call__" and task in _building) and _task_has_custom(task, attr)
@@ -36,10 +36,10 @@ def patch_tracer_builder() -> None:
 def replace(  # noqa: PLR0913
     task: Any, hostname: str, *, body: Wrapper, handlers: Wrapper, whole: Wrapper, in_pool_process: bool
 ) -> None:
-    """Replace the tracer that Celery has just built for ``task``.
+    """Rebuild the tracer (Celery's function that executes ``task``) with three wrappers applied.
 
-    ``body`` wraps the task's function and ``before_start``, ``handlers`` its other handlers, and ``whole``
-    the tracer itself.
+    ``body`` wraps the task's function and ``before_start``. ``handlers`` wraps its other handlers, such as
+    ``on_success``. ``whole`` wraps the tracer itself.
 
     Raises:
         BadInputError: something has replaced Celery's tracer, so the wrappers might not be called.

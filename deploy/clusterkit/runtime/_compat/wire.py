@@ -1,10 +1,10 @@
 """The consumer's side of the AMQP wire protocol: decode properties, read frames, send acknowledgements.
 
 py-amqp 5.4 raises while reading from the socket if a property is not UTF-8 or a header has no Python type.
-That crashes the worker, and then the next one. RabbitMQ does not validate them, so any producer can cause it.
+Any producer can send such a message, which then crashes one worker after another. This module prevents that.
 
-The rest saves CPU time. Header decoding is the main process's largest cost for a short task. py-amqp makes at
-least three system calls per frame, kombu reads one message per loop iteration, and each ack is one write.
+The module also saves CPU time: it decodes headers faster, reads several frames per system call and several
+messages per loop iteration, and sends several acknowledgements in one write.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ _METHOD, _SIZE, _BASIC, _ACK, _END = 1, 13, 60, 80, 0xCE
 
 
 def patch_property_decoding() -> None:
-    """Make py-amqp escape the properties that it cannot decode."""
+    """Patch py-amqp so that undecodable message properties are escaped or replaced instead of raising."""
     serialization.PROPERTY_CLASSES[spec.Basic.CLASS_ID] = _properties
     serialization.loads = _loads
 
 
 def _loads(kinds: str, buffer: bytes, offset: int) -> tuple[list[Any], int]:
-    """Decode a well-formed table on the fast path, and everything else with py-amqp's ``loads``."""
+    """Decode AMQP values like py-amqp's ``loads``, but use a faster decoder for valid field tables."""
     if kinds == "F":
         try:
             table, end = _table(buffer, offset)
@@ -65,7 +65,7 @@ def _loads(kinds: str, buffer: bytes, offset: int) -> tuple[list[Any], int]:
 
 
 def _table(buffer: bytes, offset: int) -> tuple[dict[str, Any], int]:
-    """Return the table at ``offset``, and the offset after it."""
+    """Decode the AMQP field table at ``offset``. Return it as a dict, with the offset of its end."""
     (length,) = _LENGTH.unpack_from(buffer, offset)
     offset += 4
     end = offset + length
@@ -109,7 +109,6 @@ def _properties(buffer: Any, offset: int) -> Any:
 
 
 def _unreadable(buffer: Any, error: Exception) -> tuple[dict[str, Any], int]:
-    """Return placeholder properties that carry ``error``, and consume the whole buffer."""
     return {"application_headers": {UNREADABLE: f"{type(error).__name__}: {error}"}}, len(buffer)
 
 
@@ -141,7 +140,7 @@ def buffer_reads(connection: Connection) -> None:
 def read_messages(connection: Any, loop: Any) -> None:
     """Dispatch the messages that have arrived on a py-amqp connection, without blocking.
 
-    Also call it after waiting for a broker reply: frames buffered along with the reply do not wake the loop.
+    Also call this after waiting for a broker reply: messages read along with the reply do not wake the loop.
     """
     if not connection.connected:
         raise RecoverableConnectionError("the connection was closed")
@@ -165,7 +164,7 @@ def _has_frame(transport: Any) -> bool:
 
 
 def _drain_events(connection: Any, timeout: float | None = None) -> None:
-    """Wait for one message, then dispatch those buffered with it. Used by gevent and eventlet loops."""
+    """Wait for a message and dispatch it, then dispatch any other messages that are already buffered."""
     connection.drain_events(timeout)
     deadline = time.monotonic() + _MAX_DRAIN_TIME
     while connection.connected and _has_frame(connection.transport) and time.monotonic() < deadline:
@@ -175,8 +174,8 @@ def _drain_events(connection: Any, timeout: float | None = None) -> None:
 class Acks:
     """Collects the acknowledgements of one event loop iteration and sends them in a single write.
 
-    If all earlier deliveries are settled, one frame with ``multiple`` acknowledges them all, which is one
-    command for a quorum queue. ``call_soon`` schedules the write. Threads and greenlets may call `add`.
+    If no earlier delivery is outstanding, a single frame with ``multiple`` set acknowledges all collected
+    messages. ``call_soon`` schedules the write. Threads and greenlets may call `add`.
     """
 
     def __init__(self, call_soon: Callable[[Callable[[], None]], Any]) -> None:
@@ -207,7 +206,7 @@ class Acks:
         self._last = tag
 
     def add(self, message: Message) -> bool:
-        """Schedule the acknowledgement; return False if ``message`` is settled or from another channel."""
+        """Schedule an ack. Return False if ``message`` is already acked, rejected or from an old channel."""
         if message.channel is not self._channel or message.acknowledged:
             return False
         # Order matters: `_frames` reads the state first.

@@ -1,9 +1,8 @@
 """Adapts a prefork worker's prefetch count to the duration of its tasks.
 
-Without prefetching, a process waits for the broker longer than a short task runs. With too much, tasks wait
-behind a long one while other workers are idle. The worker reviews its prefetch count every second, and sooner
-after an idle period. Tasks that still end up behind a long one are requeued if the queue has another
-consumer.
+With too little prefetch, a process spends more time waiting for the broker than running short tasks. With too
+much, tasks wait behind a long task while other workers are idle. The worker reviews its prefetch count every
+second. Tasks that still get stuck behind a long task are requeued if their queue has another consumer.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ _QUERY_INTERVAL: Final = 1.0
 
 
 class AdaptivePrefetch:
-    """Sets the prefetch multiplier of ``consumer`` from the durations that `Batches` adds to ``sample``."""
+    """Adjusts the prefetch multiplier of ``consumer`` to the measured duration of its recent tasks."""
 
     def __init__(self, consumer: Backlog) -> None:
         self._consumer = consumer
@@ -92,7 +91,10 @@ class AdaptivePrefetch:
             resize.set_prefetch_target(self._consumer, self._consumer.controller.concurrency, multiplier)
 
     def requeue_excess(self) -> None:
-        """Requeue the tasks that wait behind long ones, once the broker has reported another consumer."""
+        """Requeue the prefetched tasks that are stuck behind long tasks.
+
+        Tasks are requeued only if their queue has another consumer, or if they have waited for 60 seconds.
+        """
         excess, now = self._excess(), time.monotonic()
         if excess and now - excess[0].message.arrived > MAX_HOLD:
             self._requeue()

@@ -1,8 +1,8 @@
 """Chooses a worker's concurrency from its load. `workload` measures it, and `resize` applies the result.
 
-Tasks should start within ``target_wait`` seconds. The age of the oldest message shows a miss too late,
-whereas backlog and run time predict it: 1,000 tasks of 1 ms need no extra process, but 5 tasks of a minute
-need 5.
+The size is counted in slots: one slot runs one task at a time. Tasks should start within ``target_wait``
+seconds. The backlog and the run time together predict the wait: 1,000 tasks of 1 ms need no extra slot, but 5
+tasks of a minute each need 5 slots.
 
     slots needed = busy slots + run time x (backlog growth per second + backlog / target_wait)
 
@@ -44,7 +44,7 @@ class Bounds:
 
     @property
     def hold(self) -> float:
-        """The stabilization window: seconds for which the need must stay lower before the pool shrinks."""
+        """The seconds for which the load must stay low before the pool shrinks."""
         return min(max(_HOLD * self.target_wait, _SHORTEST_HOLD), _LONGEST_HOLD)
 
 
@@ -67,7 +67,7 @@ class Load:
 
 
 class Sizer:
-    """Chooses the concurrency of a worker that starts with ``size`` slots. Call it once per second."""
+    """Chooses a worker's concurrency, starting from ``size``. Call the `size` method once per second."""
 
     def __init__(self, bounds: Bounds, size: int) -> None:
         self.bounds = bounds
@@ -83,7 +83,7 @@ class Sizer:
         self._needs = deque([size] * seconds, maxlen=seconds)
 
     def size(self, size: int, load: Load, capacity: float = math.inf) -> int:
-        """Return the next size of a pool that has ``size`` slots, on a host that can run ``capacity``."""
+        """Return the next concurrency, given the current ``size`` and the most that the host can run."""
         self._loads.append(load)
         self._run_time = usual_run_time(self._loads, self._run_time)
         # Running tasks count too, or long tasks would be noticed only when the first one finishes.
@@ -101,7 +101,7 @@ class Sizer:
 def usual_run_time(loads: Sequence[Load], before: float) -> float:
     """Return the typical task duration in seconds, or ``before`` if no task has succeeded in ``loads``.
 
-    It is the median of the per-interval means, so that one very long task does not distort it.
+    The result is the median of the mean durations between measurements, so one long task cannot distort it.
     """
     took = [
         (later.ran - load.ran) / (later.succeeded - load.succeeded)
@@ -112,7 +112,7 @@ def usual_run_time(loads: Sequence[Load], before: float) -> float:
 
 
 def need(loads: Sequence[Load], run_time: float, target_wait: float) -> int:
-    """Return the slots needed for all waiting tasks to start within ``target_wait`` seconds."""
+    """Return the concurrency needed for all waiting tasks to start within ``target_wait`` seconds."""
     now = loads[-1]
     recent = [load for load in loads if load.at >= now.at - _RECENT]
     busy = sum(load.busy for load in recent) / len(recent)
@@ -124,7 +124,7 @@ def need(loads: Sequence[Load], run_time: float, target_wait: float) -> int:
 
 
 def step(bounds: Bounds, size: int, needed: int, recent_peak: int, capacity: float) -> int:
-    """Return the next size, given the current need and the highest need in the stabilization window."""
+    """Return the next concurrency: grow from ``size`` towards ``needed``, or shrink to ``recent_peak``."""
     if needed > size:
         size = min(needed, size + max(size, _MORE), max(int(min(capacity, bounds.max)), size))
     elif recent_peak < size:
@@ -133,8 +133,8 @@ def step(bounds: Bounds, size: int, needed: int, recent_peak: int, capacity: flo
 
 
 def share(waiting: int, nodes: int, turn: int) -> int:
-    """Return this worker's part of a queue's ``waiting`` tasks, so that not all ``nodes`` grow for them.
+    """Return this worker's share when a queue's ``waiting`` tasks are divided among ``nodes`` workers.
 
-    The remainder goes to those with the lowest ``turn`` (0 to nodes - 1). It rotates, in case one is full.
+    ``turn`` is this worker's position, from 0 to nodes - 1. The lowest positions get the remainder.
     """
     return waiting // nodes + (turn < waiting % nodes)

@@ -1,15 +1,15 @@
 """Run several short tasks in one job of the prefork pool.
 
 Celery sends a pool process one task at a time and waits for two replies, which is most of the cost of a short
-task. Here, tasks that queue up while all processes are busy are sent together, as many as are expected to
-take ``SPAN``. A task that finds an idle process is sent at once.
+task. This module sends tasks that queue up while all processes are busy as one batch, which is sized to run
+for about 50 ms. A task that finds an idle process is sent at once.
 
-Batching must not be observable, so the main process can find out at any time how far a batch has come. Each
-batch has a `Progress` in shared memory. Before the pool process starts the next task, it records the previous
-task's outcome there and takes a token. The main process stops a batch by taking the remaining tokens. It then
-settles the finished tasks, marks the running task as active and queues the rest again: from then on the job
-is an ordinary Celery job with one task. This happens when a task runs long, before every control command, and
-when the job finishes, its process dies, the connection is lost or the worker shuts down.
+The main process can stop a batch at any time, so that users do not notice batching. Before a pool process
+starts the next task, it records the previous outcome in shared memory (`Progress`) and takes a token. To stop
+a batch, the main process takes the remaining tokens, reports the finished tasks, marks the running task as
+active and queues the rest again. The job is then an ordinary Celery job with one task. A batch is stopped
+when a task runs long, before every control command, and when the job finishes, its process dies, the
+connection is lost or the worker shuts down.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ Record = tuple[int, float, float, Outcome]
 class Progress:
     """The progress of one batch, shared between the main process and the pool processes that it forks.
 
-    There is one token for each task after the first. A record is written before the next token is taken, so
-    the number of missing tokens is the number of complete records, whenever the pool process dies.
+    A semaphore holds one token for each task after the first. The pool process records a task's outcome
+    before it takes the next token, so the number of taken tokens is the number of complete records.
     """
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Progress:
         return self._tokens.acquire(block=False)
 
     def stop(self) -> list[Record]:
-        """Prevent further tasks from starting; return the records of all started tasks but the last."""
+        """Keep further tasks from starting. Return the records of the tasks before the last started task."""
         finished = self._issued - self._take_tokens()
         self._journal.seek(0)
         return [pickle.load(self._journal) for _ in range(finished)]  # noqa: S301 - from our own pool process
@@ -112,9 +112,9 @@ _progress: Final[list[Progress]] = []
 
 
 def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
-    """Run ``jobs`` in a pool process; return the elapsed seconds and the outcome of the last one that ran.
+    """Run ``jobs`` in a pool process. Return the elapsed seconds and the outcome of the last job that ran.
 
-    ``slot`` is the index of the batch's `Progress`; a single job needs none.
+    ``slot`` is the index of the shared `Progress` that records the other outcomes, or None for a single job.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
@@ -137,10 +137,10 @@ def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
 
 
 class _Failure:
-    """An unsuccessful outcome, which can always be pickled and unpickles as an `Outcome`.
+    """Wraps a failed task's outcome so that it can always be pickled and sent to the main process.
 
-    If the exception cannot be transferred, a stand-in with the same effect on the message replaces it. Only
-    the main process can detect that: the exception's class may exist in the pool process alone.
+    If the exception cannot be pickled or unpickled, the main process receives a substitute exception that
+    causes the same acknowledgement or rejection.
     """
 
     def __init__(self, outcome: Outcome) -> None:
@@ -173,7 +173,7 @@ def _load_failure(pickled: bytes, returned: bool, stand_in: Exception, traceback
 
 @dataclass(eq=False)
 class Batch:
-    """The tasks of one job of the pool."""
+    """A group of tasks that is sent to one prefork process as a single job."""
 
     slot: int | None
     """Index of its `Progress`, which the process writes to until the job finishes; None for a single task."""
@@ -189,7 +189,7 @@ class Batch:
 
 @dataclass
 class Sample:
-    """The tasks that have finished since the last review of the prefetch count."""
+    """The number and total run time of the tasks that finished since the prefetch count was last reviewed."""
 
     on_full: Callable[[float], None]
     """Called with the mean duration in seconds once there are ``full_at`` tasks."""
@@ -207,7 +207,7 @@ class Sample:
             self.on_full(self.seconds / self.tasks)
 
     def clear(self) -> None:
-        """Start a new sample."""
+        """Reset the task count and the run time to zero."""
         self.tasks, self.seconds = 0, 0.0
 
 
@@ -220,8 +220,8 @@ class Batching(requeue.Backlog, Settling, Protocol):
 class Batches:
     """Passes the waiting requests of a prefork ``consumer`` to its pool, up to ``max_size`` per job.
 
-    With adaptive prefetch, ``sample`` receives the durations, and ``on_stall`` is called when no waiting task
-    has started for `max_wait`. Must be created before the pool forks, and used from the main thread.
+    ``sample`` collects the task durations. ``on_stall`` is called when no waiting task has started for
+    `max_wait` seconds. Create this object before the pool forks, and use it only in the main thread.
     """
 
     def __init__(
@@ -277,7 +277,7 @@ class Batches:
             yield from batch.requests
 
     def requests_of(self, job: int) -> list[Any]:
-        """Return the unsettled requests of the pool's ``job``; empty if it is not a batch."""
+        """Return the outstanding requests of the pool job with the id ``job``, or [] if it is not a batch."""
         return self._running[job].requests if job in self._running else []
 
     def _request_slots(self) -> None:
@@ -287,7 +287,6 @@ class Batches:
             slots.acquire(self._send_next)
 
     def _send_next(self) -> None:
-        """Send the next batch; the pool has a free slot."""
         self._requested = max(self._requested - 1, 0)
         if not self._free:  # the pool forgets unaccepted jobs when the connection is lost
             for job in self._running.keys() - prefork.jobs(self._consumer.pool).keys():
@@ -304,7 +303,6 @@ class Batches:
         self._request_slots()
 
     def _next_batch(self) -> list[Any]:
-        """Remove the next batch from the waiting requests and return it."""
         batch: list[Any] = []
         # No more than a fair share: the busy processes may become idle long before this one does.
         share = math.ceil(len(self._waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
@@ -327,7 +325,7 @@ class Batches:
         return batch
 
     def _needs_own_job(self, request: Any) -> bool:
-        """Return whether Celery must act when ``request`` starts, or `rates` republishes it instead."""
+        """Return whether ``request`` cannot be batched, for example because it has a soft time limit."""
         return bool(
             getattr(request, "is_republished", False)
             or any(request.time_limits)
@@ -400,7 +398,7 @@ class Batches:
             batch.slot = None
 
     def _cut(self, batch: Batch) -> list[Any]:
-        """Reduce ``batch`` to its last started task, and return the later tasks."""
+        """Keep ``batch`` from starting more tasks, and return the tasks that have not started."""
         if batch.slot is None or len(batch.requests) == 1:
             return []
         # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
@@ -412,7 +410,7 @@ class Batches:
         return requests[count + 1 :]
 
     def _stop(self, batch: Batch) -> list[Any]:
-        """Cut ``batch`` short, settle its finished tasks, and return its unstarted tasks."""
+        """Stop ``batch``, report the outcomes of its finished tasks, and return its unstarted tasks."""
         unstarted = self._cut(batch)
         finished, batch.finished = batch.finished, []
         for request, (pid, started, _, outcome) in finished:
@@ -468,7 +466,7 @@ class Batches:
             self._consumer.timer.call_after(self._max_wait, self._watch)
 
     def _watch(self) -> None:
-        """Move tasks that wait behind an unexpectedly long task to another process or node."""
+        """Take back the tasks that wait behind an unexpectedly long task, so that they can run elsewhere."""
         self._watching = False
         if self._consumer.blueprint.state != bootsteps.RUN:  # during shutdown another thread fires timers
             return

@@ -1,4 +1,4 @@
-"""Replaces Celery's control commands that report success without working: each now works or is refused.
+"""Fixes or refuses the Celery control commands that would report success without working.
 
 In Celery 5.7, ``add_consumer`` with an unknown queue makes the worker reconnect forever, and ``time_limit``
 changes nothing. ``pool_grow`` and ``pool_shrink`` have no lasting effect, because the deployment sets the

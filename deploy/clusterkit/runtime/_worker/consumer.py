@@ -1,6 +1,6 @@
 """The worker's consumer: assembles the components, and handles connecting, the watchdog and shutdown.
 
-`lifecycle` has the handling of each message.
+The handling of individual messages is in the module `lifecycle`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ _REPLACED_STEPS = {
 
 
 class Consumer(Lifecycle):
-    """The class that the ``worker_consumer`` setting names."""
+    """clusterkit's replacement for Celery's consumer, selected by the ``worker_consumer`` setting."""
 
     class Blueprint(Lifecycle.Blueprint):  # type: ignore[name-defined]
         """Celery's consumer bootsteps, plus clusterkit's."""
@@ -169,7 +169,7 @@ class Consumer(Lifecycle):
             drop_cancelled_timers(self.timer)
 
     def _beat(self) -> None:
-        """Notify the watchdog. On gevent and eventlet a timer does not prove that the loop is running."""
+        """Tell the watchdog that the worker is alive, except when a gevent or eventlet loop must do so."""
         self._last_timer_tick = time.monotonic()
         if is_stopping():  # a blocked loop may not see the signal for a long time
             watchdog.stopping()
@@ -214,12 +214,12 @@ class Consumer(Lifecycle):
         return connection
 
     def connection_for_write(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
-        """Return the connection for events. On gevent and eventlet it has no reader, so no heartbeat."""
+        """Return the connection for sending events. On gevent and eventlet, its heartbeats are off."""
         connection = self.app.connection_for_write(url=url, heartbeat=heartbeat if self.hub else 0)
         return self.ensure_connected(without_confirms(connection))
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Register with ``hub``. The pool has already done so, which creates its result handlers."""
+        """Register with the event loop ``hub``, then fix the prefork pool's error and time limit handling."""
         super().register_with_event_loop(hub)
         prefork.harden(self.pool, self.boundary.connection_errors)
 
@@ -260,7 +260,7 @@ class Consumer(Lifecycle):
     def _cancel_timed_out(self, tag: str) -> None:
         """Cancel the tasks that exceeded the broker's consumer timeout, because they are redelivered.
 
-        RabbitMQ 4.3 names only the consumer ``tag``. It counts from delivery, so the oldest message timed out
+        RabbitMQ 4.3 reports only the consumer ``tag``, so its oldest messages are taken to have timed out
         (https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout).
         """
         self.synchronize()
@@ -277,26 +277,26 @@ class Consumer(Lifecycle):
                 cancel_task(request, self.pool)
 
     def synchronize(self) -> None:
-        """Bring Celery's worker state up to date with the pool, before it is inspected or acted on."""
+        """Cut the running task batches short, so that Celery's worker state shows the active tasks."""
         if self.batches:
             self.batches.synchronize()
 
     def withdraw(self) -> list[Any]:
-        """Prevent all waiting requests from starting; return those that no process pool knows of."""
+        """Keep all waiting requests from starting. Return those that were not waiting for a prefork pool."""
         if self.batches:
             self.batches.withdraw()
         too_late, self._too_late = self._too_late, []
         return [*(self.slots.withdraw() if self.slots else self.boundary.withdraw()), *too_late]
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
-        """Withdraw the waiting requests first, or they would start as Celery cancels the running ones."""
+        """Handle a lost connection. Drop waiting requests first, so that none starts in a freed process."""
         self.withdraw()
         super().on_connection_error_after_connected(exc)
 
     def on_close(self) -> None:
-        """Drop the requests of a lost connection, but not during shutdown.
+        """Drop the requests that arrived on a lost connection, unless the worker is shutting down.
 
-        Celery would also drop a task that was just sent to a process, which would then run on two workers.
+        During shutdown, Celery would also drop a task just sent to a process, so the task would run twice.
         """
         self._flush_scheduled = False  # the hub drops its pending calls after a connection error
         if not self._drain:
@@ -304,7 +304,7 @@ class Consumer(Lifecycle):
             super().on_close()
 
     def cancel_active_requests(self) -> None:
-        """Cancel the running tasks for a cold shutdown, after settling those that have finished."""
+        """Cancel the running tasks for a cold shutdown, after reporting the finished tasks of each batch."""
         if self.batches:
             self.batches.withdraw()
         super().cancel_active_requests()

@@ -34,7 +34,7 @@ class Node(kombu.pidbox.Node):
         return consumer
 
     def handle_message(self, body: dict[str, Any], message: Any = None) -> Any:
-        """Execute a command. One that arrived through the task exchange may only revoke."""
+        """Execute a control command. From the task exchange, which producers use, accept only revokes."""
         if message and message.delivery_info.get("exchange") == EXCHANGE:
             if body["method"] not in revokes.COMMANDS:
                 logger.warning("control command %r refused: its sender may only revoke", body["method"])
@@ -87,9 +87,9 @@ class ControlStep(celery.worker.consumer.control.Control):
 def _discard_stale_commands(connection: kombu.Connection, node: Node) -> None:
     """Remove the commands that would reconfigure ``node`` and were sent before it started.
 
-    Celery's own control queue is deleted with its worker, but this one outlives it. The position in the queue
-    shows which commands are older than the node, without a clock and for every sender. Revokes and queries
-    stay unacknowledged: closing the channel requeues them, and the node then handles them as usual.
+    Unlike Celery's control queue, clusterkit's outlives its worker, so it may hold commands that were meant
+    for the previous process. Revokes and queries are left unacknowledged: closing the channel requeues them,
+    and the node then handles them as usual.
     """
     discarded: Counter[str] = Counter()
     with connection.channel() as channel:
@@ -104,7 +104,7 @@ def _discard_stale_commands(connection: kombu.Connection, node: Node) -> None:
 
 
 def _reconfiguring_command(message: kombu.Message) -> str | None:
-    """Return the name of the command in ``message`` if it changes a node and revokes nothing."""
+    """Return the name of the command in ``message`` if it reconfigures a worker, otherwise None."""
     try:
         command: str = message.payload["method"]
         changes = Panel.meta[command].type == "control"

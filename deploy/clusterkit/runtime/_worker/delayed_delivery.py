@@ -31,10 +31,10 @@ _DELAY_EXCHANGE = "celery_delayed_delivery"
 
 
 class DelayedDelivery(delayed_delivery.DelayedDelivery):
-    """Restores the delay binding of a queue that was deleted, and that the worker has declared again."""
+    """Bootstep that binds the worker's queues to the delay exchange, in case a queue was recreated."""
 
     def start(self, c: Consumer) -> None:
-        """Bind the queues through the consumer's broker. As with Celery's step, a failure is only logged."""
+        """Bind the worker's queues to the delay exchange. A failure is logged, not raised."""
         try:
             # A separate connection, because kombu leaves its channels open.
             with c.connection.clone() as connection:

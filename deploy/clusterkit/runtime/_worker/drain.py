@@ -34,7 +34,7 @@ class _Consumer(Batching, Protocol):
 
 
 class Drain:
-    """Manages ``consumer`` from when it stops consuming until its connection is closed."""
+    """Handles a warm shutdown: requeues unstarted tasks, and watches the connection while others finish."""
 
     def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer

@@ -1,4 +1,4 @@
-"""Skip a redelivered message if the same publish has already succeeded.
+"""Skips a redelivered message if its task has already succeeded for that same message.
 
 This replaces ``worker_deduplicate_successful_tasks``, which compares only task ids (Celery 5.7). When in
 doubt, the task runs: delivery is at least once.
@@ -44,7 +44,7 @@ def skip(task: Any, task_id: str, request: Mapping[str, Any]) -> bool:
 
 
 def _finish_from_store(backend: Any, request: Context) -> bool:
-    """Return whether the success of ``request`` is stored, and if so count it in its chord."""
+    """Return whether the store has a success for ``request``. If so, count the task in its chord."""
     if not isinstance(backend, results.Backend):
         return False
     stored = backend.get_task_meta(request.id, cache=False)

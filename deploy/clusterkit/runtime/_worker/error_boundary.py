@@ -1,7 +1,7 @@
 """Passes single requests to the pool, so that an unexpected error affects only the message that caused it.
 
-In Celery 5.7, such an error in the main process crashes the worker. In a pool callback it leaves the message
-unacknowledged forever. In a thread or greenlet it also leaks the slot, and is not logged.
+In Celery 5.7, such an error in the main process crashes the worker. In a pool callback, the error leaves the
+message unacknowledged forever. In a thread or greenlet, it also silently reduces the concurrency.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class _Consumer(Connected, PoolOwner, Settling, Protocol):
 
 
 class ErrorBoundary:
-    """Sits between ``consumer`` and its pool. ``rejections`` records why a message was dead-lettered."""
+    """Passes the requests of ``consumer`` to its pool, and rejects a message if handling it raises."""
 
     def __init__(self, consumer: _Consumer, rejections: Recorder) -> None:
         self._consumer, self._rejections = consumer, rejections
@@ -101,7 +101,7 @@ class ErrorBoundary:
             logger.exception("callback %r failed; the task continues", callback)
 
     def _finisher(self, request: Any, run: Run, callbacks: dict[str, Any]) -> Callable[..., Any]:
-        """Return the callback that takes the result of `capture_errors` in a thread or greenlet."""
+        """Return the callback that reports the outcome of a task that ran in a thread or greenlet."""
         succeeded, timed_out = callbacks["callback"], callbacks["timeout_callback"]
         failed = functools.partial(self._consumer.settle, request, request.on_failure)
 
@@ -152,7 +152,7 @@ class ErrorBoundary:
             task_ready(request)
 
     def forget(self, message: Any) -> None:
-        """Remove a ``message`` that was rejected before it reached the pool from Celery's worker state."""
+        """Remove the request of ``message`` from Celery's worker state, after the message was rejected."""
         for request in snapshot(reserved_requests) | snapshot(active_requests):
             if request.message is message:
                 request.acknowledged = True
@@ -160,7 +160,7 @@ class ErrorBoundary:
 
 
 class Run:
-    """The state of one task in the pool."""
+    """Tracks whether one task that was passed to the pool is waiting, running or finished."""
 
     def __init__(self) -> None:
         self.finished = False
@@ -197,7 +197,7 @@ class Run:
 
 
 def capture_errors(target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call ``target`` in a thread or greenlet, and return any exception the way a pool process would."""
+    """Call ``target`` and return its result. If it raises, return the error instead, as prefork does."""
     if green_pools.is_terminated():
         return None
     try:
@@ -209,7 +209,7 @@ def capture_errors(target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
 
 
 def _call_with_limit(seconds: float | None, target: Callable[..., Any], *args: Any) -> Any:
-    """Call ``target`` with a time limit. Celery would mistake the task's own ``gevent.Timeout`` for it."""
+    """Call ``target`` in a greenlet, and raise `HardTimeLimit` in it after ``seconds``."""
     import gevent  # noqa: PLC0415 - optional dependency
 
     with gevent.Timeout(seconds, seconds and HardTimeLimit(seconds)):

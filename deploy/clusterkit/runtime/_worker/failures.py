@@ -34,11 +34,11 @@ instrument: Callable[[Any, Callable[..., Any]], Callable[..., Any]] | None = Non
 
 
 class TaskExitedError(RuntimeError):
-    """Replaces a ``BaseException`` from a task: re-raising ``SystemExit`` would exit the caller's program."""
+    """Stored in place of a task's ``SystemExit`` or similar, which would make the waiting caller exit."""
 
 
 class TaskMemoryError(RuntimeError):
-    """Replaces a task's ``MemoryError`` on its way to the main process, which would exit on it."""
+    """Reported in place of a task's ``MemoryError``, which would make the worker's main process exit."""
 
 
 class HardTimeLimit(BaseException):
@@ -80,7 +80,10 @@ def log_errors(handler: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
-    """Return the tracer's outcome when ``error`` came from outside the task, such as a signal receiver."""
+    """Return the outcome of a task after ``error`` was raised outside its body, as in a signal receiver.
+
+    The outcome is a failure, unless the task's success is already stored.
+    """
     logger.error("error outside the body of task %s[%s]", task.name, request.id, exc_info=error)
     result = task.backend.get_task_meta(request.id, cache=False)
     stored = states.PENDING if publish_ids.supersedes(request, result) else result["status"]

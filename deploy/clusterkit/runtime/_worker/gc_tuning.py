@@ -5,7 +5,8 @@ collection scans all imported modules and blocks the worker for 90 ms, and Celer
 process (decision 15).
 
 The collector counts objects, not bytes. With the threads, gevent, eventlet and solo pools, tasks run in the
-main process, and a few large objects in reference cycles would pile up; `Growth` bounds that by memory.
+main process, and a few large objects in reference cycles would pile up; `Growth` collects them when memory
+use rises.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ _CHECK_INTERVAL: Final = 0.01
 
 
 class Growth:
-    """Runs a full collection when the resident memory has grown since the last one."""
+    """Runs a full garbage collection when resident memory has grown a lot since the previous collection."""
 
     def __init__(self) -> None:
         self._baseline = math.inf
         self._next_check = 0.0
 
     def check(self) -> None:
-        """Collect if the process has grown; call after each task that ran in this process."""
+        """Collect garbage if memory use has grown enough. Call this after each task in this process."""
         now = time.monotonic()
         if now < self._next_check or not gc.isenabled():
             return
@@ -58,7 +59,7 @@ growth: Final = Growth()
 
 
 def _tune(**_: object) -> None:
-    """Freeze the existing objects and raise the threshold, unless the app has set one.
+    """Call ``gc.freeze()``, and raise the collection threshold unless the app has set its own.
 
     Pool processes keep Python's default, because they run one task at a time.
     """

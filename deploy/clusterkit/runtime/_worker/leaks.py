@@ -1,7 +1,7 @@
-"""Finds and releases leaked messages and pool slots.
+"""Finds and releases leaks in a worker: forgotten messages, and pool capacity that no task is using.
 
 An unacknowledged message occupies part of the prefetch count until the connection closes, which can take
-months. `error_boundary` should settle every message; this is the safety net.
+months. `error_boundary` should acknowledge or reject every message; this module is the safety net.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _LISTED: Final = 5
 
 
 class LeakCheckStep(bootsteps.StartStopStep):
-    """Bootstep that checks for leaks periodically."""
+    """Bootstep that periodically checks for messages and pool capacity that the worker has lost track of."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -49,7 +49,7 @@ class LeakCheckStep(bootsteps.StartStopStep):
 
 
 class LeakFinder:
-    """Finds the requests and slots of ``consumer`` that belong to no waiting or running task."""
+    """Finds unacknowledged messages and reserved pool capacity that belong to no waiting or running task."""
 
     def __init__(self, consumer: Batching) -> None:
         self._consumer = consumer
@@ -58,11 +58,11 @@ class LeakFinder:
         self._last: deque[dict[str, Any]] = deque(maxlen=_LISTED)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the leak counts since the worker started, and the task, id and time of the last messages."""
+        """Return the leak counts since the worker started, and details of the latest leaked messages."""
         return {"messages": self._messages, "slots": self._slots, "last": list(self._last)}
 
     def check(self) -> None:
-        """Release the messages and slots that were also unaccounted for in the previous check."""
+        """Requeue the messages and free the pool capacity that appear leaked in two checks in a row."""
         if self._consumer.blueprint.state != bootsteps.RUN:
             return
         orphans = self._orphans()

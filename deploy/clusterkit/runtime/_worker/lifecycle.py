@@ -1,10 +1,10 @@
-"""The life of a task message, from top to bottom: receive, validate, admit, execute, settle.
+"""Handles a task message in five steps: receive, validate, admit to the pool, execute, ack or reject.
 
 Every message ends in one of three ways: it is acknowledged, requeued or dead-lettered. None may crash the
 worker or stay unacknowledged. Celery 5.7 acknowledges a message that it cannot decode, and crashes on some
-malformed ones. Here both are dead-lettered, with the reason in the log and in the result store.
+malformed ones. This module dead-letters both kinds, with the reason in the log and in the result store.
 
-This code runs for every message, so it tests for rare cases itself before it calls the modules for them.
+This code runs for every message, so for speed it checks for rare cases before it calls other modules.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
 
 
 class Lifecycle(BaseConsumer):
-    """The part of the consumer that handles messages. Its subclass in `consumer` sets these attributes."""
+    """The base class of clusterkit's consumer, with the methods that handle each task message."""
 
     boundary: ErrorBoundary
     #: None on the solo pool and with brokers other than RabbitMQ.
@@ -110,7 +110,7 @@ class Lifecycle(BaseConsumer):
     def on_unknown_task(self, _body: Any, message: Message, exc: Exception) -> None:
         """Dead-letter a message whose task is not registered.
 
-        The dead-letter notifier stores the failure. Celery would do so here, but skip chords and errbacks.
+        The dead-letter notifier service stores the failure later, and also fails chords and calls errbacks.
         """
         self._dead_letter(message, NotRegistered(*exc.args))
         task = message.headers if "task" in message.headers else message.payload
@@ -124,14 +124,14 @@ class Lifecycle(BaseConsumer):
     # 3. Admit. Celery has built a `Request`, and dropped it if it had expired.
 
     def on_rate_limited(self, request: Request, bucket: Rate) -> None:
-        """Admit ``request`` when its rate limit allows, or republish it with a delay."""
+        """Run ``request`` when its rate limit allows, or republish it with a delay."""
         self._limiter.submit(request, bucket)
 
     def admit(self, request: Request) -> None:
-        """Pass ``request`` on to the pool, or hold it for `Drain` to requeue if the worker got SIGTERM.
+        """Pass ``request`` to the pool. After SIGTERM, keep it to be requeued instead.
 
-        The signal handler only sets a flag, so Celery 5.7 would start the next tasks to arrive. A task that
-        was requeued repeatedly does start: each requeue counts towards its delivery limit.
+        Celery 5.7 would still start the tasks that arrive just after the signal. A task that was already
+        requeued three times is started anyway, because each requeue counts towards its delivery limit.
         """
         if is_stopping() and requeue.may_requeue(request):
             self._too_late.append(request)
@@ -153,7 +153,7 @@ class Lifecycle(BaseConsumer):
 
     @classmethod
     def wrap_tracers(cls, app: Celery, hostname: str, *, in_pool_process: bool) -> None:
-        """Replace the tracers that Celery has just built for the tasks of ``app``."""
+        """Add error, revoke and duplicate handling to the function that executes each task of ``app``."""
         for task in app.tasks.values():
             if task.__trace__ is not None:
                 tracer.replace(
@@ -243,7 +243,7 @@ class Lifecycle(BaseConsumer):
         return bool(self.acks and not self._drain and self.acks.add(message))
 
     def on_send_event_buffered(self) -> None:
-        """Flush task events after a short delay. One message per event cost 0.5 ms per task."""
+        """Schedule a flush of the buffered task events, so that several events share one message."""
         if self._drain:
             super().on_send_event_buffered()
         elif not self._flush_scheduled:
@@ -283,7 +283,7 @@ class Lifecycle(BaseConsumer):
 
 
 class Request(BaseRequest):
-    """The request class of every task: Celery settles a message through these methods.
+    """The request class of every task. It groups acknowledgements and counts task metrics.
 
     A task's custom ``Request`` class becomes a subclass of this one.
     """
@@ -318,7 +318,7 @@ class Request(BaseRequest):
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Count a task event for the metrics, then send it.
 
-        Celery calls this even if events are off, except for a success, which `Lifecycle.settle` counts.
+        Celery calls this method even if events are off. Successes are counted in `Lifecycle.settle` instead.
         """
         if type == "task-started":
             self._count_start()

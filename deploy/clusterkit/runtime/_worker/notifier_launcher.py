@@ -1,8 +1,8 @@
 """Keeps one dead-letter notifier (`clusterkit.runtime.services.deadletter_notifier`) running on each host.
 
-Each worker starts this file as a separate process, which exits with the worker. The one that gets the host's
-lock becomes the notifier; the others wait cheaply, with only the standard library loaded. It is a separate
-process because it blocks on the result store and the broker, and so that no message can harm a worker.
+The notifier stores a failure for each dead-lettered task. Each worker runs this file as a separate process,
+which exits with the worker. The process that gets the host's lock becomes the notifier, and the others wait.
+A separate process keeps the notifier's blocking calls and errors away from the worker.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _RESTART_DELAY: Final = 30.0
 
 
 class Notifier:
-    """A worker's handle on its notifier process."""
+    """Starts and restarts a worker's dead-letter notifier process, which reports dead-lettered tasks."""
 
     def __init__(self, node: str) -> None:
         self._node = node
@@ -69,7 +69,7 @@ class Notifier:
 
 
 def main(node: str) -> None:
-    """Wait for the host's lock, then run the notifier. Exit when the worker closes its socket, stdin."""
+    """Wait for the host's lock, then become the dead-letter notifier. Exit if the worker closes stdin."""
     if os.fork():
         return  # detach: the worker's children should be its pool only
     # A stopping worker may need the notifier until its last task has finished.

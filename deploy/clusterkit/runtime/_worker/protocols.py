@@ -1,4 +1,4 @@
-"""The views of Celery's consumer that the worker's components depend on."""
+"""Typing protocols for the parts of Celery's consumer that the worker's components use."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Connected(Protocol):
 
 
 class PoolOwner(Protocol):
-    """A consumer's app and pool. ``controller.semaphore`` counts the free slots of a prefork pool."""
+    """A consumer's app and pool. ``controller.semaphore`` counts the idle processes of a prefork pool."""
 
     app: Celery
     hostname: str
@@ -53,7 +53,7 @@ class Prefetching(Connected, Protocol):
 
 
 class Settling(Protocol):
-    """The last step of a message's `lifecycle`."""
+    """A consumer that can handle a finished task's outcome and acknowledge or reject its message."""
 
     def settle(self, request: Any, callback: Callable[..., Any], /, *args: Any) -> Any:
         """Call a pool ``callback`` of ``request``, and reject the message if it raises."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class QueueDepths:
-    """Sends the queries on the task channel of ``consumer``, and handles the replies when they arrive."""
+    """Asks the broker for queue lengths and consumer counts, and passes the replies to ``listeners``."""
 
     def __init__(self, consumer: Connected) -> None:
         self._consumer = consumer

@@ -1,11 +1,11 @@
 """Enforces ``rate_limit`` by delaying tasks in the broker instead of holding them in the worker.
 
-Celery 5.7 holds such tasks in the worker, where they fill the prefetch count and block all other tasks. Here
-a pool slot republishes the message with a countdown, and the original is acknowledged once that is confirmed.
+Celery 5.7 holds such tasks in the worker, where they fill the prefetch count and block all other tasks. This
+module republishes the message with a countdown, and acknowledges the original once the copy is confirmed.
 
-Each delayed task reserves a start time, its turn, so a backlog costs a few publishes per task rather than one
-per task and second. Whether a task may start depends only on the latest starts, so a backlog that returns all
-at once after an outage gets new turns.
+Each delayed task reserves a future start time, called its turn, so it is republished only a few times. When
+the task returns, the rate is checked again against the latest actual starts. If many tasks return at once
+after an outage, they therefore get new turns instead of exceeding the rate.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class DeliveredTooOftenError(RuntimeError):
 
 @dataclass
 class Schedule:
-    """The start times of the tasks of one name, as Unix timestamps."""
+    """The recent and reserved start times of one rate-limited task type, as Unix timestamps."""
 
     starts: list[float] = field(default_factory=list)
     """The latest start times, which may be slightly in the future."""
@@ -89,9 +89,9 @@ class Schedule:
     def reserve(
         self, now: float, per_second: float, *, turn: float | None, hold: float, until: float
     ) -> tuple[bool, float]:
-        """Return ``(True, start time)`` if a task may start within ``hold`` seconds, else ``(False, turn)``.
+        """Reserve a start time for a task. Return whether it is within ``hold`` seconds, and the time.
 
-        ``turn`` is the task's earlier reservation. Nothing is reserved after ``until``, its expiry time.
+        ``turn`` is the time that the task reserved earlier, if any. ``until`` is the task's expiry time.
         """
         burst = min(max(int(per_second), 1), _MAX_BURST)
         latest = now + max(hold, HOLD)
@@ -123,7 +123,7 @@ class Rate:
         self.held.clear()
 
     def reserve(self, **task: Any) -> tuple[float, bool, float]:
-        """Return the current time, followed by the result of `Schedule.reserve`."""
+        """Reserve a start time. Return (now, whether the task may start in this worker, start time)."""
         now = time.time()
         return now, *self.schedule.reserve(now, self.per_second, **task)
 
@@ -137,7 +137,7 @@ class ClusterRate(Rate):
     _skip_store_until: float = 0.0
 
     def reserve(self, **task: Any) -> tuple[float, bool, float]:
-        """Return the result store's time, followed by the result of `Schedule.reserve`."""
+        """Reserve a start time in the result store. Return (the store's time, may start, start time)."""
         if time.monotonic() >= self._skip_store_until:
             try:
                 return self._reserve_in_store(**task)
@@ -198,10 +198,10 @@ class Limiter:
             self._consumer.timer.call_after(at - now, self._end_hold, (request,))
 
     def _hold(self, rate: Rate, *, has_turn: bool) -> float:
-        """Return the seconds that a task may wait in this worker.
+        """Return the seconds that a rate-limited task may wait in this worker instead of in the broker.
 
-        A task that returns for its turn may wait if the rate is at most one per second. Other waiting tasks
-        may use only half of the prefetch count beyond one per slot, or they would block a small worker.
+        Waiting tasks may fill only half of the prefetch count that exceeds the concurrency. A task that was
+        delayed before is exempt from that limit if the rate is at most one per second.
         """
         if not self._can_delay:
             return math.inf
@@ -228,7 +228,7 @@ class Limiter:
         self._consumer.on_task_request(request)
 
     def _delay(self, request: Any, rate: Rate, turn: float, seconds: float) -> None:
-        """Republish ``request`` from a slot, with a delay of about ``seconds``."""
+        """Make the pool republish ``request`` with a delay of about ``seconds``, instead of running it."""
         headers = request.message.headers
         deliveries = (headers.get(DELIVERIES) or 0) + (headers.get("x-delivery-count") or 0)
         if deliveries > _MAX_DELIVERIES:
@@ -246,7 +246,7 @@ class Limiter:
         self._to_pool(request)
 
     def _publish(self, request: Any, headers: dict[str, Any], due: float, pool: Any, **_: Any) -> None:
-        """Replace ``execute_using_pool``. Like Celery's method, raise `TaskRevokedError` if it is revoked."""
+        """Republish ``request`` with a delay, through ``pool``. Raise `TaskRevokedError` if it is revoked."""
         if request.revoked():
             raise TaskRevokedError(request.id)
         message = request.message
@@ -286,7 +286,7 @@ class Limiter:
 
 
 def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
-    """Publish a message to the delay exchange; return the error as text, or "". Runs in a pool slot."""
+    """Publish a message to the delay exchange. Return the error as text, or "" on success."""
     # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
     kept = {name: headers[name] for name in headers.keys() - X_DEATH_HEADERS - _COUNTS}
     try:

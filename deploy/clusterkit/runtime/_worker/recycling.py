@@ -1,4 +1,4 @@
-"""Enables process recycling (see `_compat.prefork`), and reports on it in ``inspect stats``."""
+"""Replaces pool processes at their task or memory limit, and reports the counts in ``inspect stats``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STATS: Final = "clusterkit_replaced"
 
 
 class RecyclingStep(bootsteps.StartStopStep):
-    """Bootstep that enables process recycling on a prefork pool, before the pool starts."""
+    """Bootstep that makes a prefork pool replace its processes when they reach a task or memory limit."""
 
     def __init__(self, consumer: PoolOwner, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
@@ -24,7 +24,7 @@ class RecyclingStep(bootsteps.StartStopStep):
             prefork.use_recycling(consumer.pool)
 
     def info(self, consumer: PoolOwner) -> dict[str, Any]:
-        """Return the replacement counts, and the task limit, which billiard no longer knows."""
+        """Return the counts of replaced processes and ``max-tasks-per-child``, for ``inspect stats``."""
         pool = prefork.inner(consumer.pool)
         if not isinstance(pool, prefork.Pool):
             return {}

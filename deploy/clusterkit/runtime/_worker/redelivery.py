@@ -60,7 +60,7 @@ class RequeueLog:
 
 
 def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
-    """Clear ``redelivered`` in a ``request`` that is about to start, if no earlier delivery of it started."""
+    """Set the request's ``redelivered`` flag to False if no earlier delivery ever started the task."""
     earlier = _earlier_deliveries(request)
     if not earlier or not isinstance(app.backend, backend.Backend):
         return

@@ -1,4 +1,4 @@
-"""Writes a worker's task counters and slot usage to the result store (see `_config.counters`)."""
+"""Writes a worker's task counters and pool usage to the result store (see `_config.counters`)."""
 
 from __future__ import annotations
 

@@ -54,13 +54,13 @@ def may_requeue(request: Any) -> bool:
 
 
 def waiting(consumer: Backlog) -> list[Any]:
-    """Return the requests that are waiting for a slot, on any pool."""
+    """Return the prefetched requests that are waiting for a free process, thread or greenlet."""
     unbatched = (request for _, (request,), _ in _unbatched_calls(consumer))
     return [*consumer.waiting, *unbatched, *consumer.boundary.waiting()]
 
 
 def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
-    """Requeue those of ``requests`` that are still waiting for a slot, and return their number."""
+    """Requeue those ``requests`` that are still waiting to start, and return how many were requeued."""
     removed = consumer.boundary.withdraw(requests)
     for request in [each for each in consumer.waiting if each in requests]:
         consumer.waiting.remove(request)
@@ -82,7 +82,7 @@ def requeue(consumer: Backlog, requests: Sequence[Any]) -> None:
 
 
 def unacknowledged_by_tag(excluding: Collection[Any] = ()) -> Counter[str]:
-    """Return the number of this node's unsettled requests for each consumer tag."""
+    """Return the number of this worker's unacknowledged requests for each consumer tag."""
     requests = snapshot(reserved_requests).difference(excluding)
     return Counter(request.message.delivery_info.get("consumer_tag") for request in requests)
 
@@ -93,6 +93,5 @@ def own_consumers(consumer: Backlog, queue: str) -> int:
 
 
 def _unbatched_calls(consumer: Backlog) -> list[Any]:
-    """Return the calls, each with one request, that wait for a slot of a prefork pool without batching."""
     calls = slot_waiters(consumer.controller.semaphore)
     return [call for call in calls if call[0] == consumer.boundary.process]

@@ -1,4 +1,4 @@
-"""Resizes a running worker's pool and prefetch count to match its node file.
+"""Resizes a running worker's pool and prefetch count to match the JSON file ``$CLUSTERKIT_NODE_FILE``.
 
 The deployment writes ``{"concurrency": N}``, or bounds for `autosize`, and the worker reads it every second.
 Celery 5.7.0's ``pool_grow`` and ``pool_shrink`` are not usable: shrinking can kill a process that was just
@@ -48,7 +48,7 @@ STATS: Final = "clusterkit_sizing"
 
 
 def attach(app: Celery) -> None:
-    """Make the workers of ``app`` follow the file named by ``$CLUSTERKIT_NODE_FILE``, if that is set.
+    """Make the workers of ``app`` take their concurrency from the file ``$CLUSTERKIT_NODE_FILE``, if set.
 
     Raises:
         BadInputError: the file is missing or invalid.
@@ -61,7 +61,7 @@ def attach(app: Celery) -> None:
 
 
 def read(path: Path) -> int | Bounds:
-    """Return the concurrency, or the autosizing bounds, from a node file.
+    """Return the concurrency, or the autosizing bounds, from the JSON file at ``path``.
 
     Raises:
         BadInputError: the file is missing or invalid.
@@ -82,7 +82,7 @@ def read(path: Path) -> int | Bounds:
 
 
 class ResizeStep(bootsteps.StartStopStep):
-    """Bootstep that keeps the pool at the size in the node file."""
+    """Bootstep that keeps the pool at the size given in the file ``$CLUSTERKIT_NODE_FILE``."""
 
     # After the pool, so that the timer does not exist while the pool forks.
     requires = ("celery.worker.components:Pool", "celery.worker.components:Timer")
@@ -100,13 +100,13 @@ class ResizeStep(bootsteps.StartStopStep):
         self._timer: Any = None
 
     def start(self, worker: WorkController) -> None:
-        """Start polling the file."""
+        """Start checking the concurrency in ``$CLUSTERKIT_NODE_FILE`` every second."""
         self._pool = _Green(worker.pool) if worker.pool.is_green else _Prefork(worker.pool, worker.semaphore)
         self._wanted = worker.concurrency
         self._timer = worker.timer.call_repeatedly(INTERVAL, self._poll, (worker,))
 
     def stop(self, _worker: WorkController) -> None:
-        """Stop polling the file."""
+        """Stop checking the concurrency in ``$CLUSTERKIT_NODE_FILE``."""
         if self._timer:
             self._timer.cancel()
 
@@ -172,7 +172,7 @@ def set_prefetch_target(consumer: Prefetching, concurrency: int, multiplier: int
 
 
 def update_prefetch_soon(consumer: Prefetching) -> None:
-    """Schedule `update_prefetch` if needed. Only the consumer's event loop may use the connection."""
+    """Schedule `update_prefetch` in the consumer's event loop, if the prefetch count needs to change."""
     if isinstance(consumer.task_consumer, TaskConsumer) and not consumer.task_consumer.fits:
         consumer.call_soon(update_prefetch, consumer)
 
@@ -206,7 +206,7 @@ class _Green:
 
 
 class _Prefork:
-    """Resizes a prefork pool and its ``semaphore``. A busy process is retired by a later call."""
+    """Resizes a prefork pool and its ``semaphore``. A busy process is removed only after its task ends."""
 
     def __init__(self, pool: Any, semaphore: Any) -> None:
         self._pool, self._slots, self._host = pool, semaphore, Host()

@@ -1,12 +1,12 @@
-"""Keeps revoked tasks from running. The result store has all revoked ids; a worker has only a filter of them.
+"""Keeps revoked tasks from running. The result store holds all revoked ids; a worker holds only hashes.
 
 In Celery 5.7 each worker keeps the last 50,000 ids for three hours, and its main process queries the result
 store for each id: revoking 100,000 tasks blocked all workers for minutes. It also reports a task as revoked
 while another worker is still running it.
 
-Here the sender records the ids in the result store, then notifies the workers. A worker marks each id in a 4
-MB hash table, and queries the store only before a task that is marked or was delayed. It also records which
-revoked tasks it holds; callers see all others as revoked (`_store.revokes`).
+In clusterkit, the sender records the ids in the result store, then notifies the workers. A worker queries the
+store only for a task that was delayed or whose id is in its 4 MB table of hashes. A worker also records which
+revoked tasks it has already received; callers see all others as REVOKED (`_store.revokes`).
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Revoked(Ignore):
 
 
 def is_revoked(app: Celery, task_id: str, request: Mapping[str, Any]) -> bool:
-    """Return whether a task is revoked. May block on the result store, so call it in a pool slot."""
+    """Return whether a task is revoked. This may block on the result store, so call it from the pool."""
     names = revokes.names_of(task_id, request.get("stamps"))
     marked = not marks[COMPLETE] or any(marks[zlib.crc32(name.encode()) % MARKS] for name in names)
     # A delayed task is always checked, in case the revoke command has not reached this worker.
@@ -84,7 +84,7 @@ def outcome() -> trace_ok_t:
 
 
 def is_outcome(result: Any) -> bool:
-    """Return whether a pool's ``result`` comes from `outcome`."""
+    """Return whether a pool's ``result`` says that the task was skipped because it is revoked."""
     return (
         isinstance(result, tuple)
         and isinstance(result[1], ExceptionInfo)
@@ -93,7 +93,7 @@ def is_outcome(result: Any) -> bool:
 
 
 def invalidate() -> object:
-    """Check every task against the result store until `load` completes: commands may be missed now."""
+    """Flag the worker's table of revoked ids as incomplete, so that each task is checked in the store."""
     marks[COMPLETE] = 0
     token = object()
     _current_load.append(token)
@@ -101,7 +101,7 @@ def invalidate() -> object:
 
 
 def load(app: Celery, consumer: _Consumer) -> None:
-    """Start marking the ids that were revoked before this worker listened for commands.
+    """Start loading the revoked ids from the result store into the worker's table, in the background.
 
     A ``solo`` worker receives no commands while a task runs, so it keeps checking every task in the store.
     """

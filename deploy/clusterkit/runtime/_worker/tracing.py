@@ -1,7 +1,7 @@
 """Exports a span for each task to an OpenTelemetry collector (`traces` in the inventory).
 
-It does not use OpenTelemetry's Celery instrumentation (docs/decisions/0020). Its dependencies are installed
-only on clusters with `traces`.
+This module does not use OpenTelemetry's Celery instrumentation (docs/decisions/0020). The OpenTelemetry
+packages are installed only on clusters that set `traces`.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def start_exporting(collector: str) -> None:
 
 
 def traced(task: Any, tracer: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap the ``tracer`` of ``task`` in a span."""
+    """Wrap ``tracer``, Celery's function that executes ``task``, in an OpenTelemetry span."""
     spans = trace.get_tracer("clusterkit")
     headers = propagate.get_global_textmap().fields
 

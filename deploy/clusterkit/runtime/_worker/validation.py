@@ -3,9 +3,8 @@
 Celery 5.7 checks little on arrival. A wrong type later crashes the main process, and then the next worker's,
 or silently kills a greenlet and leaves its message unacknowledged forever.
 
-Whatever Celery would run passes: fields may be missing or null, unknown headers belong to the app, and
-clients in other languages may send ``[]`` for an empty object. Harmless values of the wrong type are
-converted.
+Every message that Celery can run is accepted: fields may be missing or null, unknown headers belong to the
+app, and clients in other languages may send ``[]`` for an empty object. Harmless type errors are corrected.
 Sources: Celery's message protocol (docs.celeryq.dev, internals/protocol, versions 1 and 2), and what Celery
 5.7 reads in ``worker/request.py``, ``worker/strategy.py``, ``app/task.py:Context`` and ``app/trace.py``.
 """
@@ -51,7 +50,6 @@ class MalformedTaskError(ValueError):
 
 
 def _kind(value: Any) -> str:
-    """Return the JSON type of ``value``, for an error message."""
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -302,7 +300,7 @@ _CONVERSIONS: Final[dict[str, Callable[[Any], Any]]] = {
 
 
 def check(message: Message) -> None:
-    """Validate ``message``, and convert harmless values in place. Celery itself rejects one without a task.
+    """Validate a task ``message``, and correct harmless type errors in place, such as "1" for a number.
 
     The message caches its decoded body, so validation costs no second decoding.
 
@@ -331,7 +329,7 @@ def check(message: Message) -> None:
 
 
 def explain(message: Message, error: Exception) -> Exception:
-    """Return the invalid header that kept ``message`` from being decoded as an error, or else ``error``."""
+    """Return an error that names the invalid header of an undecodable ``message``; otherwise ``error``."""
     headers = message.headers or {}
     problem = _first_problem(_HEADERS, headers)
     if problem:
@@ -383,7 +381,7 @@ def _check_protocol_2(body: Any) -> None:
 
 
 def _first_problem(rules: Mapping[str, _Rule], values: Mapping[Any, Any]) -> str:
-    """Return the first problem with its field name, or "". For speed, null fields skip their rule."""
+    """Check ``values`` against ``rules``. Return the first invalid field's name and problem, or ""."""
     for name, value in values.items():
         rule = rules.get(name)
         if rule is None:

@@ -1,6 +1,6 @@
 """Measures a worker's load and its host's capacity for `autosize`, without blocking.
 
-Queue lengths come from `queue_depth`. The hosts that run the same node are known from `reporter`.
+`queue_depth` supplies the queue lengths, and `reporter` the other workers that share those queues.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _Reporter(Protocol):
 
 
 class Observed(Connected, PoolOwner, Protocol):
-    """A consumer's sources of load data."""
+    """The attributes of a consumer that are needed to measure its load."""
 
     depths: QueueDepths
     reporter: _Reporter
@@ -70,7 +70,7 @@ def measure(consumer: Observed) -> Load:
 
 
 def slot_usage(consumer: PoolOwner) -> tuple[int, int]:
-    """Return the number of pool slots, and how many of them are busy."""
+    """Return the pool's concurrency, and how many of its processes, threads or greenlets are busy."""
     semaphore = consumer.controller.semaphore
     if consumer.pool.uses_semaphore and semaphore is not None:
         return semaphore.initial_value, semaphore.initial_value - semaphore.value
@@ -78,20 +78,20 @@ def slot_usage(consumer: PoolOwner) -> tuple[int, int]:
 
 
 class Process:
-    """Estimates the capacity of this process for greenlets."""
+    """Estimates whether this gevent or eventlet worker has the CPU time to run more greenlets."""
 
     def __init__(self) -> None:
         self._previous = (time.process_time(), time.monotonic())
 
     def capacity(self, size: int) -> float:
-        """Return ``size`` if the process has saturated its core since the last call, otherwise infinity."""
+        """Return the concurrency limit: ``size`` if this process is using a full core, else infinity."""
         before, self._previous = self._previous, (time.process_time(), time.monotonic())
         busy, seconds = (now - then for now, then in zip(self._previous, before, strict=True))
         return size if busy >= FULL * seconds else math.inf
 
 
 class Host:
-    """Estimates the capacity of the host for pool processes."""
+    """Estimates how many prefork processes the host's CPU cores and memory can support."""
 
     def __init__(self) -> None:
         #: Process id -> its `_cpu_demand` at the previous call.
@@ -101,7 +101,7 @@ class Host:
         self._share = 1.0
 
     def capacity(self, size: int, pids: list[int], busy: int) -> float:
-        """Return how many processes the cores and free memory allow. ``busy`` of the ``size`` are working."""
+        """Return the most processes that the host can run. The pool has ``size``, of which ``busy`` work."""
         cores = len(os.sched_getaffinity(0))
         self._update_share({pid: _cpu_demand(pid) for pid in pids}, busy)
         largest = max(map(memory.resident, pids), default=0)
