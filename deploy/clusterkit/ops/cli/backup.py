@@ -1,4 +1,4 @@
-"""``clusterkit cluster backup`` and ``restore``."""
+"""The commands ``clusterkit cluster backup`` and ``clusterkit cluster restore``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``clusterkit broker restart`` and ``upgrade``."""
+"""The commands ``clusterkit broker restart`` and ``clusterkit broker upgrade``, which act on RabbitMQ."""
 
 from __future__ import annotations
 
@@ -63,9 +63,9 @@ def upgrade(
 ) -> None:
     """Upgrade RabbitMQ, one broker at a time.
 
-    Installs the newer package from the distribution or from a bundle. The upgrade from Debian 13's RabbitMQ
-    to Debian 14's stops all brokers at once, so it shows its plan and asks for confirmation. If interrupted,
-    run it again to resume.
+    Installs the newer package from apt, or from an archive made by `clusterkit bundle`. Upgrading from Debian
+    13's RabbitMQ to Debian 14's is an exception: all brokers stop at once, so the command asks for
+    confirmation first. If the command is interrupted, run it again to resume.
 
     Fails before any change on an unsupported upgrade path, a downgrade, a required feature flag that is
     disabled, or an incompatible Erlang version.

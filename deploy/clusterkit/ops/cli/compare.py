@@ -1,4 +1,4 @@
-"""``clusterkit compare``."""
+"""The command ``clusterkit compare``, which benchmarks Celery's pools against threads and processes."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ def compare(
 
     The systems are plain (a loop), threading, multiprocessing, ppft, and the Celery pools prefork, threads,
     gevent, eventlet and solo. The pools run on a separate local cluster, which is stopped afterwards. Writes
-    a report to .cluster/compare/compare/. Exits with 15 if a system fails or its results differ from the
-    plain loop's.
+    a report to .cluster/compare/compare/. Exits with 15 if a system fails, or returns results that differ
+    from those of the loop.
 
     \b
     Examples:
       clusterkit compare
       clusterkit compare --work cpu --only multiprocessing,prefork --repeats 5
       clusterkit compare mymodule:resize --args '["picture.png", 200]'      # the same arguments in every call
-      clusterkit compare mymodule:resize --args '[["a.png", 200], ["b.png", 200]]' -n 40   # in turn, 40 calls
+      clusterkit compare mymodule:resize --args '[["a.png", 200], ["b.png", 200]]' -n 40   # 40 calls in total
     """
     from clusterkit.ops.compare import report, runs, tables
 

@@ -1,4 +1,4 @@
-"""``clusterkit compose``."""
+"""The ``clusterkit compose`` commands, which run a cluster in Docker Compose."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def confirm(question: str, refusal: BadInputError, declined: str) -> None:
     """Prompt for confirmation.
 
     Raises:
-        BadInputError: ``refusal``, if standard input is not a terminal.
+        BadInputError: the exception ``refusal`` is raised if standard input is not a terminal.
         InterruptedByUserError: with the message ``declined``, if the user answers no.
     """
     if not sys.stdin.isatty():
@@ -64,7 +64,7 @@ def confirm_steps(steps: str, warning: str, *, yes: bool) -> None:
     """Print the planned ``steps``, then prompt for confirmation unless ``yes`` is true.
 
     Raises:
-        BadInputError: including ``warning``, if standard input is not a terminal.
+        BadInputError: if standard input is not a terminal. The message includes ``warning``.
         InterruptedByUserError: if the user answers no.
     """
     stderr.print(steps, highlight=False, soft_wrap=True)

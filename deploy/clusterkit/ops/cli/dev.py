@@ -1,4 +1,4 @@
-"""``clusterkit dev``."""
+"""The command ``clusterkit dev``, which restarts local workers whenever the app's source changes."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def dev(
 ) -> None:
     """Run the workers from source and restart them on every save.
 
-    Deploys the local cluster, runs its worker nodes and scheduler from the source folder, and follows their
-    logs. Running tasks finish on the code they started with. Ctrl-C restores the deployed release.
+    Deploys a cluster on this machine, runs its workers and scheduler from the source folder, and follows
+    their logs. Running tasks finish on the code they started with. Ctrl-C restores the deployed release.
 
     \b
     Examples:

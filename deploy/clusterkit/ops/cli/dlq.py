@@ -1,4 +1,4 @@
-"""``clusterkit dlq``."""
+"""The ``clusterkit dlq`` commands, which list, show, replay and drop messages in the dead-letter queue."""
 
 from __future__ import annotations
 
@@ -183,8 +183,8 @@ def replay(
     A dead letter is removed once the broker confirms the new message. If the command is killed, one message
     may be in both queues, and its task can run twice.
 
-    Dead letters that cannot be replayed are kept and reported. Exits with 10 if some were selected but none
-    could be replayed.
+    Dead letters that cannot be replayed are kept and reported. Exits with 10 if none of the selected dead
+    letters could be replayed.
 
     \b
     Examples:

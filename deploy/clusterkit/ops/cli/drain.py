@@ -1,4 +1,4 @@
-"""``clusterkit cluster drain`` and ``undrain``."""
+"""The commands ``clusterkit cluster drain`` and ``undrain``, which stop and resume a host's workers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def drain(
     """Finish a host's running tasks and stop its worker nodes.
 
     The host stops taking tasks and requeues prefetched messages. No task is killed, and the host's other
-    services keep running. It stays drained, even across `cluster up`, until `cluster undrain`.
+    services keep running. Only `cluster undrain` starts the workers again; `cluster up` does not.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""``clusterkit drill``."""
+"""The command ``clusterkit drill``, which injects faults into a cluster and checks that no task is lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``clusterkit lab``."""
+"""The ``clusterkit lab`` commands, which manage a lab: Docker containers that act as test hosts."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def lab_up(
 ) -> None:
     """Create blank hosts and a cluster inventory for them.
 
-    Each host is a container that runs systemd and sshd. A later run starts stopped hosts, and adds hosts if
-    --hosts is higher. It never removes a host.
+    Each host is a container that runs systemd and sshd. Running the command again starts stopped hosts, and
+    adds hosts if --hosts exceeds their current number. The command never removes a host.
 
     \b
     Examples:

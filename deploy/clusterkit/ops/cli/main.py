@@ -320,8 +320,8 @@ def restart(
 ) -> None:
     """Restart services one at a time.
 
-    Running tasks get up to `stop_timeout` to finish. Brokers get the same safety checks as in
-    `broker restart`.
+    Running tasks get up to `stop_timeout` to finish. A broker is restarted only if all brokers are
+    healthy, as in `broker restart`.
 
     \b
     Examples:
@@ -455,8 +455,8 @@ BrokerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")
 def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Remove a broker host from the RabbitMQ cluster.
 
-    Removes its queue replicas, its membership and its data. The host may be down. Fails without changes if
-    the remaining brokers cannot run without it.
+    Removes the host's queue replicas, membership and data, even if the host is down. Fails without changes if
+    the remaining brokers cannot run without that host.
 
     \b
     Examples:
@@ -476,7 +476,7 @@ def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> N
 def replace_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Let a broker that lost its data rejoin as a new node.
 
-    Removes the old node from the RabbitMQ cluster. The next `cluster up` joins the host again.
+    Removes the old node from the RabbitMQ cluster. The next `cluster up` adds the host as a new node.
 
     \b
     Examples:
@@ -497,7 +497,7 @@ def bundle(
 ) -> None:
     """Bundle system packages for hosts without a package mirror.
 
-    Includes the app's `system_packages`.
+    Writes a tar archive of Debian packages, including those that `system_packages` lists for the app.
 
     \b
     Examples:
@@ -537,7 +537,7 @@ def submit(
 ) -> None:
     """Submit a task by name and print its result.
 
-    Runs clients/submit.py.
+    The task is sent by the script clients/submit.py.
 
     \b
     Examples:
@@ -592,7 +592,7 @@ app.command()(compare.compare)
 
 @cache
 def parser() -> Any:
-    """Return the click command for ``app``, built once for both `make` and `main`."""
+    """Return the root Click command of the `clusterkit` CLI. The command is built once and cached."""
     return typer.main.get_command(app)
 
 

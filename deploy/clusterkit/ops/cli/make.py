@@ -54,7 +54,7 @@ class Variable:
     """The environment variable that the option also reads, if any."""
 
     def arguments(self, target: str, value: str) -> list[str]:
-        """Return the CLI arguments for ``value``.
+        """Return the CLI arguments that correspond to setting this make variable to ``value``.
 
         Raises:
             BadInputError: a flag's value is not yes or no, or a list has unbalanced quotes.
@@ -79,7 +79,7 @@ class Variable:
 
 @cache
 def targets() -> dict[str, Any]:
-    """Return the click commands by make target, in help order."""
+    """Map each make target, such as `cluster-up`, to its Click command, in the order of the help text."""
     return {"-".join(words): command for words, command in _commands(parser())}
 
 
@@ -91,7 +91,7 @@ def _commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple
 
 
 def variables(command: Any) -> dict[str, Variable]:
-    """Return the make variables of a click command, by name."""
+    """Return the make variables that stand for the options and arguments of ``command``, by name."""
     found = [_variable(parameter) for parameter in command.params]
     return {variable.name: variable for variable in found}
 
@@ -117,7 +117,6 @@ def _variable(parameter: Any) -> Variable:
 
 
 def _choices(parameter: Any) -> str:
-    """Return the allowed values as `` (a, b)``, or an empty string if any value is allowed."""
     annotation = parameter.type_descriptor.annotation
     if isinstance(annotation, type) and issubclass(annotation, StrEnum):
         values = [str(choice) for choice in annotation]
@@ -127,7 +126,7 @@ def _choices(parameter: Any) -> str:
 
 
 def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
-    """Return the `clusterkit` arguments for a make target and its command-line variables ``typed``.
+    """Convert a make target and the variables that the user ``typed`` into `clusterkit` arguments.
 
     Raises:
         BadInputError: a variable is unknown, missing or invalid.
@@ -166,7 +165,7 @@ def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
 
 
 def run() -> None:
-    """Run the command for the target in ``argv[1]``. The remaining arguments are all goals of this make."""
+    """Run the command for the make target in ``argv[1]``. ``argv[2:]`` lists all targets given to make."""
     try:
         sys.argv = ["clusterkit", *arguments(sys.argv[1], _variables_for(sys.argv[1], sys.argv[2:]))]
     except BadInputError as error:

@@ -1,4 +1,4 @@
-"""``clusterkit cluster metrics``."""
+"""The command ``clusterkit cluster metrics``, which shows the cluster's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -64,8 +64,9 @@ def metrics(
 ) -> None:
     """Show the Prometheus metrics of nodes, tasks and queues.
 
-    Task counts start when the worker node starts. Times are means. `again` counts redelivered tasks. Worker
-    nodes report every 10 s instead of being queried, so this works while the broker blocks publishers.
+    Task counts are totals since each worker node started, and times are averages. The column `again` counts
+    redelivered tasks. Worker nodes write their counts to the result store every 10 s, so the command works
+    even while the broker blocks publishers.
 
     \b
     Examples:

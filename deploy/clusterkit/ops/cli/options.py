@@ -58,9 +58,9 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the c
 
 
 def load(name: str, *, containers: bool = False) -> Cluster:
-    """Load a cluster's inventory, omitting the worker nodes of drained hosts.
+    """Load a cluster's inventory, omitting the worker nodes of hosts that `cluster drain` has stopped.
 
-    Compose clusters are rejected unless ``containers`` is true.
+    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
     """
     cluster = drain_marks.without(loader.load(name, ROOT))
     loaded[:] = [cluster]
@@ -77,12 +77,12 @@ def load(name: str, *, containers: bool = False) -> Cluster:
 
 
 def command_group(summary: str) -> typer.Typer:
-    """Return a command group with plain-text help."""
+    """Return a Typer command group that has ``summary`` as its help text, without Rich formatting."""
     return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=summary)
 
 
 def raise_for_problems(status: Status) -> None:
-    """Raise `ClusterUnhealthyError` on any problem, or `ClusterUnreachableError` if the broker is down."""
+    """Raise `ClusterUnreachableError` if the broker is down, or `ClusterUnhealthyError` on other problems."""
     if status.problems:
         kind = ClusterUnhealthyError if status.broker_version else ClusterUnreachableError
         raise kind(
@@ -92,7 +92,7 @@ def raise_for_problems(status: Status) -> None:
 
 
 def load_deployed(name: str, *, containers: bool = False) -> Cluster:
-    """Load a cluster, or raise `NoClusterError` if it was never deployed from this checkout."""
+    """Load a cluster's inventory. Raise `NoClusterError` if this Git checkout never deployed the cluster."""
     cluster = load(name, containers=containers)
     if not (cluster.state_dir / "secrets.yml").exists():
         raise NoClusterError(

@@ -1,4 +1,4 @@
-"""Generates docs/celery-workarounds.md from the registry of patches."""
+"""Generates docs/celery-workarounds.md, the list of patches that clusterkit applies to Celery."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ library lacks a name that a patch relies on. Subclasses and settings are listed 
 
 
 def document() -> str:
-    """Return the page as Markdown."""
+    """Return the Markdown text of docs/celery-workarounds.md, which lists clusterkit's patches to Celery."""
     rows = []
     for patch in PATCHES:
         roles = ", ".join(str(role.name).lower().replace("_", " ") for role in patch.roles)

@@ -1,4 +1,4 @@
-"""``clusterkit producer``."""
+"""The ``clusterkit producer`` commands, which manage the credentials of programs that send tasks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Producer name from th
 def list_producers(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """List the producers and their permissions.
 
-    Includes the two built-in producers of the control machine.
+    A producer is an account for a program that sends tasks. The two built-in accounts are listed too.
 
     \b
     Examples:
@@ -44,7 +44,7 @@ def export(
 ) -> None:
     """Export the files a producer needs on another machine.
 
-    Writes its passwords, the CA certificate, the client library and a README.
+    Writes the producer's passwords, the CA certificate, the client library and a README.
 
     \b
     Examples:
@@ -73,8 +73,8 @@ def export(
 def rotate(name: Name, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Replace a producer's passwords.
 
-    No service restarts and no other user changes. Open connections stay open; to close them, remove the
-    producer from the inventory.
+    No service is restarted and no other account is affected. Open connections stay open; to close them,
+    remove the producer from the inventory.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""``clusterkit queue``."""
+"""The ``clusterkit queue`` commands, which dump a queue to a file, load such a file, or remove a queue."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def load_file(
     """Publish the messages in a dump file to a queue.
 
     Validates the file first, and waits for the broker to confirm each message. Progress is saved in
-    FILE.loaded, so a second run resumes; if the command is killed, one message may be sent twice. A truncated
-    file is rejected: its dump was killed, so its last messages may still be in their queue.
+    FILE.loaded, so a second run resumes. If the command is killed, one message may be sent twice. A file from
+    an interrupted `queue dump` is rejected, because its last messages may still be in the original queue.
 
     \b
     Examples:
@@ -97,7 +97,7 @@ def remove(
 ) -> None:
     """Move an obsolete queue's messages, then delete the queue.
 
-    Remove the queue from the inventory first. Delayed tasks bound for it are moved too. Fails while a worker
+    Remove the queue from the inventory first. Its delayed tasks are moved too. Fails while a worker
     node consumes from the queue or runs one of its tasks. If the command is killed, one message may be in
     both queues.
 

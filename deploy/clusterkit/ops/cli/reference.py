@@ -42,7 +42,7 @@ FOLDER = Path("docs") / "reference"
 
 
 def documents() -> dict[Path, str]:
-    """Return each reference document's path, relative to the checkout, and its text."""
+    """Return the text of each generated reference page, keyed by its path in the repository."""
     return {
         FOLDER.parent / "celery-workarounds.md": patch_table.document(),
         FOLDER / "cli.md": _cli(),
@@ -168,7 +168,7 @@ error. `make` exits with 2 on any failure and prints the real code on its last l
 
 
 def errors() -> dict[int, type[ClusterkitError]]:
-    """Return the error classes by exit code, in ascending order."""
+    """Return clusterkit's exception classes, keyed and sorted by the exit code that each one causes."""
     kinds = {
         kind.exit_code: kind
         for module in (runtime_errors, ops_errors)

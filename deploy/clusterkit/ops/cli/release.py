@@ -1,4 +1,4 @@
-"""``clusterkit cluster release``, ``rollback`` and ``releases``."""
+"""The commands that deploy, roll back and list releases of the app: ``clusterkit cluster release`` etc."""
 
 from __future__ import annotations
 

@@ -68,9 +68,9 @@ def autoscale(
 ) -> None:
     """Add or remove worker hosts to match the load.
 
-    Samples the load for 30 s, then adds hosts if tasks wait too long or removes an idle one. Run it from a
-    timer. The commands under `autoscale` in the inventory create and delete the machines. A host is drained
-    before removal. Hosts listed in hosts.yml are never removed.
+    Samples the load for 30 s, then adds hosts if tasks wait too long, or removes an idle host. Run this
+    command periodically. Machines are created and deleted by the commands under `autoscale` in the inventory.
+    A host finishes its tasks before removal. Hosts listed in hosts.yml are never removed.
 
     \b
     Examples:
@@ -146,8 +146,8 @@ def tune(
 ) -> None:
     """Measure running tasks and recommend concurrency and prefetch.
 
-    Uses task events, so it skips worker nodes with `task_events: false`. With --task, up to --number sample
-    tasks are still pending at the end, and run to completion.
+    Uses task events, so it skips worker nodes with `task_events: false`. With --task, the command sends
+    sample tasks itself. Up to --number of them may still be queued when it exits; the workers still run them.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""``clusterkit secrets``."""
+"""The command ``clusterkit secrets list``, which lists the app's secrets without their values."""
 
 from __future__ import annotations
 

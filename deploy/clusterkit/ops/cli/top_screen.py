@@ -1,4 +1,4 @@
-"""The Textual app behind `make cluster-top`."""
+"""The terminal dashboard of `make cluster-top`, built with the Textual framework."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class Section(Vertical):
             yield Static(classes="rows")
 
     def sort(self) -> None:
-        """Sort by the next column."""
+        """Sort the table by the column that follows the current sort column."""
         self._by = (self._by + 1) % (len(self._table.columns) + 1)
 
     def show(self, rows: Sequence[Any], longest: int) -> None:
@@ -240,13 +240,13 @@ class Top(App[None]):
         self.show()
 
     def action_filter(self) -> None:
-        """Open the name filter."""
+        """Open the input field that filters the table rows by name."""
         field = self.query_one("#filter", Input)
         field.display = True
         field.focus()
 
     def on_input_changed(self) -> None:
-        """Apply the name filter."""
+        """Filter the table rows by the text that the user has typed so far."""
         self.show()
 
     def on_input_submitted(self) -> None:
@@ -256,7 +256,7 @@ class Top(App[None]):
         self.on_resize()
 
     def action_show_all(self) -> None:
-        """Clear the name filter."""
+        """Clear the name filter, so that the tables show all rows again."""
         self.query_one("#filter", Input).value = ""
         self.on_input_submitted()
 
@@ -268,7 +268,7 @@ class Top(App[None]):
 
 
 def shares(wanted: Sequence[int], available: int) -> list[int]:
-    """Divide ``available`` lines evenly among tables, giving none more than it has ``wanted``."""
+    """Share ``available`` screen lines evenly among tables. ``wanted`` caps the lines of each table."""
     given = [0] * len(wanted)
     while available > 0 and given != [*wanted]:
         for number, limit in enumerate(wanted):
@@ -281,7 +281,7 @@ def shares(wanted: Sequence[int], available: int) -> list[int]:
 def problems(cluster: Cluster) -> list[Line]:
     """Return the problems, warnings and remarks that `cluster status` reports.
 
-    It runs as a subprocess, so that quitting does not leave a playbook and its temporary files behind.
+    The command runs in a subprocess, so that quitting the dashboard leaves no Ansible run or files behind.
     """
     noun = "compose" if cluster.service_backend == "compose" else "cluster"
     command = [sys.executable, "-m", "clusterkit", noun, "status", "--cluster", cluster.typed, "--json"]

@@ -61,7 +61,7 @@ class Table(Generic[Row]):
         return line.append("  trend")
 
     def line(self, row: Row, width: int, longest: int) -> Text:
-        """Render ``row`` as one line of at peak ``width`` cells."""
+        """Render ``row`` as one line of at most ``width`` terminal columns."""
         name, trend = self._widths(width, longest)
         line = Text(_shortened(row.name, name), no_wrap=True)
         for column in self.columns:
@@ -69,7 +69,6 @@ class Table(Generic[Row]):
         return line.append(f"  {_sparkline(row.trend, trend)}", "cyan")
 
     def _widths(self, width: int, longest: int) -> tuple[int, int]:
-        """Return the widths of the name column and the sparkline."""
         free = width - sum(column.width for column in self.columns) - 2
         name = max(min(longest, free - _MIN_TREND), _MIN_NAME)
         return name, max(free - name, 0)

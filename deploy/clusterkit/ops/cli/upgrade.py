@@ -28,9 +28,9 @@ def upgrade(
 ) -> None:
     """Upgrade the hosts to the next Debian release, one at a time.
 
-    Each host is drained, stopped, upgraded and returned to service before the next, so no task is lost. From
-    Debian 13 to 14, all brokers first stop at once. Shows its plan and asks for confirmation. If interrupted,
-    run it again to resume.
+    Each host is drained, stopped, upgraded and returned to service before the next, so no task is lost. An
+    upgrade from Debian 13 to 14 begins by stopping all brokers at once. The command shows its plan and asks
+    for confirmation. If the command is interrupted, run it again to resume.
 
     \b
     Examples:

@@ -86,7 +86,7 @@ def _print(console: Console, label: str, text: str, style: str = "bold") -> None
 
 
 def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
-    """Return one line for each worker node that recovered leaked messages or slots."""
+    """Return a message for each worker node that had to free stuck messages or stuck pool capacity."""
     lines = []
     for node in found:
         messages, slots = node.stuck.get("messages", 0), node.stuck.get("slots", 0)
@@ -100,7 +100,7 @@ def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
 
 
 def sizing_lines(found: Iterable[NodeStatus]) -> Iterator[str]:
-    """Yield the concurrency of each autosizing worker node, with the age and reason of its last change."""
+    """Yield a line for each self-resizing worker node: its concurrency, and when and why that was set."""
     for node in found:
         sizing = node.sizing
         if sizing and not node.retiring:
@@ -113,7 +113,7 @@ def sizing_lines(found: Iterable[NodeStatus]) -> Iterator[str]:
 
 
 def show_drained(marks: Iterable[DrainMark], console: Console) -> None:
-    """Print each drained host and the user who drained it."""
+    """Print each host that `cluster drain` took out of service, and the user who ran the command."""
     for mark in marks:
         _print(console, "drained", str(mark), "yellow")
 
@@ -174,7 +174,7 @@ def _coloured(text: str, *, good: bool) -> str:
 
 
 def show_secrets(cluster: Cluster, found: Iterable[Secret], console: Console) -> None:
-    """Print the app's secrets without their values."""
+    """Print a table of the app's secrets: name, source, services and last change, but not the value."""
     columns = ("secret", "value from", "services", "last changed")
     table = new_table(f"Secrets of the app on cluster {cluster.name}", *columns, whole=("last changed",))
     for one in found:
@@ -186,7 +186,7 @@ def show_secrets(cluster: Cluster, found: Iterable[Secret], console: Console) ->
 
 
 def show_producers(cluster: Cluster, console: Console) -> None:
-    """Print the producers and their permissions."""
+    """Print a table of the producers (the programs that may send tasks) and their permissions."""
     columns = ("producer", "may send to", "reads results", "revokes")
     table = new_table(f"Producers of cluster {cluster.name}", *columns)
     for one in cluster.all_producers:
@@ -197,7 +197,7 @@ def show_producers(cluster: Cluster, console: Console) -> None:
 
 
 def duration(seconds: int) -> str:
-    """Format ``seconds`` as 45s, 12m, 3h 20m or 2d 4h."""
+    """Format ``seconds`` for display, for example as `45s`, `12m`, `3h 20m` or `2d 4h`."""
     minutes, hours, days = seconds // 60, seconds // 3600, seconds // 86_400
     if days:
         return f"{days}d {hours % 24}h"
@@ -207,14 +207,14 @@ def duration(seconds: int) -> str:
 
 
 def brief(seconds: float) -> str:
-    """Format a short duration as 96 ms, 9.62 s or 12m."""
+    """Format ``seconds`` with sub-second precision if it is short, for example `96 ms`, `9.62 s` or `12m`."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     return f"{seconds:.3g} s" if seconds < 100 else duration(int(seconds))  # noqa: PLR2004 - three digits
 
 
 def show_preflight(cluster: Cluster, found: dict[str, HostFacts], console: Console) -> None:
-    """Print the facts of hosts that passed the preflight checks."""
+    """Print each host's groups, address, Python version and missing packages after a successful preflight."""
     table = new_table(
         f"Hosts of cluster {cluster.name}", "host", "groups", "address", "Python", "machine", "to install"
     )
@@ -235,7 +235,7 @@ def show_certificates(expiry: dict[str, datetime], console: Console) -> None:
 
 
 def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Console) -> None:
-    """Print the releases as a table."""
+    """Print a table of the app's releases: when and by whom each was deployed, and the hosts that run it."""
     table = new_table(
         f"Releases of cluster {cluster.name}",
         "release",
@@ -264,7 +264,7 @@ def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Cons
 
 
 def show_findings(cluster: Cluster, found: list[Finding], console: Console) -> None:
-    """Print each doctor finding with its evidence, fix and source."""
+    """Print each problem that `cluster doctor` found, with the observed values, a fix and a reference."""
     for one in found:
         _print(console, one.severity, one.what, _SEVERITIES[one.severity])
         for label, text in (("seen", one.seen), ("fix", one.fix), ("source", one.source)):
@@ -274,7 +274,7 @@ def show_findings(cluster: Cluster, found: list[Finding], console: Console) -> N
 
 
 def show_probes(probes: Probes, console: Console) -> None:
-    """Print which worker node answered on which queue, and how long its probe took."""
+    """Print how long each worker node took to answer a health check task on each of its queues."""
     table = new_table("Probe tasks", "queue", "node", "answer", right=("answer",))
     for queue, answers in probes.answers.items():
         for node, milliseconds in sorted(answers.items()):

@@ -1,4 +1,4 @@
-"""A subprocess that exchanges lines over its standard input and output."""
+"""Start a helper subprocess for the benchmark, and exchange lines of text with it through pipes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class ChildError(Exception):
 
 
 class Child:
-    """Runs a module of this package. Leaving the `with` block kills the process and its descendants."""
+    """A subprocess that runs a module of this package. Leaving the `with` block kills its process tree."""
 
     def __init__(self, module: str, *arguments: str) -> None:
         self._process = subprocess.Popen(
@@ -56,7 +56,7 @@ class Child:
             pass  # the next read reports why the process exited
 
     def read_line(self, timeout: float) -> str:
-        """Return the next line of output. Raise `ChildError` on exit or after `timeout` seconds."""
+        """Return the next output line. Raise `ChildError` if the process exits or `timeout` s pass."""
         try:
             line = self._lines.get(timeout=timeout)
         except queue.Empty:
@@ -66,7 +66,7 @@ class Child:
         return line.strip()
 
     def request(self, line: str, timeout: float) -> dict[str, Any]:
-        """Send `line` and return the JSON response. Raise `ChildError` on an error, exit or timeout."""
+        """Send `line` and return the JSON reply. Raise `ChildError` if the process fails or times out."""
         self.send(line)
         response: dict[str, Any] = json.loads(self.read_line(timeout))
         if "error" in response:

@@ -1,4 +1,4 @@
-"""Measure a workload in rounds, running one variant at a time while the others are idle."""
+"""Benchmark a workload on each variant (a loop, threads, a Celery pool, ...), one variant at a time."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _FIRST_TIMEOUT: Final = 600.0
 
 @dataclass(frozen=True)
 class Setting:
-    """Options that all variants share. `paths` are the import paths of the user's function."""
+    """The options that apply to every benchmarked system. `paths` are used to import the user's function."""
 
     rounds: int
     cores: int
@@ -58,16 +58,14 @@ class _Trial:
     problem: str = ""
 
     def own(self) -> list[psutil.Process]:
-        """Return the variant's own processes: the caller and its workers."""
         return [process for pid in (self.child.pid, *self.nodes) for process in usage.tree(pid)]
 
     def shared(self) -> list[psutil.Process]:
-        """Return the processes of the broker and the result store, if the variant uses them."""
         return [process for pid in self.servers for process in usage.tree(pid)]
 
 
 def compare(work: Work, variants: Sequence[Variant], setting: Setting, progress: Progress) -> Compared:
-    """Measure `work` in all `variants`. Raise `TaskFailedError` if the first, the plain loop, fails."""
+    """Benchmark `work` on all `variants`. Raise `TaskFailedError` if the baseline, a plain loop, fails."""
     with contextlib.ExitStack() as stack:
         trials = []
         for variant in variants:
@@ -88,7 +86,7 @@ def compare(work: Work, variants: Sequence[Variant], setting: Setting, progress:
 
 
 def sized(work: Work, setting: Setting) -> Work:
-    """Time one call of `work`, and return `work` with enough calls for a measurement.
+    """Time one call of the workload, and return a copy with enough calls for a measurement of about 1.5 s.
 
     Raises:
         TaskFailedError: The call failed.
@@ -150,7 +148,6 @@ def _round_timeout(plain: _Trial) -> float:
 
 
 def _verify_results(trial: _Trial, plain: _Trial) -> None:
-    """Record a problem if the results of the last round differ from the plain loop's."""
     if trial.problem:
         return
     try:

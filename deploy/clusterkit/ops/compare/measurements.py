@@ -1,4 +1,4 @@
-"""The results of a comparison, and their JSON and CSV forms."""
+"""The results of the `clusterkit compare` benchmark, and their conversion to JSON and CSV."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ _PACKAGES: Final = ("celery", "kombu", "gevent", "eventlet")
 
 @dataclass(frozen=True)
 class Measurement:
-    """The medians of one variant on one workload.
+    """The benchmark result of one variant (such as threads or a Celery pool) on one workload.
 
-    `seconds` is the time for all calls. `processor` and `servers` are CPU seconds per call, in the variant's
-    own processes and in the broker and result store. `queued` is the seconds the caller waited for a core,
-    and `memory` the peak in bytes. `problem` is empty if the results equal the plain loop's.
+    Times are medians over the rounds, in seconds. `seconds` is the time for all calls. `processor` is the
+    variant's CPU time per call, and `servers` is the CPU time per call of the broker and result store.
+    `queued` is how long the caller waited for a free core. `memory` is the peak in bytes. `problem` describes
+    an error or wrong results, and is otherwise empty.
     """
 
     variant: str
@@ -44,28 +45,28 @@ class Measurement:
 
     @property
     def celery(self) -> bool:
-        """Whether the variant is a Celery pool."""
+        """Whether the benchmarked system is a Celery worker pool."""
         return self.variant in POOLS
 
     @property
     def ran(self) -> bool:
-        """Whether the variant completed at least one round."""
+        """Whether the benchmarked system completed the workload at least once."""
         return self.seconds > 0
 
     @property
     def rate(self) -> float:
-        """Calls per second."""
+        """The throughput, in function calls per second."""
         return self.calls / self.seconds if self.seconds else 0.0
 
     @property
     def cores(self) -> float:
-        """The average number of busy cores."""
+        """The average number of CPU cores that the benchmarked system kept busy."""
         return self.processor * self.calls / self.seconds if self.seconds else 0.0
 
 
 @dataclass(frozen=True)
 class Compared:
-    """The measurements of all variants on one workload."""
+    """The measurements of all benchmarked systems (variants) on one workload."""
 
     work: str
     limit: str
@@ -74,37 +75,37 @@ class Compared:
 
     @property
     def plain(self) -> Measurement:
-        """The measurement of the plain loop."""
+        """The baseline measurement, in which the function is called in a plain Python loop."""
         return next(result for result in self.measurements if result.variant == PLAIN)
 
     def times(self, result: Measurement) -> float:
-        """Return the speedup of `result` over the plain loop."""
+        """Return the throughput of `result` as a multiple of the throughput of a plain Python loop."""
         return result.rate / self.plain.rate if self.plain.rate else 0.0
 
     @property
     def disturbed(self) -> float:
-        """The fraction of its time that the plain loop waited for a core."""
+        """The fraction of the baseline run spent waiting for a CPU core. It is high on a busy machine."""
         return self.plain.queued / self.plain.seconds if self.plain.seconds else 0.0
 
     @property
     def quiet(self) -> bool:
-        """Whether the machine was idle enough to compare rates."""
+        """Whether the machine was idle enough during the benchmark for the throughputs to be reliable."""
         return self.disturbed < DISTURBED
 
     @property
     def ran(self) -> list[Measurement]:
-        """The measurements of the variants that ran, fastest first."""
+        """The measurements of the systems that completed the workload, fastest first."""
         return sorted((result for result in self.measurements if result.ran), key=lambda result: -result.rate)
 
     @property
     def sound(self) -> list[Measurement]:
-        """The measurements of the variants whose results equal the plain loop's, fastest first."""
+        """The measurements of the systems that returned the same results as the baseline, fastest first."""
         return [result for result in self.ran if not result.problem]
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """A whole run. `started` is a Unix time, and `reading` holds the paragraphs of the summary."""
+    """The results of all workloads. `started` is a Unix time; `reading` holds the summary's paragraphs."""
 
     started: float
     cores: int
@@ -115,7 +116,7 @@ class Comparison:
 
     @property
     def problems(self) -> list[str]:
-        """One line for each variant that failed or returned different results."""
+        """One message for each system that failed, or whose results differ from the baseline's."""
         return [
             f"{compared.work}, {result.title}: {result.problem}"
             for compared in self.works
@@ -124,7 +125,7 @@ class Comparison:
         ]
 
     def to_json(self) -> dict[str, Any]:
-        """Return the run as JSON-safe values, with memory in bytes and times in seconds."""
+        """Return the results as a JSON-serializable dict, with memory in bytes and times in seconds."""
         return {
             "started": self.started,
             "cores": self.cores,
@@ -166,7 +167,7 @@ class Comparison:
 
 
 def machine(root: Path, brokers: dict[str, str]) -> dict[str, str]:
-    """Return the CPU, the OS, the versions pinned in the checkout `root`, and those in `brokers`."""
+    """Describe the benchmark machine: CPU, OS and software versions, including those given in `brokers`."""
     lock = (root / "requirements" / "worker.txt").read_text(encoding="utf-8")
     pinned = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
     return {

@@ -1,4 +1,4 @@
-"""Write a comparison as a self-contained HTML page, an SVG chart, CSV and JSON."""
+"""Write the benchmark results as a self-contained HTML page, an SVG chart, CSV and JSON."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ svg { width:100%; min-width:44rem; height:auto; display:block }
 
 
 def write(comparison: Comparison, directory: Path) -> None:
-    """Write all files into ``directory``."""
+    """Write the HTML, SVG, CSV and JSON reports of ``comparison`` into ``directory``."""
     directory.mkdir(parents=True, exist_ok=True)
     files = {
         PAGE: page(comparison),

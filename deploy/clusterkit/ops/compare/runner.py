@@ -1,4 +1,4 @@
-"""Run one variant in its own process, so that its CPU time and memory can be measured.
+"""Run one benchmarked system in a process of its own, so that its CPU time and memory can be measured.
 
 The first input line is the job as JSON: `{"variant": "threading", "function": "module:function", ...}`. Each
 further line is a command (`warm`, `run` or `digests`), and gets one line of JSON in response.
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def plain(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001 - one at a time
-    """Run the calls in a loop."""
+    """Yield a runner that takes a list of argument lists and calls `function` on each in a plain loop."""
     found = comparison.resolve(function)
     yield lambda calls: [found(*arguments) for arguments in calls]
 
 
 @contextlib.contextmanager
 def threading(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Run the calls in a `ThreadPoolExecutor`."""
+    """Yield a runner that makes a list of calls to `function` in a pool of `at_once` threads."""
     from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - only what the variant needs
 
     with ThreadPoolExecutor(at_once) as pool:
@@ -42,7 +42,7 @@ def threading(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
 
 @contextlib.contextmanager
 def multiprocessing(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Run the calls in a `ProcessPoolExecutor`."""
+    """Yield a runner that makes a list of calls to `function` in a pool of `at_once` processes."""
     from concurrent.futures import ProcessPoolExecutor  # noqa: PLC0415
 
     with ProcessPoolExecutor(at_once) as pool:
@@ -51,7 +51,7 @@ def multiprocessing(function: str, at_once: int, _: dict[str, Any]) -> Iterator[
 
 @contextlib.contextmanager
 def ppft(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Run the calls in Parallel Python."""
+    """Yield a runner that makes a list of calls to `function` in `at_once` Parallel Python (ppft) workers."""
     import ppft as pp  # noqa: PLC0415
 
     server = pp.Server(ncpus=at_once, ppservers=())
@@ -75,7 +75,7 @@ def _invoke(function: str, arguments: list[object]) -> object:
 
 @contextlib.contextmanager
 def celery(function: str, at_once: int, options: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001
-    """Run the calls on a worker node of the cluster."""
+    """Yield a runner that sends a list of calls to `function` as a Celery group and waits for the results."""
     from celery import group  # noqa: PLC0415
 
     from clusterkit.runtime import client  # noqa: PLC0415

@@ -1,4 +1,4 @@
-"""Run a comparison: start the cluster for Celery's pools, measure each workload, and write the report."""
+"""Run the benchmark: start a cluster for the Celery pools, measure each workload, and write the report."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _SITE_START: Final = 30.0
 
 @dataclass(frozen=True)
 class Wanted:
-    """The command's options. `function` and `arguments` (JSON) define a custom workload."""
+    """The options of `clusterkit compare`. `function` and `arguments` (JSON) define a custom workload."""
 
     selection: Selection = "all"
     names: tuple[str, ...] = ()
@@ -102,7 +102,6 @@ def _title(variants: Sequence[Variant], cores: int) -> str:
 
 
 def _paths() -> tuple[str, ...]:
-    """Return the import paths for the user's function: the working directory and this command's own."""
     named = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     return (str(Path.cwd()), *filter(None, named), sysconfig.get_path("purelib"))
 
@@ -127,7 +126,6 @@ def _allow(cluster: Cluster, planned: Sequence[Work], paths: Sequence[str]) -> N
 
 @contextlib.contextmanager
 def _celery(cluster: Cluster, wanted: Wanted, console: Console) -> Iterator[dict[str, str]]:
-    """Start the cluster, yield the servers' versions, and stop the cluster unless `keep` is set."""
     if wanted.concurrency:
         nodes = tuple(
             node if node.pool == "solo" else node.model_copy(update={"concurrency": wanted.concurrency})

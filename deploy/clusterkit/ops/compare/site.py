@@ -1,4 +1,4 @@
-"""A site on loopback for the crawl workload. Every page has the same latency, at any concurrency.
+"""A local website for the web-crawling benchmark. Every page has the same latency, at any concurrency.
 
 `python -m clusterkit.ops.compare.site SECONDS PAGES` prints the URL and serves until standard input closes.
 """
@@ -27,7 +27,7 @@ def page(number: int, pages: int) -> str:
 
 
 async def serve(delay: float, pages: int) -> None:
-    """Print the URL, then respond to each request after `delay` seconds until standard input closes."""
+    """Serve a test website and print its URL. Each response takes `delay` seconds. Stop when stdin closes."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         request = await reader.readuntil(b"\r\n\r\n")

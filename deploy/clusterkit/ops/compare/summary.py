@@ -22,7 +22,7 @@ _WAITS: Final = 0.5
 
 
 def sentences(comparison: Comparison) -> Iterator[str]:
-    """Yield a paragraph for each workload on which at least two variants returned correct results."""
+    """Yield a summary paragraph for each workload on which at least two systems returned correct results."""
     compared = [work for work in comparison.works if len(work.sound) > 1]
     disturbed = [work for work in compared if not work.quiet]
     if disturbed:
@@ -38,7 +38,6 @@ def sentences(comparison: Comparison) -> Iterator[str]:
 
 
 def _rates(compared: Compared, cores: int) -> Iterator[str]:
-    """Describe the fastest variants, those without a speedup, and their memory use."""
     ran = compared.sound
     fast = [result for result in ran if result.rate >= _CLOSE * ran[0].rate]
     best = f"{_listed(fast)} {'are' if len(fast) > 1 else 'is'} fastest"
@@ -62,7 +61,6 @@ def _rates(compared: Compared, cores: int) -> Iterator[str]:
 
 
 def _bound(compared: Compared) -> str:
-    """Describe how long a call takes in the plain loop, and whether it is CPU-bound or I/O-bound."""
     plain = compared.plain
     used = plain.processor * plain.calls
     share = used / max(plain.seconds - plain.queued, used)
@@ -82,7 +80,6 @@ def _cores(fastest: Measurement, cores: int) -> str:
 
 
 def _overhead(compared: Compared) -> Iterator[str]:
-    """Describe the CPU overhead of the fastest Celery pool over the plain loop."""
     celery = [result for result in compared.sound if result.celery]
     if celery and celery[0].kind != "one at a time":
         best = celery[0]

@@ -1,4 +1,4 @@
-"""Print a comparison as terminal tables."""
+"""Print the results of the `clusterkit compare` benchmark as terminal tables."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LEGEND: Final = (
 
 
 def cells(compared: Compared, result: Measurement) -> list[str]:
-    """Return a variant's table row: name, concurrency, measurements, and whether its results are correct."""
+    """Return the table row of one system: its name, concurrency, measurements and correctness."""
     shown = [show(compared, result) if result.ran else "" for show in COLUMNS.values()]
     results = "equal" if not result.problem else "DIFFER" if result.ran else "failed"
     return [result.title, str(result.at_once), *shown, results]
@@ -46,7 +46,7 @@ def caption(compared: Compared) -> str:
 
 
 def machine(comparison: Comparison) -> str:
-    """Return the machine, the time and the versions in one line."""
+    """Return one line that says when, on which machine and with which versions the benchmark ran."""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(comparison.started))
     facts = [f"{name} {value}" for name, value in comparison.machine.items() if name != "processor"]
     cores = f"{comparison.cores} {'core' if comparison.cores == 1 else 'cores'}"

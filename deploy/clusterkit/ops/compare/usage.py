@@ -31,7 +31,7 @@ def tree(pid: int) -> list[psutil.Process]:
 
 
 def of_cluster(cluster: Cluster) -> list[tuple[psutil.Process, str]]:
-    """Return the processes of a local cluster, each with its worker node's name, if it has one."""
+    """Return a (process, worker node name) pair for each process of a local cluster. The name may be ""."""
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):

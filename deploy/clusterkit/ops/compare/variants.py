@@ -1,4 +1,4 @@
-"""The systems to compare (variants), and the concurrency of each."""
+"""The systems that the benchmark compares, called variants: a loop, threads, processes and Celery pools."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PLAIN: Final = "plain"
 
 @dataclass(frozen=True)
 class Variant:
-    """A system to compare, with its `name` on the command line and its `title` in tables."""
+    """A system to benchmark. `name` selects it on the command line, and `title` is its label in tables."""
 
     name: str
     title: str
@@ -30,7 +30,7 @@ class Variant:
     celery: bool = False
 
     def at_once(self, cores: int, wanted: int | None = None) -> int:
-        """Return the concurrency: `wanted`, or the pool's `auto` value for `cores` cores."""
+        """Return how many calls run at once: `wanted` if given, else a default for `cores` CPU cores."""
         if self.kind == "one at a time":
             return 1
         return wanted or AUTO_CONCURRENCY[self.pool].on(cores)
@@ -54,7 +54,10 @@ VARIANTS: Final[tuple[Variant, ...]] = (
 
 
 def chosen(names: Iterable[str]) -> tuple[Variant, ...]:
-    """Return the plain loop and the variants in `names` (all if empty). Unknown names are an error."""
+    """Return the baseline loop plus the systems in `names`, or all systems if `names` is empty.
+
+    Raise `BadInputError` for an unknown name.
+    """
     known = [variant.name for variant in VARIANTS]
     wanted = {*names}
     for name in sorted(wanted.difference(known)):

@@ -1,4 +1,4 @@
-"""The workloads of a comparison: the built-in ones, or a function of the user's."""
+"""The workloads of the benchmark: built-in CPU-bound and I/O-bound functions, or a user's own function."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ class Work:
     calls: tuple[tuple[Any, ...], ...]
 
     def filled(self, count: int) -> Work:
-        """Return a copy with `count` calls, cycling through this workload's calls."""
+        """Return a copy of the workload with exactly `count` calls, repeating its calls as needed."""
         calls = tuple(self.calls[number % len(self.calls)] for number in range(count))
         return replace(self, calls=calls)
 
 
 def own_count(seconds: float) -> int:
-    """Return the number of calls to measure for a function that takes `seconds` per call."""
+    """Return how many calls of a user's function to benchmark, given that one call takes `seconds`."""
     least, most = OWN_CALLS
     return min(max(round(OWN_SECONDS / max(seconds, 1e-6)), least), most)
 
@@ -83,7 +83,7 @@ def crawl(site: str, count: int | None) -> Work:
 
 
 def own(function: str, arguments: str, count: int | None) -> Work:
-    """Return a workload for the user's `function`, repeating the JSON `arguments` to `count` calls if given.
+    """Return a workload that calls the user's `function` with the JSON `arguments`, `count` times if set.
 
     Raises:
         BadInputError: The function cannot be imported, or `arguments` is not a JSON list.
@@ -95,7 +95,7 @@ def own(function: str, arguments: str, count: int | None) -> Work:
 
 
 def read_calls(text: str) -> tuple[tuple[Any, ...], ...]:
-    """Parse JSON into argument tuples: a list of lists is several calls, any other list is one call."""
+    """Parse JSON into one argument tuple per call: `[1, 2]` is one call, and `[[1], [2]]` is two calls."""
     examples = "use ARGS='[30]' for the same arguments in every call, or ARGS='[[30], [31]]' for two calls"
     try:
         value = json.loads(text)

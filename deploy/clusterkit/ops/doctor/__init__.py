@@ -1,1 +1,1 @@
-"""Diagnostic rules for a running cluster, each with a source and a suggested fix."""
+"""The checks of `clusterkit cluster doctor`, which finds risks in a running cluster and suggests fixes."""

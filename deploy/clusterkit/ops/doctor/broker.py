@@ -1,4 +1,4 @@
-"""Rules about RabbitMQ's limits, policies and permissions."""
+"""Diagnostic rules that check RabbitMQ's limits, policies and permissions."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _MB: Final = 10**6
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/policies")
 def foreign_policy(facts: Facts) -> Iterator[Symptom]:
-    """A policy not created by clusterkit applies to a queue, which can lose dead-lettered or delayed tasks.
+    """Report RabbitMQ policies that override clusterkit's and so can lose dead-lettered or delayed tasks.
 
-    Only the matching policy with the highest priority applies. An operator policy applies in addition, and
-    `cluster-up` does not remove it.
+    RabbitMQ applies only the matching policy with the highest priority. Operator policies are reported too:
+    they apply on top of that policy, and `make cluster-up` does not remove them.
     """
     kept = (*facts.cluster.queues, DEAD_LETTERS, NOTIFICATIONS)
     foreign: dict[tuple[str, str], list[str]] = {}
@@ -59,7 +59,7 @@ def _describe_queues(names: list[str]) -> str:
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
 def replicas_down(facts: Facts) -> Iterator[Symptom]:
-    """Quorum queue replicas are down on a running broker. One more failure may stop those queues."""
+    """Report quorum queue replicas that are down on a running broker. Another failure may stop the queue."""
     for node, queues in facts.members_down.items():
         problem = queue_problems.of_members(facts.cluster, node, queues)
         yield Symptom(problem.what, f"queues affected: {len(queues)}", problem.next_step)
@@ -67,7 +67,7 @@ def replicas_down(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/alarms")
 def broker_near_limit(facts: Facts) -> Iterator[Symptom]:
-    """A broker is close to its memory or disk limit, at which it blocks all publishers."""
+    """Report brokers close to their memory or disk limit. At the limit, RabbitMQ blocks all publishers."""
     for node in facts.brokers:
         if not node.get("running") or node.get("mem_alarm") or node.get("disk_free_alarm"):
             continue  # `cluster-status` reports these.
@@ -91,7 +91,7 @@ def broker_near_limit(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/maxlength")
 def queue_nearly_full(facts: Facts) -> Iterator[Symptom]:
-    """A queue is close to its `max_length`, at which producers get errors."""
+    """Report queues close to their `max_length`. When a queue is full, its producers get errors."""
     for queue in facts.queues:
         limit = queue.get("effective_policy_definition", {}).get("max-length")
         ready = queue.get("messages_ready", 0)
@@ -106,7 +106,7 @@ def queue_nearly_full(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/access-control")
 def foreign_permissions(facts: Facts) -> Iterator[Symptom]:
-    """The broker has users, passwords or permissions that differ from the inventory, such as `guest`."""
+    """Report RabbitMQ users (such as `guest`), passwords and permissions that differ from the inventory."""
     found, wanted = _by_user(facts.access), _by_user(facts.expected_access)
     up = facts.cluster.make("cluster-up")
     for name in sorted(found.keys() | wanted.keys()):
@@ -131,7 +131,6 @@ def foreign_permissions(facts: Facts) -> Iterator[Symptom]:
 
 
 def _short(value: Any) -> str:
-    """Return ``value`` as JSON, truncated because a permission pattern lists every queue."""
     text = json.dumps(value)
     return text if len(text) <= _MAX_LENGTH else f"{text[:_MAX_LENGTH]}..."
 

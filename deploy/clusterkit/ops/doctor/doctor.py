@@ -46,7 +46,7 @@ RULES: Final[tuple[Rule, ...]] = (
 
 @dataclass(frozen=True)
 class Finding:
-    """A problem with its rule, the observed values (``seen``), the source of the rule, and a fix."""
+    """A problem that a diagnostic rule found, with the observed values (``seen``) and a suggested fix."""
 
     rule: str
     severity: Severity
@@ -61,9 +61,9 @@ class Finding:
 
 
 def examine(cluster: Cluster, console: Console, *, drift: bool = False) -> list[Finding]:
-    """Query ``cluster`` without changing it and return the findings, most severe first.
+    """Run all diagnostic rules on ``cluster``, changing nothing. Return the findings, most severe first.
 
-    With ``drift``, also compare the hosts with their state after the last `cluster-up`.
+    With ``drift``, also report changes made to the hosts since the last deployment.
 
     Raises:
         ClusterUnreachableError: The broker or the result store does not respond.
@@ -73,7 +73,7 @@ def examine(cluster: Cluster, console: Console, *, drift: bool = False) -> list[
 
 
 def judge(found: Facts) -> list[Finding]:
-    """Apply all rules to the facts and return the findings, most severe first."""
+    """Apply all diagnostic rules to the cluster data ``found``. Return the findings, most severe first."""
     findings = [
         Finding(rule.name, rule.severity, symptom.what, symptom.seen, rule.source, symptom.fix)
         for rule in RULES

@@ -1,4 +1,4 @@
-"""Collect the facts that the rules use from the broker, worker nodes, result store and hosts.
+"""Query the broker, worker nodes, result store and hosts for the data that the diagnostic rules check.
 
 Responses are stored unprocessed, so that tests can use recorded ones.
 """
@@ -58,7 +58,7 @@ _SETTINGS: Final = ("maxmemory", "maxmemory-policy", "appendonly")
 
 @dataclass(frozen=True)
 class Worker:
-    """A running worker node. ``wanted`` is its inventory entry, or None if it has none."""
+    """A running worker node. ``wanted`` is the node's entry in the inventory, or None if it is not listed."""
 
     name: str
     wanted: WorkerNode | None
@@ -72,13 +72,13 @@ class Worker:
 
     @property
     def service(self) -> str:
-        """The name of the node's service."""
+        """The name of the service that runs this worker node, such as `worker-cpu`."""
         return f"worker-{self.name.partition('@')[0]}"
 
 
 @dataclass(frozen=True)
 class Facts:
-    """The input of all rules. Times are Unix times."""
+    """A snapshot of the cluster's state, which the diagnostic rules check. Times are Unix times."""
 
     cluster: Cluster
     """The full inventory, including the worker nodes of drained hosts."""
@@ -113,7 +113,7 @@ class Facts:
 
     @cached_property
     def nodes(self) -> tuple[Worker, ...]:
-        """The consuming worker nodes, excluding replaced workers that are only finishing their tasks."""
+        """The worker nodes that consume tasks. Old nodes that only finish running tasks are omitted."""
         wanted = dict(self.cluster.expected_nodes())
         return tuple(
             Worker(
@@ -130,19 +130,19 @@ class Facts:
         )
 
     def on_host(self, group: Group, command: str) -> str:
-        """Return instructions for running ``command`` from the cluster's `bin` on the hosts of ``group``."""
+        """Return text that tells the user how to run ``command`` on the hosts of an inventory group."""
         program = f"{self.cluster.home}/bin/{command}"
         return (
             f"on {' and '.join(self.cluster.group(group))}: sudo {program}" if self.cluster.tls else program
         )
 
     def queue_of(self, task: str) -> str:
-        """Return the queue of a task of the release."""
+        """Return the queue to which the deployed app routes the task named ``task``."""
         return self.tasks.get(task) or self.cluster.default_queue
 
 
 def collect(cluster: Cluster, progress: Progress, *, drift: bool = False) -> Facts:
-    """Query all components concurrently, without changing anything.
+    """Query the broker, workers, result store and hosts, and return their state. Nothing is changed.
 
     Raises:
         ClusterUnreachableError: The broker or the result store does not respond.
@@ -210,7 +210,6 @@ def _query_workers(
 
 
 def _control_queues(queues: list[Response]) -> list[str]:
-    """Return Celery's names of the worker nodes that listen to control commands."""
     return [
         queue["name"].removesuffix(_CONTROL_QUEUE)
         for queue in queues
@@ -236,7 +235,6 @@ def _query_store(cluster: Cluster) -> dict[str, Any]:
 
 
 def _preflight_problems(cluster: Cluster, progress: Progress) -> tuple[str, ...]:
-    """Run the preflight checks and return their problems."""
     progress.start(prepare.PREFLIGHT)
     try:
         prepare.check_hosts(addresses.resolved(cluster), progress)

@@ -1,4 +1,4 @@
-"""Rules about the result store, the schedule, backups, drift and single points of failure."""
+"""Diagnostic rules for the result store, the schedule, backups, drift and single points of failure."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _STORED_DATA: Final[dict[Group, str]] = {"brokers": "queued tasks", "results": "
 
 @rule(Severity.DANGER, "https://valkey.io/topics/lru-cache, https://valkey.io/topics/persistence")
 def store_not_durable(facts: Facts) -> Iterator[Symptom]:
-    """The result store is configured to evict results, or to lose them on restart."""
+    """Report a result store that is configured to evict results, or to lose them on restart."""
     for name, (wanted, consequence) in _SETTINGS.items():
         if facts.store[name] != wanted:
             yield Symptom(
@@ -41,7 +41,7 @@ def store_not_durable(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "https://valkey.io/topics/lru-cache")
 def store_nearly_full(facts: Facts) -> Iterator[Symptom]:
-    """The result store is close to its memory limit, at which tasks cannot store their results."""
+    """Report a result store close to its memory limit. At the limit, tasks cannot store their results."""
     used, limit = facts.store["used_memory"], int(facts.store["maxmemory"])
     if limit and used > NEARLY * limit:
         yield Symptom(
@@ -54,7 +54,7 @@ def store_nearly_full(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "Celery 5.7, celery/beat.py: the scheduler sends unknown tasks by name")
 def schedule_target_missing(facts: Facts) -> Iterator[Symptom]:
-    """A schedule entry refers to a task or queue that does not exist, so every run fails."""
+    """Report schedule entries that name a nonexistent task or queue, and therefore fail on every run."""
     for entry in facts.schedule:
         if "definition" not in entry:  # Only RedBeat's record of the last run is left.
             continue
@@ -77,14 +77,14 @@ def schedule_target_missing(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "docs/howto/schedule.md: the scheduler uses its host's clock")
 def schedule_overdue(facts: Facts) -> Iterator[Symptom]:
-    """Schedule entries are overdue with no active scheduler, or their last run is in the future."""
+    """Report schedule entries that are not sent: no scheduler is active, or the last run is in the future."""
     for seen, fix in facts.schedule_problems:
         yield Symptom("scheduled tasks are not sent", seen, fix)
 
 
 @rule(Severity.WARNING, "docs/howto/backup.md: restoring a cluster requires its passwords and CA")
 def no_backup(facts: Facts) -> Iterator[Symptom]:
-    """The cluster's passwords and certificates have no backup, or have changed since the last backup."""
+    """Report that the cluster's passwords and certificates were never backed up, or changed since then."""
     if not facts.cluster.tls or facts.cluster.drills:
         return
     changed = _date(facts.secrets_changed)
@@ -107,7 +107,7 @@ def _date(when: float) -> str:
 
 @rule(Severity.WARNING, "make cluster-preflight")
 def preflight_fails(facts: Facts) -> Iterator[Symptom]:
-    """The next `cluster-up` would fail preflight, for example on clock skew, a full disk or a used port."""
+    """Report host problems that would stop the next deployment: clock skew, a full disk, a port in use."""
     preflight = facts.cluster.make("cluster-preflight")
     for problem in facts.refused:
         what, _, fix = problem.partition("\n")
@@ -116,7 +116,7 @@ def preflight_fails(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "docs/decisions/0006-drift.md")
 def drift(facts: Facts) -> Iterator[Symptom]:
-    """With `DRIFT=yes`: a host's files, packages or firewall have changed since the last deployment."""
+    """Report hosts whose files, packages or firewall changed since the last deployment. Needs `DRIFT=yes`."""
     up = facts.cluster.make("cluster-up")
     if facts.drift is None:
         yield Symptom(
@@ -135,7 +135,7 @@ def drift(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
 def not_replicated(facts: Facts) -> Iterator[Symptom]:
-    """All messages or all results are on one host, although there are enough hosts for three replicas."""
+    """Report a broker or result store that runs on only one host, in a cluster of three or more hosts."""
     if len(facts.cluster.hosts) < _REPLICAS:
         return
     for group, what in _STORED_DATA.items():
@@ -150,9 +150,9 @@ def not_replicated(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.NOTE, "https://docs.kernel.org/admin-guide/mm/concepts.html#oom-killer")
 def workers_may_starve_servers(facts: Facts) -> Iterator[Symptom]:
-    """Worker nodes without a memory limit share a host with a broker or the result store.
+    """Report worker nodes that have no memory limit and share a host with a broker or the result store.
 
-    When the host runs out of memory, the kernel kills the largest process, which may be the server.
+    When the host runs out of memory, the kernel kills the largest process, which may be the broker or store.
     """
     if not facts.cluster.tls:  # `memory_max` requires systemd.
         return

@@ -1,4 +1,4 @@
-"""What a rule is, and what it finds."""
+"""The types and the decorator for defining the diagnostic rules of `clusterkit cluster doctor`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NEARLY: Final = 0.8
 
 
 class Severity(StrEnum):
-    """The severity of a finding, most severe first."""
+    """How serious a diagnostic finding is. The members are ordered from most to least severe."""
 
     DANGER = "danger"
     """Tasks or results can be lost, or a task can never finish."""
@@ -28,7 +28,7 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True)
 class Symptom:
-    """A problem found by a rule."""
+    """One problem that a diagnostic rule reports: its description, the observed values and a fix."""
 
     what: str
     """Description of the problem."""
@@ -40,7 +40,7 @@ class Symptom:
 
 @dataclass(frozen=True)
 class Rule:
-    """A diagnostic check. ``source`` is its basis: a documentation page, or the version it was tested on."""
+    """A diagnostic check. ``source`` cites the documentation or the test result that justifies the check."""
 
     name: str
     severity: Severity
@@ -50,7 +50,7 @@ class Rule:
 
 
 def rule(severity: Severity, source: str) -> Callable[[Callable[[Facts], Iterator[Symptom]]], Rule]:
-    """Turn a function into a rule. The first line of its docstring appears in the reference page."""
+    """Return a decorator that makes a function a `Rule`. Its docstring's first line becomes the summary."""
 
     def decorate(check: Callable[[Facts], Iterator[Symptom]]) -> Rule:
         summary = (check.__doc__ or "").partition("\n")[0]

@@ -1,4 +1,4 @@
-"""Rules about worker nodes: time limits, prefetching and differences from the inventory."""
+"""Diagnostic rules that check worker nodes: time limits, prefetching and differences from the inventory."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _TASK: Final = re.compile(r"(\S+)(?: \[(.*)\])?")
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout")
 def time_limit_too_long(facts: Facts) -> Iterator[Symptom]:
-    """A task's time limit exceeds the consumer timeout, so it may be redelivered and never finish."""
+    """Report tasks whose time limit exceeds RabbitMQ's consumer timeout. They may be redelivered mid-run."""
     for task, limit in _attributes(facts, "time_limit").items():
         queue = facts.queue_of(task)
         timeout = _consumer_timeout(facts, queue)
@@ -59,14 +59,13 @@ def _attributes(facts: Facts, name: str) -> dict[str, str]:
 
 
 def _consumer_timeout(facts: Facts, queue: str) -> float:
-    """Return the consumer timeout that applies to ``queue``, in seconds."""
     for_each_queue = "consumer-timeout" in capabilities.of(facts.version).policy_keys
     return topology.consumer_timeout_ms(facts.cluster, queue if for_each_queue else "") / 1000
 
 
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/workers.html#stopping-the-worker")
 def stop_timeout_too_short(facts: Facts) -> Iterator[Symptom]:
-    """A task runs longer than `stop_timeout`, so each release interrupts and restarts it."""
+    """Report tasks that run longer than `stop_timeout`. Deploying a release would interrupt them."""
     for worker in facts.nodes:
         if worker.wanted is None:
             continue
@@ -82,7 +81,6 @@ def stop_timeout_too_short(facts: Facts) -> Iterator[Symptom]:
 
 
 def _longest(facts: Facts, worker: Worker) -> tuple[str, float]:
-    """Return the name and run time in seconds of the longest-running task."""
     ages = [(facts.now - task["time_start"], task["name"]) for task in worker.active if task["time_start"]]
     seconds, task = max(ages, default=(0.0, ""))
     return task, seconds
@@ -90,7 +88,7 @@ def _longest(facts: Facts, worker: Worker) -> tuple[str, float]:
 
 @rule(Severity.WARNING, "docs/promises.md: a task killed by its time limit reruns up to the delivery limit")
 def time_limit_near(facts: Facts) -> Iterator[Symptom]:
-    """A running task is close to its time limit, at which it is killed and redelivered."""
+    """Report running tasks close to their time limit. At the limit, a task is killed and redelivered."""
     own = _attributes(facts, "time_limit")
     for worker in facts.nodes:
         if worker.wanted is None or worker.wanted.pool in _UNLIMITED:
@@ -108,7 +106,7 @@ def time_limit_near(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "tested with Celery 5.7: threads and eventlet do not enforce time limits")
 def time_limit_not_enforced(facts: Facts) -> Iterator[Symptom]:
-    """A task has exceeded its time limit in a pool that does not enforce it, and may be hung."""
+    """Report tasks that are past their time limit in a threads or eventlet pool, which cannot kill them."""
     for worker in facts.nodes:
         task, seconds = _longest(facts, worker)
         if worker.wanted and worker.wanted.pool in _UNLIMITED and seconds > worker.wanted.time_limit:
@@ -124,7 +122,7 @@ def time_limit_not_enforced(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/optimizing.html#prefetch-limits")
 def waits_behind_long_tasks(facts: Facts) -> Iterator[Symptom]:
-    """Prefetched tasks wait behind long ones while another node for the same queue has free slots."""
+    """Report prefetched tasks that wait behind long tasks while another worker node could run them."""
     idle = [node for node in facts.nodes if len(node.active) < node.slots and not node.waiting]
     for worker in facts.nodes:
         ages = [facts.now - task["time_start"] for task in worker.active if task["time_start"]]
@@ -145,7 +143,7 @@ def waits_behind_long_tasks(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.DANGER, "tested with Celery 5.7: a node keeps consuming as long as its password is valid")
 def unknown_node(facts: Facts) -> Iterator[Symptom]:
-    """A worker node that is not in the inventory is consuming tasks, possibly with an old release."""
+    """Report worker nodes that consume tasks but are not in the inventory. They may run outdated code."""
     for worker in facts.nodes:
         if worker.wanted:
             continue
@@ -163,7 +161,7 @@ def unknown_node(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "tested with Celery 5.7: a node keeps the settings that it was started with")
 def settings_not_applied(facts: Facts) -> Iterator[Symptom]:
-    """A worker node's settings differ from the inventory, which was changed but not deployed."""
+    """Report worker nodes whose settings differ from the inventory because a change was not deployed."""
     for worker in facts.nodes:
         if worker.wanted is None:
             continue
@@ -198,7 +196,7 @@ def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, 
 
 @rule(Severity.WARNING, "docs/troubleshooting.md: `pool process ... is replaced after 1 tasks`")
 def child_memory_too_low(facts: Facts) -> Iterator[Symptom]:
-    """Pool processes are replaced after only a few tasks because `max_memory_per_child` is too low."""
+    """Report a `max_memory_per_child` so low that pool processes are replaced after only a few tasks."""
     for worker in facts.nodes:
         done = sum(worker.stats["total"].values())
         replaced = worker.stats.get(recycling.STATS, {}).get("memory", 0)
@@ -213,7 +211,7 @@ def child_memory_too_low(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
 def priority_without_effect(facts: Facts) -> Iterator[Symptom]:
-    """Tasks set a priority, but this version of RabbitMQ ignores it."""
+    """Report tasks that set a priority which the cluster's RabbitMQ version ignores."""
     urgent = sorted(_attributes(facts, "priority"))
     for line in routes.ignored_priorities(urgent, facts.version) if urgent else ():
         what, _, fix = line.partition("; ")

@@ -1,1 +1,1 @@
-"""Drills: inject a fault while numbered tasks run, then account for every task."""
+"""Drills (fault-injection tests): cause a fault while tasks run, then check that no task was lost."""

@@ -1,4 +1,4 @@
-"""Compute the fate of every task of a drill from the publish log, executions, dead letters and results."""
+"""Work out what happened to each task of a drill (a fault-injection test): completed, lost or repeated."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ RECOVERY: Final = (
 
 @dataclass(frozen=True)
 class Window:
-    """The start and end of a fault, in seconds since the epoch; equal if it was instantaneous."""
+    """A fault's start and end as Unix times. Both are equal for an instant fault, such as a kill."""
 
     begin: float
     end: float
@@ -38,7 +38,7 @@ class Window:
 
 @dataclass(frozen=True)
 class Delays:
-    """Seconds from publish to the start of the first execution, over ``count`` tasks."""
+    """The median, p95 and maximum of the seconds that ``count`` tasks waited between publish and start."""
 
     count: int
     p50: float
@@ -48,7 +48,7 @@ class Delays:
 
 @dataclass(frozen=True)
 class Account:
-    """The outcome of a drill's tasks. Fields are task counts unless their docstring differs."""
+    """Counts of what happened to a drill's tasks: how many were sent, completed, lost or repeated."""
 
     sent: int
     confirmed: int
@@ -88,13 +88,16 @@ class Account:
 
     @property
     def well(self) -> bool:
-        """Whether no task is lost, wrong, queued or run after a revoke, and none of the load died."""
+        """Whether no task was lost, left queued, run after a revoke or given a wrong result.
+
+        A dead-lettered task also fails this check, unless the fault itself sent that task on purpose.
+        """
         return not (self.lost or self.results_wrong or self.waiting or self.revoked_but_ran) and all(
             number >= SPECIAL for number in self.dead
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the account as a JSON-serializable dict."""
         return {**asdict(self), "lost": list(self.lost), "dead": list(self.dead)}
 
     @classmethod
@@ -117,10 +120,10 @@ def make(  # noqa: PLR0913 - one argument per data source
     work: Callable[[int], float] = lambda _: 0.0,
     waiting: int = 0,
 ) -> Account:
-    """Return the account of the drill with the id ``drill``.
+    """Return an `Account` that counts the completed, lost and repeated tasks of the drill ``drill``.
 
-    ``dead_letters`` are task ids, ``results`` maps task ids to stored results, ``work`` returns a task's run
-    time in seconds, and ``waiting`` is the number of messages left in the queues.
+    ``dead_letters`` are task ids, and ``results`` maps task ids to stored results. ``work`` maps a task's
+    number to its run time in seconds. ``waiting`` is the number of messages left in the queues.
     """
     runs: dict[int, list[Execution]] = defaultdict(list)
     for execution in executions:
@@ -168,7 +171,6 @@ def make(  # noqa: PLR0913 - one argument per data source
 
 
 def _is_right(number: int, result: Mapping[str, Any]) -> bool:
-    """Return whether ``result`` is what the drill task ``number`` returns, or raises on purpose."""
     if result["status"] == "SUCCESS":
         return bool(result["result"] == number)
     return result["status"] == "FAILURE" and ON_PURPOSE in str(result["result"])
@@ -199,7 +201,7 @@ def _summary(values: list[float]) -> Delays:
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """Return the nearest-rank percentile ``share`` (0 to 1) of the sorted values; 0 if there are none."""
+    """Return the nearest-rank percentile of a sorted list (0 if empty). ``share`` is 0.95 for the p95."""
     if not ordered:
         return 0.0
     return round(ordered[max(math.ceil(share * len(ordered)) - 1, 0)], 3)

@@ -1,4 +1,4 @@
-"""The context of a fault: cluster, hosts, random choices, producer, and the record of what was done."""
+"""The object that a drill passes to a fault's function, and helpers that choose the fault's target."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _SHUTDOWN: Final = 60
 
 @dataclass
 class FaultContext:
-    """The cluster and load that a fault acts on. ``begin`` and ``end`` are seconds since the epoch."""
+    """What a fault's function works with: the cluster, the task producer and a log of its actions."""
 
     cluster: Cluster
     drill: str
@@ -46,45 +46,45 @@ class FaultContext:
     end: float | None = None
 
     def log(self, what: str) -> None:
-        """Log an action of the fault, and record it for the report."""
+        """Print ``what``, a step that the fault has taken, and save it for the drill's report."""
         self.done.append(what)
         self.report(what)
 
     def mark_start(self, run: ScriptRun | None = None) -> None:
-        """Record the start of the fault."""
+        """Record when the fault first began: when the script ``run`` started, or now without ``run``."""
         if self.begin is None:
             self.begin = run.begin if run else time.time()
 
     def mark_end(self, run: ScriptRun | None = None) -> None:
-        """Record the end of the fault."""
+        """Record when the fault ended: when the script ``run`` finished, or now without ``run``."""
         self.end = run.end if run else time.time()
 
     @cached_property
     def app(self) -> Celery:
-        """A Celery app with the operator's credentials."""
+        """A Celery app that connects to the cluster with the operator's credentials."""
         return session.operator_app(self.cluster)
 
     @cached_property
     def lab(self) -> Lab:
-        """The lab whose containers are the cluster's hosts."""
+        """The lab (a set of Docker containers that act as test hosts) on which the cluster runs."""
         return Lab(self.cluster.name, self.cluster.root)
 
     def node(self) -> tuple[str, WorkerNode]:
-        """Choose a prefork worker node: its host and the node."""
+        """Choose a random prefork worker node, and return the name of its host and the node."""
         return self.chance.choice(prefork_nodes(self.cluster))
 
     def broker(self) -> str:
-        """Choose a broker host."""
+        """Return the name of a random broker host."""
         return self.chance.choice(self.cluster.group("brokers"))
 
     def worker_host(self) -> str:
-        """Choose a worker host, preferably one without a broker or result store."""
+        """Return a random worker host, preferably a host that runs no broker and no result store."""
         servers = {*self.cluster.group("brokers"), *self.cluster.group("results")}
         workers = self.cluster.group("workers")
         return self.chance.choice([host for host in workers if host not in servers] or list(workers))
 
     def switch_off(self, host: str, *, politely: bool) -> None:
-        """Shut down a lab host, or simulate a power loss."""
+        """Stop the container of a test host: cleanly if ``politely``, otherwise as in a power loss."""
         name = self.lab.container(host)
         if politely:
             docker("stop", "--time", str(_SHUTDOWN), name, deadline=_SHUTDOWN + 30)
@@ -94,13 +94,13 @@ class FaultContext:
             docker("kill", name)
 
     def switch_on(self, host: str) -> None:
-        """Start a lab's host that was stopped."""
+        """Start the container of a test host again after `switch_off`."""
         container = machines.containers(self.lab)[host]
         machines.resume(self.lab, container, self.cluster.hosts[host].address)
 
 
 def prefork_nodes(cluster: Cluster) -> list[tuple[str, WorkerNode]]:
-    """Return the cluster's worker nodes with pool processes, each with its host."""
+    """Return a (host, node) pair for each prefork worker node on each host of the cluster."""
     return [(host, node) for node in cluster.worker_nodes if node.pool == "prefork" for host in node.hosts]
 
 
@@ -114,7 +114,7 @@ def prefork_queue(cluster: Cluster) -> str | None:
 
 
 def pool_queues(cluster: Cluster) -> dict[str, str]:
-    """Return one consumed queue for each pool in the cluster, and for each profile of prefork."""
+    """Map each pool type in use to a queue that it consumes. Each prefork tuning profile gets an entry."""
     found: dict[str, str] = {}
     for node in cluster.worker_nodes:
         for queue in node.queues:
@@ -124,7 +124,7 @@ def pool_queues(cluster: Cluster) -> dict[str, str]:
 
 
 def is_lab(cluster: Cluster) -> bool:
-    """Return whether all hosts of the cluster are containers of a lab on this machine."""
+    """Return whether every host of the cluster is a local Docker container made by `clusterkit lab up`."""
     try:
         if images.engine_problem():
             return False

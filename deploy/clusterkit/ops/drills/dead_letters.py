@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def take(cluster: Cluster, drill: str, *, keep: bool) -> set[str]:
-    """Return the task ids of the drill's dead letters, and remove these messages unless ``keep``.
+    """Return the ids of the drill's dead-lettered tasks. Delete their messages unless ``keep`` is true.
 
     Other messages keep their place in the queue.
 

@@ -1,7 +1,7 @@
-"""Disk-full faults: a server gets real ENOSPC errors, and no shared filesystem is filled.
+"""Simulate a full disk for the broker or the result store, without filling a real filesystem.
 
-Before the load starts, `isolated` moves the server's data directory to a tmpfs. `full` then shrinks that
-tmpfs to what it holds, and grows it again. After the drill the data is copied back to the disk.
+Before the drill sends tasks, `isolated` moves the server's data directory to a tmpfs. `full` then fills that
+tmpfs, so that writes fail with ENOSPC. After the drill, the data is copied back to the disk.
 
 A fault uses this with ``Spec(..., isolates="results", obstacle=disks.obstacle)`` and an action that enters
 ``disks.full(context, "results", host)``.
@@ -58,19 +58,19 @@ def _may_mount() -> bool:
 
 
 def hosts_of(cluster: Cluster, server: Server) -> tuple[str, ...]:
-    """Return the hosts that `isolated` prepares: one broker, or every host that may become the master."""
+    """Return the hosts whose data is moved to a tmpfs: the first broker, or all result store hosts."""
     hosts = cluster.group(server)
     return hosts[:1] if server == "brokers" else hosts
 
 
 @contextlib.contextmanager
 def isolated(cluster: Cluster, server: Server, wait_for_health: Callable[[], object]) -> Iterator[None]:
-    """Keep the data of ``server`` on a tmpfs for the duration of the block.
+    """Keep the data of ``server`` (the broker or the result store) on a tmpfs during the `with` block.
 
-    Each move restarts the server, one host at a time, and is followed by ``wait_for_health``.
+    Moving the data restarts the server, one host at a time. ``wait_for_health`` is called after each move.
 
     Raises:
-        DeployError: the data could not be moved. It stays where it was, and the server is started again.
+        DeployError: the data could not be moved. The data stays in place, and the server is started again.
     """
     hosts, scripts = Hosts(cluster), _Scripts(cluster, server)
 
@@ -96,7 +96,7 @@ def full(context: FaultContext, server: Server, host: str) -> Iterator[None]:
     """Leave 0 bytes free for ``server`` on ``host`` for the duration of the block.
 
     Raises:
-        DeployError: the server's data is not `isolated` on that host. Nothing was filled.
+        DeployError: `isolated` has not moved the server's data to a tmpfs on that host. Nothing was filled.
     """
     scripts = _Scripts(context.cluster, server)
     undo = {host: scripts.free()}
@@ -123,7 +123,6 @@ isolated() {{ [ "$(findmnt --noheadings --output SOURCE --mountpoint "$data")" =
 used() {{ du --summarize --block-size=1K "$data" 2>/dev/null | cut -f 1; }}"""
 
     def _while_stopped(self, script: str) -> str:
-        """Wrap ``script`` so that the server is stopped first, and started again even if it fails."""
         return f"(\ntrap {quote(self._start)} EXIT\n{self._stop}\n{script}\n)"
 
     def mount(self) -> str:

@@ -1,4 +1,4 @@
-"""Run one drill: start the load, inject the fault, wait for the tasks, and account for them."""
+"""Run one drill: start sending tasks, inject the fault, wait for the tasks, and count any lost ones."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ _POLL: Final = 0.5
 
 @dataclass(frozen=True)
 class Plan:
-    """A load of ``tasks`` at ``rate`` per second, pipelined if ``bulk``. ``seed`` selects the targets."""
+    """A drill's load: send ``tasks`` tasks at ``rate`` per second. ``seed`` seeds the choice of targets."""
 
     tasks: int
     rate: float
@@ -63,7 +63,7 @@ class Plan:
 
 
 def run(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, progress: Progress) -> Outcome:
-    """Inject ``fault`` under load, undo it, and return the outcome. ``directory`` gets the publish log.
+    """Inject ``fault`` while tasks are being sent, undo the fault, and return the drill's outcome.
 
     Raises:
         ClusterUnhealthyError: the cluster is unhealthy before the fault.
@@ -165,7 +165,6 @@ def _account(  # noqa: PLR0913
 
 
 def _load_until(path: Path, producer: Producer, plan: Plan, report: Callable[[str], None]) -> None:
-    """Wait until enough tasks are confirmed to start the fault; raise DeployError on a timeout."""
     shortest, longest = _BEFORE_SECONDS
     enough = min(max(plan.tasks * _BEFORE, plan.rate * shortest), plan.rate * longest)
     give_up_at = time.monotonic() + 60 + longest
@@ -190,7 +189,7 @@ def _hold(seconds: float, path: Path, report: Callable[[str], None]) -> None:
 
 
 def _settle(cluster: Cluster, drill: str, path: Path, report: Callable[[str], None]) -> tuple[int, set[str]]:
-    """Wait until all confirmed tasks finish; return the queued message count and the dead letters' ids."""
+    """Wait for the tasks to finish. Return the number of messages still queued, and the dead-lettered ids."""
     store = Store(cluster.state_dir / "operator.json", drill)
     sent = publish_log.read(path)
     confirmed = {number for number, one in sent.items() if one.confirmed and not one.revoked}
@@ -232,7 +231,6 @@ def _left(drill: str, confirmed: set[int], executions: list[Execution], dead: se
 
 
 def _waiting(cluster: Cluster) -> int:
-    """Return the number of unfinished tasks plus pending dead-letter notifications."""
     with session.monitor(cluster) as broker:
         queues = broker.queues()
     names = {*cluster.queues, NOTIFICATIONS} & queues.keys()
@@ -255,7 +253,6 @@ def _problems(cluster: Cluster) -> tuple[str, ...]:
 
 
 def _wait_for_health(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
-    """Wait until the cluster is healthy; return the problems that remain at the timeout."""
     give_up_at = time.monotonic() + _HEALTHY
     while problems := _problems(cluster):
         if time.monotonic() > give_up_at:

@@ -38,7 +38,7 @@ class Execution:
 
 
 def collect(records: Iterable[dict[str, Any]]) -> list[Execution]:
-    """Pair start and end records into executions, ordered by start. Duplicate records count once."""
+    """Combine the start and end record of each task run into an `Execution`; sort them by start time."""
     found: dict[str, Execution] = {}
     for record in records:
         known = found.get(record["run"])
@@ -63,7 +63,7 @@ class Store:
         self._records: list[dict[str, Any]] = []
 
     def executions(self) -> list[Execution]:
-        """Return all executions recorded so far, fetching only new records."""
+        """Return all task runs recorded so far. Records that an earlier call fetched are cached."""
         name = drill.key(self._drill)
         if self._client.llen(name) < len(self._records):
             self._records = []  # a new master lacks the last records, so reread all
@@ -72,7 +72,7 @@ class Store:
         return collect(self._records)
 
     def results(self, tasks: list[str]) -> dict[str, dict[str, Any]]:
-        """Return task id -> stored result (``status``, ``result``, ...) for the ``tasks`` that have one."""
+        """Return the stored Celery result for each task id in ``tasks``. Ids without one are omitted."""
         found: dict[str, dict[str, Any]] = {}
         for at in range(0, len(tasks), _SLICE):
             part = tasks[at : at + _SLICE]

@@ -1,4 +1,4 @@
-"""Process, host and network faults, as context managers that inject on entry and undo on exit."""
+"""Process, host and network faults. Each is a context manager that injects the fault and undoes it."""
 
 from __future__ import annotations
 
@@ -37,14 +37,13 @@ _BROKER_BACK: Final = 300
 
 
 def _at_once(context: FaultContext, run: ScriptRun) -> None:
-    """Record an instantaneous fault."""
     context.mark_start(run)
     context.mark_end(run)
 
 
 @contextlib.contextmanager
 def pool_child(context: FaultContext) -> Iterator[None]:
-    """Kill pool processes of a worker node."""
+    """Inject a fault: kill several pool processes of a random worker node, one after the other."""
     host, node = context.node()
     context.log(f"kill -9 of {_CHILDREN} pool processes of {node.name}@{host}, one after the other")
     script = context.hosts.kill_children(f"worker-{node.name}", _CHILDREN)
@@ -54,7 +53,7 @@ def pool_child(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def worker_node(context: FaultContext) -> Iterator[None]:
-    """Kill all processes of a worker node."""
+    """Inject a fault: kill all processes of a random worker node with SIGKILL."""
     host, node = context.node()
     context.log(f"kill -9 of all processes of {node.name}@{host}")
     _at_once(context, context.hosts.run({host: context.hosts.kill(f"worker-{node.name}")}))
@@ -63,7 +62,7 @@ def worker_node(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def broker_node(context: FaultContext) -> Iterator[None]:
-    """Kill a broker node."""
+    """Inject a fault: kill a random RabbitMQ node with SIGKILL."""
     host = context.broker()
     context.log(f"kill -9 of the broker node on {host}")
     _at_once(context, context.hosts.run({host: context.hosts.kill("rabbitmq")}))
@@ -86,17 +85,17 @@ def _host_away(context: FaultContext, host: str, *, politely: bool) -> Iterator[
 
 
 def worker_host_stopped(context: FaultContext) -> AbstractContextManager[None]:
-    """Shut a worker host down."""
+    """Inject a fault: shut a worker host down cleanly, and start the host again when the block exits."""
     return _host_away(context, context.worker_host(), politely=True)
 
 
 def worker_host_off(context: FaultContext) -> AbstractContextManager[None]:
-    """Cut a worker host's power."""
+    """Inject a fault: simulate a power loss on a worker host, and start the host when the block exits."""
     return _host_away(context, context.worker_host(), politely=False)
 
 
 def broker_host_stopped(context: FaultContext) -> AbstractContextManager[None]:
-    """Shut a broker host down."""
+    """Inject a fault: shut a broker host down cleanly, and start the host again when the block exits."""
     return _host_away(context, context.broker(), politely=True)
 
 
@@ -112,7 +111,7 @@ def brokers_one_by_one(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def rolling_release(context: FaultContext) -> Iterator[None]:
-    """Roll out a copy of the current release under another id, then roll back."""
+    """Test a rolling update: deploy a copy of the app's current release under a new id, then roll back."""
     record = releases.Record.load(context.cluster)
     current = record.current
     if current is None:
@@ -138,7 +137,7 @@ def _roll(context: FaultContext, release_id: str) -> None:
 
 @contextlib.contextmanager
 def scale_down(context: FaultContext) -> Iterator[None]:
-    """Scale a worker node up, then down to one process per host, without editing the inventory."""
+    """Scale a worker node to 8 pool processes and then down to 1. Restore its concurrency afterwards."""
     _, node = context.node()
     context.mark_start()
     try:
@@ -185,7 +184,7 @@ def _cut_off(context: FaultContext, host: str, others: list[str]) -> Iterator[No
 
 
 def broker_partition(context: FaultContext) -> AbstractContextManager[None]:
-    """Cut a broker host off from all other hosts; clients elsewhere still reach it."""
+    """Block traffic between one broker host and the cluster's other hosts. Outside clients still connect."""
     host = context.broker()
     others = [other for other in context.cluster.hosts if other != host]
     context.log(f"{host} cut off from {', '.join(others)} (packets dropped); the producer still reaches it")
@@ -193,7 +192,7 @@ def broker_partition(context: FaultContext) -> AbstractContextManager[None]:
 
 
 def worker_partition(context: FaultContext) -> AbstractContextManager[None]:
-    """Cut a worker host off from the brokers."""
+    """Block all network traffic between one worker host and the brokers until the block exits."""
     host = context.worker_host()
     brokers = list(context.cluster.group("brokers"))
     context.log(f"{host} cut off from the brokers {', '.join(brokers)} (packets dropped)")
@@ -213,18 +212,18 @@ def _alarm(context: FaultContext, resource: Literal["memory", "disk"]) -> Iterat
 
 
 def memory_alarm(context: FaultContext) -> AbstractContextManager[None]:
-    """Set a broker node's memory alarm."""
+    """Trigger RabbitMQ's memory alarm on one broker node, and clear the alarm when the block exits."""
     return _alarm(context, "memory")
 
 
 def disk_alarm(context: FaultContext) -> AbstractContextManager[None]:
-    """Set a broker node's disk alarm."""
+    """Trigger RabbitMQ's disk alarm on one broker node, and clear the alarm when the block exits."""
     return _alarm(context, "disk")
 
 
 @contextlib.contextmanager
 def broker_disk_full(context: FaultContext) -> Iterator[None]:
-    """Fill a broker's disk, free it, and restart the node, as docs/howto/brokers.md advises."""
+    """Keep a broker's disk full during the block. Then restart that broker to repair its queue replicas."""
     (host,) = disks.hosts_of(context.cluster, "brokers")
     context.log(f"the disk of the broker node on {host} is filled, and freed later")
     with disks.full(context, "brokers", host):
@@ -249,7 +248,7 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def store_master(context: FaultContext) -> Iterator[None]:
-    """Kill the result store's master."""
+    """Inject a fault: kill the master of the result store (Redis or Valkey) with SIGKILL."""
     host = session.store_master(context.cluster)
     context.log(f"kill -9 of the result store's master on {host}")
     _at_once(context, context.hosts.run({host: context.hosts.kill("valkey")}))
@@ -257,7 +256,7 @@ def store_master(context: FaultContext) -> Iterator[None]:
 
 
 def store_disk_full(context: FaultContext) -> AbstractContextManager[None]:
-    """Fill the disk of the result store's master, and free it."""
+    """Inject a fault: keep the disk of the result store's master full until the block exits."""
     host = session.store_master(context.cluster)
     context.log(f"the disk of the result store's master on {host} is filled, and freed later")
     return disks.full(context, "results", host)
@@ -265,7 +264,7 @@ def store_disk_full(context: FaultContext) -> AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def scheduler_host(context: FaultContext) -> Iterator[None]:
-    """Shut down the host of the scheduler that holds the schedule's lock."""
+    """Shut down the host of the active Celery beat scheduler, so that a standby has to take over."""
     hosts = context.cluster.group("schedulers")
     with scheduler_checks.every_second(context.app, context.drill):
         printed = context.hosts.run(dict.fromkeys(hosts, context.hosts.last_lock())).printed
@@ -279,7 +278,7 @@ def scheduler_host(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def producer_killed(context: FaultContext) -> Iterator[None]:
-    """Kill the producer between sending and confirm, and start another."""
+    """Kill the task producer while it waits for a publisher confirm, then start a new producer."""
     context.mark_start()
     try:
         for _ in range(_PRODUCER_KILLS):

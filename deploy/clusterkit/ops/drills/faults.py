@@ -81,7 +81,7 @@ def _no_loss(cluster: Cluster) -> str:
 
 @dataclass(frozen=True)
 class Spec:
-    """One fault. ``lasts`` is its duration in seconds; 0 if it is instantaneous."""
+    """The definition of a fault that a drill can inject. ``lasts`` is how many seconds the fault is held."""
 
     name: str
     does: str
@@ -95,7 +95,7 @@ class Spec:
 
 
 class Fault(Enum):
-    """All faults, in the order in which `DRILL=all` runs them."""
+    """All faults that a drill can inject, in the order in which `make drill DRILL=all` runs them."""
 
     POOL_CHILD = Spec(
         "child-killed",
@@ -301,7 +301,7 @@ class Fault(Enum):
 
     @classmethod
     def of(cls, name: str) -> Fault:
-        """Return the fault called ``name``; raise BadInputError with a suggestion if there is none."""
+        """Return the fault called ``name``. For an unknown name, raise BadInputError with a suggestion."""
         for fault in cls:
             if fault.title == name:
                 return fault

@@ -18,14 +18,14 @@ _TABLE: Final = "clusterkit_fault"
 
 @dataclass(frozen=True)
 class Timer:
-    """Runs an undo script on a host after ``seconds`` if the drill is gone. A host has one per name."""
+    """A timer on a host that undoes a fault after ``seconds``, in case the drill dies before doing so."""
 
     name: str
     seconds: int
 
     @property
     def unit(self) -> str:
-        """The name of its transient systemd unit."""
+        """The name of the transient systemd unit that implements the timer."""
         return f"clusterkit-{self.name}-undo"
 
 
@@ -35,7 +35,7 @@ SAFETY: Final = Timer("fault", 300)
 
 @dataclass(frozen=True)
 class ScriptRun:
-    """The earliest start and latest end of a script across hosts, and each host's output."""
+    """The result of running scripts on several hosts: first start time, last end time, and output by host."""
 
     begin: float
     end: float
@@ -51,9 +51,9 @@ class Hosts:
     def run(
         self, scripts: dict[str, str], undo: dict[str, str] | None = None, timer: Timer = SAFETY
     ) -> ScriptRun:
-        """Run each host's script, on all of them at once.
+        """Run ``scripts``, a mapping of host names to shell scripts, on all those hosts in parallel.
 
-        Where ``undo`` has a script, the host runs it when ``timer`` expires, unless `undo` came first.
+        A host runs its script in ``undo`` when ``timer`` expires, unless `Hosts.undo` is called first.
 
         Raises:
             DeployError: a script failed, or a host cannot be reached.
@@ -109,7 +109,7 @@ class Hosts:
         return quote(str(self._cluster.home / f"{timer.name}.pid"))
 
     def _serving(self, service: str) -> str:
-        """Return a shell expression for the active slot of a service, such as worker-cpu.b."""
+        """Return a shell expression for the name of the running instance of a service: worker-cpu.b."""
         if self._cluster.tls:
             units = f"clusterkit-{service}.service 'clusterkit-{service}.?.service'"
             found = (
@@ -135,7 +135,7 @@ class Hosts:
         return f"kill -s KILL -- -$({self._main_process(service)})"  # the supervisor gives each its own group
 
     def kill_children(self, service: str, times: int) -> str:
-        """Return a script that kills a different pool process of a worker node ``times`` times."""
+        """Return a script that kills ``times`` pool processes of the worker ``service``, one by one."""
         return f"""\
 for turn in $(seq {times}); do
   main=$({self._main_process(service)})
@@ -152,9 +152,9 @@ for turn in $(seq {times}); do
 done"""
 
     def kill_notifier(self, times: int) -> str:
-        """Return a script that kills the dead-letter notifier and each of its replacements.
+        """Return a script that kills the dead-letter notifier process ``times`` times, as it restarts.
 
-        The worker nodes start it (`clusterkit.runtime._worker.notifier_launcher`); one must be running.
+        The notifier reports dead-lettered tasks as failed. A worker node must be running to restart it.
         """
         ours = quote(f"^CLUSTERKIT_CONFIG={self._cluster.home}/")
         current, before_0_3 = "clusterkit.runtime.services.deadletter_notifier", "clusterkit.runtime.notices"
@@ -183,7 +183,7 @@ echo "killed$killed"
         return f"{self._command('supervisorctl')} restart {self._serving(service)}"
 
     def control(self, verb: Literal["start", "stop"], services: list[str]) -> str:
-        """Return a script that starts or stops servers, which have no slots."""
+        """Return a script that applies ``verb`` (start or stop) to broker or result store services."""
         if self._cluster.tls:
             return f"systemctl {verb} {' '.join(f'clusterkit-{name}.service' for name in services)}"
         return f"{self._command('supervisorctl')} {verb} {' '.join(services)}"
@@ -202,18 +202,18 @@ echo "killed$killed"
         return f"nft -f - <<'RULES'\ntable inet {_TABLE} {{\n{chains}\n}}\nRULES"
 
     def join_again(self) -> str:
-        """Return the script that undoes `cut_off`."""
+        """Return a script that reconnects a host, by removing the firewall rules that `cut_off` added."""
         return f"nft delete table inet {_TABLE} 2>/dev/null || true"
 
     def alarm(self, resource: Literal["memory", "disk"], *, on: bool) -> str:
-        """Return a script that sets or clears an alarm of the host's broker node, as its own monitors do."""
+        """Return a script that sets (``on``) or clears RabbitMQ's memory or disk alarm on a host."""
         alarm = f"{{resource_limit, {resource}, node()}}"
         # With a space: Ansible would read two braces as a template.
         do = f"set_alarm({{ {alarm}, []}})" if on else f"clear_alarm({alarm})"
         return f"{self._command('rabbitmqctl')} --quiet eval 'rabbit_alarm:{do}.'"
 
     def last_lock(self) -> str:
-        """Return a script that prints when the host's scheduler last got the schedule's lock."""
+        """Return a script that prints when Celery beat on the host last acquired the RedBeat lock."""
         return (
             "journalctl --namespace=clusterkit --unit clusterkit-scheduler --output short-unix --quiet"
             " | grep -i 'acquired lock' | tail -n 1 | cut -d' ' -f1"

@@ -2,7 +2,7 @@
 
     python -m clusterkit.ops.drills.load OPTIONS-AS-JSON
 
-The line `end` on standard input lets the process exit once all its tasks are sent. EOF stops it at once.
+After reading `end` on standard input, the process sends its remaining tasks and exits. EOF stops it at once.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _LONG_A_SECOND: Final = 3
 
 @dataclass(frozen=True)
 class Options:
-    """Options of the producer process. ``rate`` is in tasks per second; ``first`` is the first number."""
+    """The producer's options. ``rate`` is in tasks per second, and task numbers start at ``first``."""
 
     drill: str
     client_file: str
@@ -61,13 +61,13 @@ class Options:
 
     @classmethod
     def of(cls, text: str) -> Options:
-        """Parse the output of `to_json`."""
+        """Build an `Options` object from the JSON ``text`` that `to_json` produced."""
         values: dict[str, Any] = json.loads(text)
         return cls(**{**values, "queues": tuple(values["queues"])})
 
 
 def milliseconds(options: Options, number: int) -> int:
-    """Return the run time of task ``number`` in milliseconds. Long tasks rotate over the queues."""
+    """Return how many milliseconds task ``number`` sleeps: 10 for most tasks, 1000 for a few per second."""
     if number >= SPECIAL:
         return SHORT
     every = max(round(options.rate / _LONG_A_SECOND), 1)
@@ -77,7 +77,7 @@ def milliseconds(options: Options, number: int) -> int:
 
 
 def seconds(options: Options, number: int) -> float:
-    """Return the run time of task ``number`` in seconds; 0 for a message that a fault sent."""
+    """Return how many seconds task ``number`` sleeps, or 0 for an extra task that a fault injected."""
     return milliseconds(options, number) / 1_000 if number < SPECIAL else 0.0
 
 
@@ -102,7 +102,7 @@ class Sender:
             self._app.send_task(name, **self._call(number, queue, kind), **options)
 
     def use_id(self, number: int, queue: str) -> str:
-        """Publish a task that has the id of task ``number`` and returns 0; return the id. It is not counted.
+        """Publish a dummy task with the id of task ``number``, to test id reuse later. Return the id.
 
         Raises:
             PublishTimeoutError: the broker did not confirm it.
@@ -118,12 +118,12 @@ class Sender:
             self._app.send_task(name, **self._call(number, queue), link_error=callback)
 
     def publish(self, number: int, queue: str, body: bytes, **properties: Any) -> None:
-        """Publish a raw message, bypassing Celery's protocol."""
+        """Publish ``body`` as a raw AMQP message, without Celery's task message format."""
         with self._logged(queue, number), self._app.producer_pool.acquire(block=True) as producer:
             producer.publish(body, exchange="celery", routing_key=queue, mandatory=True, **properties)
 
     def revoked(self, number: int) -> None:
-        """Record that the operator revoked task ``number``."""
+        """Record in the publish log that task ``number`` was revoked and must not run."""
         self._log.revoked(number)
 
     def _call(self, number: int, queue: str, kind: Kind = "ok") -> dict[str, Any]:
@@ -149,7 +149,7 @@ class Sender:
 
 
 class Pipelined:
-    """Publishes a drill's tasks as ``submit_many`` does, and logs each confirm or error."""
+    """Publishes a drill's tasks without waiting for each publisher confirm, and logs confirms and errors."""
 
     def __init__(self, options: Options, log: PublishLog) -> None:
         self._options = options
@@ -163,7 +163,7 @@ class Pipelined:
         return Pipeline(self._app, self, window=WINDOW, timeout=deadline)
 
     def send(self, number: int, queue: str) -> None:
-        """Publish the task ``number``, and do not wait for its confirm."""
+        """Publish task ``number`` to ``queue`` without waiting for the broker's confirm."""
         arguments = [self._options.drill, number, milliseconds(self._options, number), "ok"]
         message = self._makers[queue].message(number, task_id(self._options.drill, number), arguments, {})
         self._log.intent(number, queue)
@@ -196,7 +196,7 @@ class Pipelined:
 
 
 class Load:
-    """Publishes numbered tasks from several threads, never exceeding the rate to catch up after an outage."""
+    """Publishes numbered tasks from several threads at a fixed rate, with no burst after an outage."""
 
     def __init__(self, options: Options, sender: Sender | Pipelined, threads: int) -> None:
         self._options = options
@@ -209,7 +209,7 @@ class Load:
         self._stop = threading.Event()
 
     def run(self) -> None:
-        """Publish until all tasks are sent and `end` was read, or until standard input closes."""
+        """Publish until standard input closes, or until it has sent `end` and all tasks are published."""
         threading.Thread(target=self._listen, daemon=True).start()
         threads = [threading.Thread(target=self._work, daemon=True) for _ in range(self._count)]
         for thread in threads:
@@ -224,7 +224,6 @@ class Load:
             self._stop.set()
 
     def _take(self) -> int | None:
-        """Return the next number when it is due; None when there is no more."""
         with self._lock:
             done = self._next - self._options.first >= self._options.tasks and self._may_end.is_set()
             if done or self._stop.is_set() or self._next >= SPECIAL:
@@ -242,7 +241,7 @@ class Load:
 
 
 class BulkLoad(Load):
-    """A load from one thread with pipelined publishes."""
+    """Publishes a drill's tasks from a single thread, without waiting for each publisher confirm."""
 
     def __init__(self, options: Options, sender: Pipelined) -> None:
         super().__init__(options, sender, threads=1)
@@ -258,7 +257,7 @@ class BulkLoad(Load):
 
 
 def main() -> None:
-    """Run the load that the argument describes."""
+    """Publish a drill's tasks, using the JSON options in the first command-line argument."""
     options = Options.of(sys.argv[1])
     low, high = _THREADS
     threads = min(max(round(options.rate / _PER_THREAD), low), high)

@@ -1,7 +1,7 @@
-"""Messages for the drill `malformed`, each with one invalid field.
+"""Build the task messages that the `malformed` drill sends. Each message has one invalid field.
 
-Stock Celery rejects them, ignores the field or fails the task. None crashes a stock worker, because a drill
-may run against one.
+An unmodified Celery worker rejects the message, ignores the field or fails the task. No message crashes such
+a worker, because drills also run against unmodified Celery for comparison.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ KINDS: Final[Mapping[str, Callable[[Content], Content]]] = {
 
 
 def content(drill: str, number: int, task_id: str, kind: str) -> tuple[dict[str, Any], bytes]:
-    """Return headers and body of the message ``number`` of a drill, malformed in the way ``kind``."""
+    """Return the headers and body of a task message with the defect ``kind``, a key of `KINDS`."""
     headers = {"lang": "py", "task": DRILL, "id": task_id, "retries": 0}
     embed = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
     changed, body = KINDS[kind]((headers, [[drill, number, 0, "ok"], {}, embed]))

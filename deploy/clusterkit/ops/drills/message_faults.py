@@ -1,4 +1,4 @@
-"""Faults caused by messages, and faults of the dead-letter notifier. See `fault_actions` for the form."""
+"""Faults that a drill causes by sending problematic messages. Each fault is a context manager."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def memory_error(context: FaultContext) -> AbstractContextManager[None]:
 
 
 def poison(context: FaultContext) -> AbstractContextManager[None]:
-    """Send tasks that kill the process that runs them, each time."""
+    """Send poison tasks, which kill their own pool process every time they are delivered."""
     what = "tasks that kill -9 their own pool process, each time"
     return _tasks(context, what, "poison", _queue(context))
 
 
 def unknown_task(context: FaultContext) -> AbstractContextManager[None]:
-    """Send tasks of a name that no worker knows."""
+    """Send tasks whose name is not registered on any worker."""
     return _tasks(context, f"tasks named {_UNKNOWN}, which no worker knows", "ok", _queue(context), _UNKNOWN)
 
 
@@ -81,7 +81,7 @@ def undecodable(context: FaultContext) -> AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def malformed(context: FaultContext) -> Iterator[None]:
-    """Send every kind of malformed message to each pool."""
+    """Send every kind of malformed task message to each type of worker pool in the cluster."""
     queues, numbers = pool_queues(context.cluster), itertools.count(SPECIAL)
     context.log(f"messages that are wrong in one of {len(KINDS)} ways each, to {len(queues)} pools")
     context.mark_start()
@@ -111,7 +111,7 @@ def _queue(context: FaultContext) -> str:
 
 @contextlib.contextmanager
 def task_exits(context: FaultContext) -> Iterator[None]:
-    """Send tasks that raise SystemExit or KeyboardInterrupt to each pool, and `os._exit` to prefork."""
+    """Send tasks that raise SystemExit or KeyboardInterrupt. Prefork also gets tasks that call `os._exit`."""
     raised: tuple[Kind, ...] = ("system_exit", "keyboard_interrupt")
     found = [(queue, kind) for queue in pool_queues(context.cluster).values() for kind in raised]
     if queue := prefork_queue(context.cluster):
@@ -127,7 +127,7 @@ def task_exits(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def notifier(context: FaultContext) -> Iterator[None]:
-    """Kill the dead-letter notifiers repeatedly while dead letters keep arriving."""
+    """Repeatedly kill the processes that report dead-lettered tasks as failed, while dead letters arrive."""
     hosts, over = context.cluster.group("workers"), threading.Event()
 
     def send() -> None:
@@ -151,7 +151,7 @@ def notifier(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def revokes(context: FaultContext) -> Iterator[None]:
-    """Revoke 100,000 task ids, some of delayed tasks, then replace all worker nodes."""
+    """Revoke 100,000 task ids, including those of 20 delayed tasks, then replace all worker nodes."""
     ids = [task_id(context.drill, number) for number in range(SPECIAL, SPECIAL + _REVOKED)]
     store = context.app.backend.client
     delayed = range(SPECIAL, SPECIAL + _DELAYED)
@@ -178,7 +178,7 @@ def revokes(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def reused_ids(context: FaultContext) -> Iterator[None]:
-    """Send tasks whose ids have succeeded before, to nodes of each pool; each is requeued once."""
+    """Send tasks that reuse the ids of succeeded tasks. Each new task requeues itself once before it runs."""
     numbers = range(SPECIAL, SPECIAL + _REUSED)
     queues = dict(zip(numbers, itertools.cycle(pool_queues(context.cluster).values())))
     context.log(f"{_REUSED} tasks succeed; their ids are then reused by tasks that are redelivered")

@@ -1,4 +1,4 @@
-"""The results of a drill and of a run of drills, and their JSON file."""
+"""The results of one drill and of a series of drills, and the JSON file in which they are saved."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RESULT: Final = "run.json"
 
 @dataclass(frozen=True)
 class Timeline:
-    """Per-second counts of a drill, starting at ``begin`` (seconds since the epoch)."""
+    """The tasks confirmed, executed and refused in each second of a drill, from the Unix time ``begin``."""
 
     begin: float
     confirmed: tuple[int, ...]
@@ -61,7 +61,7 @@ def timeline(sent: Mapping[int, Sent], executions: Iterable[Execution]) -> Timel
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of one drill: its fault, task account and timeline."""
+    """The result of one drill: the injected fault, what happened to the tasks, and per-second counts."""
 
     fault: str
     does: str
@@ -79,13 +79,13 @@ class Outcome:
 
     @property
     def well(self) -> bool:
-        """Whether nothing is lost and the cluster is healthy again."""
+        """Whether the drill passed: no task was lost or mishandled, and the cluster is healthy again."""
         return self.ledger.well and self.healthy is not None
 
 
 @dataclass(frozen=True)
 class Run:
-    """A run of one or several drills; ``rate`` in tasks a second, ``tasks`` per drill."""
+    """The results of a series of drills. Each drill sends ``tasks`` tasks, at ``rate`` tasks per second."""
 
     name: str
     cluster: str
@@ -120,7 +120,7 @@ class Run:
         return not self.failed and not self.missing and all(outcome.well for outcome in self.outcomes)
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON-safe values."""
+        """Return the run as a JSON-serializable dict."""
         outcomes = [{**asdict(each), "ledger": each.ledger.to_json()} for each in self.outcomes]
         return {**asdict(self), "well": self.well, "outcomes": outcomes}
 
@@ -131,7 +131,7 @@ class Run:
 
 
 def read(directory: Path) -> Run:
-    """Read a run from its directory or JSON file; raise BadInputError if it is missing or invalid."""
+    """Load saved drill results from a directory or JSON file. Raise BadInputError if that fails."""
     path = directory if directory.suffix == ".json" else directory / RESULT
     try:
         values = json.loads(path.read_text(encoding="utf-8"))

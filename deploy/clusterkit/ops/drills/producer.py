@@ -25,7 +25,7 @@ _SENDS_WITHIN: Final = 30.0
 
 
 class Producer:
-    """The process that publishes the load. Its own output goes to ``log``."""
+    """Controls the subprocess that publishes a drill's tasks. The subprocess's output goes to ``log``."""
 
     def __init__(self, options: Options, log: Path) -> None:
         self._options = options
@@ -57,13 +57,13 @@ class Producer:
             )
 
     def check(self) -> None:
-        """Raise DeployError if the process has exited."""
+        """Raise DeployError if the producer process has exited."""
         if self._process.poll() is not None:
             output = self._log.read_text(encoding="utf-8").strip().splitlines()[-15:]
             raise DeployError("\n".join(["the drill's producer exited unexpectedly", *output]))
 
     def kill_while_sending(self) -> bool:
-        """Kill the process as soon as it starts a publish; return whether that publish was unconfirmed.
+        """Kill the producer as it starts a publish. Return True if the kill came before the confirm.
 
         Raises:
             DeployError: the process publishes nothing.
@@ -81,7 +81,7 @@ class Producer:
         return bool(publish_log.unanswered(path) - before)
 
     def start_again(self) -> None:
-        """Start a new process that continues after the last logged task number."""
+        """Start a new producer process, which continues after the last task in the publish log."""
         self._process.kill()
         self._process.wait()
         sent = [
@@ -92,7 +92,7 @@ class Producer:
         self._process = self._start(self._options)
 
     def end(self) -> None:
-        """Wait until the process has sent its tasks and exited; raise DeployError if it fails or hangs."""
+        """Wait for the producer to send its tasks and exit. Raise DeployError if it fails or hangs."""
         assert self._process.stdin  # noqa: S101 - a pipe
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write("end\n")

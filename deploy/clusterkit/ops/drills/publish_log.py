@@ -3,7 +3,7 @@
     ["intent", 17, 1763800000.12, "cpu"]      about to publish task 17
     ["confirmed", 17, 1763800000.13]          the publish came back without an error
     ["refused", 17, 1763800015.2, "PublishTimeoutError", "the broker did not confirm ..."]
-    ["revoked", 17, 1763800016.5]             after its confirm: the task must not run
+    ["revoked", 17, 1763800016.5]             task 17 was revoked and must not run
 
 An intent without a later event has an unknown outcome: the producer was killed during the publish.
 """
@@ -30,12 +30,12 @@ def id_prefix(drill: str) -> str:
 
 
 def task_id(drill: str, number: int) -> str:
-    """Return the id of task ``number``. It has a UUID's length, which bulk submission requires."""
+    """Return the Celery task id of task ``number``. The id is as long as a UUID, as bulk publishing needs."""
     return f"{id_prefix(drill)}{number:012d}"
 
 
 class PublishLog:
-    """Appends events to a file, one system call per line, so that lines survive a kill and never mix."""
+    """Appends publish events to a file. Each line is one unbuffered write, so lines survive a SIGKILL."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -68,7 +68,7 @@ class PublishLog:
 
 @dataclass(frozen=True)
 class Sent:
-    """One publish. Times are seconds since the epoch; ``answered`` is None without a confirm or error."""
+    """The record of one published task. ``answered`` is the Unix time of the confirm or error, or None."""
 
     number: int
     queue: str
@@ -80,17 +80,17 @@ class Sent:
 
     @property
     def confirmed(self) -> bool:
-        """Whether the publish came back without an error."""
+        """Whether the publish completed without an error."""
         return self.answered is not None and not self.error
 
     @property
     def special(self) -> bool:
-        """Whether a fault sent it, not the load."""
+        """Whether the task was injected by a fault, as opposed to being part of the regular load."""
         return self.number >= SPECIAL
 
 
 def is_intent(line: bytes) -> bool:
-    """Return whether ``line`` is an `intent` event."""
+    """Return whether the log ``line`` is an `intent` event, which is written just before each publish."""
     return line.startswith(b'["intent"')
 
 
@@ -100,7 +100,7 @@ def unanswered(path: Path) -> set[int]:
 
 
 def read(path: Path) -> dict[int, Sent]:
-    """Return every task in the log at ``path`` by number; a last line that was cut off does not count."""
+    """Return the tasks in the publish log at ``path``, by task number. An incomplete last line is ignored."""
     found: dict[int, Sent] = {}
     for line in path.read_text(encoding="utf-8").split("\n")[:-1] if path.exists() else ():
         kind, number, at, *more = json.loads(line)

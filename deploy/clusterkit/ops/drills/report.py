@@ -1,4 +1,4 @@
-"""Render a run of drills as a self-contained HTML page."""
+"""Render the results of a series of drills (fault-injection tests) as a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -116,7 +116,6 @@ def _section(outcome: Outcome) -> str:
 
 
 def _seen(outcome: Outcome) -> str:
-    """Return the observed outcome as one sentence."""
     account = outcome.ledger
     parts = [
         f"{account.sent} sent, {account.confirmed} confirmed, {account.once} executed once",

@@ -1,4 +1,4 @@
-"""Select and run drills (one, all or a random sample), and save their results."""
+"""Select drills (one by name, all, or a random sample), run them, and save their results."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _SOME: Final = 5
 
 
 def refuse_unless_marked(cluster: Cluster) -> None:
-    """Raise PreflightError unless the inventory has `drills: true`."""
+    """Raise PreflightError unless the inventory allows fault injection with `drills: true`."""
     if not cluster.drills:
         raise PreflightError(
             f"drills kill processes and hosts, and cluster {cluster.name!r} does not allow them",
@@ -44,16 +44,16 @@ def refuse_unless_marked(cluster: Cluster) -> None:
 
 
 def obstacles(cluster: Cluster) -> dict[Fault, str]:
-    """Return why faults are not possible on ``cluster``."""
+    """Return the faults that cannot be injected on ``cluster``, each mapped to the reason."""
     return {fault: why for fault in Fault if (why := fault.value.obstacle(cluster))}
 
 
 def chosen(name: str, seed: int, impossible: dict[Fault, str]) -> list[Fault]:
-    """Return the faults for ``name``: one fault, `all`, or `random` (repeatable with the same seed).
+    """Return the faults to inject. ``name`` is a fault's name, `all`, or `random` for a seeded sample.
 
     Raises:
         BadInputError: there is no such drill.
-        PreflightError: it is not possible here.
+        PreflightError: the named fault is in ``impossible``, the faults that this cluster cannot run.
     """
     possible = [fault for fault in Fault if fault not in impossible]
     if name == ALL:
@@ -72,9 +72,9 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
     Results are saved after each drill. The run stops early only if the cluster stays unhealthy.
 
     Raises:
-        PreflightError: the cluster does not allow drills, or does not support this one.
+        PreflightError: the cluster does not allow drills, or does not support the selected drill.
         ClusterUnhealthyError: the cluster is unhealthy before the first drill.
-        InterruptedByUserError: Ctrl-C or a closed terminal; the fault was undone.
+        InterruptedByUserError: the user pressed Ctrl-C or closed the terminal. The fault was undone.
     """
     refuse_unless_marked(cluster)
     cluster = addresses.resolved(cluster)

@@ -30,7 +30,7 @@ _LEFT_AFTER: Final = 1_800
 
 @dataclass(frozen=True)
 class ScheduleCheck:
-    """Statistics of the scheduled tasks. ``longest_gap`` is in seconds, and 1 without a fault."""
+    """Statistics of a task scheduled every second. ``longest_gap`` is the most seconds between two runs."""
 
     count: int
     longest_gap: float
@@ -40,7 +40,7 @@ class ScheduleCheck:
 
 @contextlib.contextmanager
 def every_second(app: Celery, drill: str) -> Iterator[None]:
-    """Schedule the drill task every second for the duration of the block."""
+    """Add a RedBeat entry that sends the drill's test task every second, until the `with` block exits."""
     entry = RedBeatSchedulerEntry(
         drill, DRILL, schedule(run_every=_INTERVAL, app=app), args=[drill, SCHEDULED, 0], app=app
     )
@@ -54,7 +54,7 @@ def every_second(app: Celery, drill: str) -> Iterator[None]:
 
 
 def count(executions: Iterable[Execution]) -> ScheduleCheck:
-    """Return the count, longest gap and duplicates of the scheduled tasks among ``executions``."""
+    """Count the runs of the once-a-second scheduled task, and find their longest gap and any duplicates."""
     first: dict[str, float] = {}
     for each in executions:
         if each.number == SCHEDULED:  # of one that ran twice, the first run

@@ -1,4 +1,4 @@
-"""A run of drills as a table: for the terminal, and as Markdown for one run or two side by side."""
+"""Format drill results as a terminal table, or as a Markdown table that can compare two runs."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ _COLORS: Final = {"lost": "bold red", "wrong result": "bold red", "no result": "
 
 
 def show(run: Run, console: Console) -> None:
-    """Print the table of a run."""
+    """Print a table with one row for each drill in ``run``, followed by problems and skipped drills."""
     table = Table(
         title=f"Drills on {run.cluster}: {caption(run)}",
         title_justify="left",
@@ -111,7 +111,7 @@ def _line(console: Console, what: str, fault: str, why: str) -> None:
 
 
 def schedule(outcome: Outcome) -> str:
-    """Return the scheduler statistics as one line; empty if the drill has none."""
+    """Describe gaps and duplicates of scheduled tasks in one line; empty if the drill did not measure any."""
     kept = outcome.beats
     if not kept:
         return ""
@@ -125,7 +125,7 @@ def _colored(name: str, text: str) -> str:
 
 
 def markdown(runs: list[Run]) -> str:
-    """Return a Markdown table of one run, or a comparison of two."""
+    """Return drill results as a Markdown table. If ``runs`` has two runs, they are shown side by side."""
     return _single(runs[0]) if len(runs) == 1 else _beside(runs)
 
 
@@ -153,7 +153,7 @@ def _beside(runs: list[Run]) -> str:
 
 
 def caption(run: Run) -> str:
-    """Return the settings, load, seed and hosts of a run as one line."""
+    """Return a one-line table caption: the Celery settings, task count, rate, seed and hosts of ``run``."""
     how = " in bulk" if run.bulk else ""
     return (
         f"{run.settings}: {run.tasks} tasks a drill{how} at {run.rate:g} a second, seed {run.seed};"

@@ -1,4 +1,4 @@
-"""Draw a drill's throughput, delay and fault window as inline SVG, colored by the report's CSS."""
+"""Draw an SVG chart of a drill: task throughput and delay over time, with the fault's period shaded."""
 
 from __future__ import annotations
 
@@ -40,7 +40,6 @@ def svg(outcome: Outcome) -> str:
 
 
 def _nice(value: float) -> float:
-    """Return the next round number, for the top of an axis."""
     size = 10.0 ** (len(str(int(value))) - 1) if value >= 1 else 0.1
     for step in (1, 2, 3, 4, 5, 6, 8, 10, 20):
         if value <= step * size:

@@ -1,1 +1,1 @@
-"""The tasks that clusterkit adds to every app, and the stock Celery settings that drills compare against."""
+"""The tasks that clusterkit adds to every app, and a mode that restores Celery's defaults for testing."""

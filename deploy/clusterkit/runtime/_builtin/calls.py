@@ -1,4 +1,4 @@
-"""The task behind `ClusterExecutor`: it calls a function of the deployed app once or many times.
+"""The Celery task through which `ClusterExecutor` calls a function of the deployed app on a worker.
 
 Any producer could name any function in a message, so remote calls are opt-in. Workers call only the public
 top-level functions of the modules listed in the app's `clusterkit_callables` setting.
@@ -56,7 +56,7 @@ def reference(function: Callable[..., Any]) -> str:
     """Return the name under which a worker imports `function`, as `package.module:name`.
 
     Raises:
-        NotCallableError: It is a lambda, a nested function, a bound method, or defined in `__main__`.
+        NotCallableError: `function` is a lambda, a nested function, a bound method, or defined in `__main__`.
     """
     function = _plain(function)
     module, name = getattr(function, "__module__", None), getattr(function, "__qualname__", None)
@@ -78,26 +78,25 @@ def reference(function: Callable[..., Any]) -> str:
 
 
 def _plain(function: Any) -> Any:
-    """Unwrap a Celery task to its function; return any other function unchanged."""
     function = maybe_evaluate(function)
     return function.run if isinstance(function, celery.Task) else function
 
 
 def allowed(app: Celery) -> tuple[str, ...]:
-    """Return the modules that `app` has opted in. Listing a package does not include its submodules."""
+    """Return the modules whose functions may be called remotely. A package does not include submodules."""
     return tuple(maybe_list(app.conf.get(SETTING)) or ())
 
 
 def knows(app: Celery) -> bool:
-    """Return whether `app` knows which functions workers allow. A client app without tasks does not."""
+    """Return whether `app` can tell which functions may be called remotely. A bare client app cannot."""
     return app.conf.get(SETTING) is not None or bool(app.conf.include or app.conf.imports)
 
 
 def check(app: Celery, function: str) -> None:
-    """Validate the name `package.module:name` without importing anything.
+    """Check that `function` (`package.module:name`) may be called remotely, without importing it.
 
     Raises:
-        NotCallableError: The module is not opted in, or the name is private or not top-level.
+        NotCallableError: The module is not in `clusterkit_callables`, or the name is private or nested.
     """
     module, _, name = function.partition(":")
     # The advice is part of the message: a worker's error reaches the caller without its `next_step`.
@@ -120,8 +119,8 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
     """Import and return the function named `package.module:name`.
 
     Raises:
-        NotCallableError: `check` refuses the name, or it is only an import or an alias in that module.
-        ImportError: This release has no such function.
+        NotCallableError: The function may not be called remotely, or is not defined in that module.
+        ImportError: The deployed code has no such function.
     """
     check(app, function)
     module, _, name = function.partition(":")
@@ -155,11 +154,12 @@ def register(app: Celery) -> None:
         flat: bool = False,  # noqa: FBT001, FBT002
         common: str = "",
     ) -> None:
-        """Call `function` for each of `calls`, and publish the outcomes on `channel` of the result store.
+        """Call `function` once per item of `calls`, and publish the outcomes on the Redis pub/sub `channel`.
 
-        `calls` is a list, or its JSON. Each call is a list of arguments, `{"a": args, "k": kwargs}`, or with
-        `flat` the only argument. `common` is JSON of the shared args and kwargs. `stop` skips the calls after
-        a failure. `claim` skips all calls if the sender has cancelled them.
+        `calls` is a list, or a list as JSON. An item is an argument list or `{"a": args, "k": kwargs}`. If
+        `flat` is true, each item is a single argument. `common` is the JSON of args and kwargs for every
+        call. If `stop` is true, the first failure ends the calls. If `claim` is true, the task first checks
+        that the sender has not cancelled it.
         """
         backend, request = task.backend, task.request
         deliveries = request.get("x-delivery-count") or 0
@@ -200,7 +200,6 @@ def _run(  # noqa: PLR0913
 def _call_all(
     each: Callable[..., None], target: Callable[..., Any], items: list[Any], *, stop: bool
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Call `target` for all items and return the values and the errors, the latter by index."""
     values: list[Any] = []
     errors: dict[str, Any] = {}
     rest = iter(items)
@@ -301,7 +300,7 @@ def check_json(items: list[Any]) -> None:
 
 
 def chunks(items: list[Any]) -> Iterator[tuple[str, int]]:
-    """Split `items` into chunks that fit in a message, and yield each chunk's JSON and length.
+    """Split `items` into chunks that each fit in a message. Yield each chunk's JSON and number of items.
 
     Raises:
         BadInputError: An item is not JSON-serializable, or is too large on its own.

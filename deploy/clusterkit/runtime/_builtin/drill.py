@@ -1,9 +1,9 @@
-"""The task that drills submit. It records each execution separately from Celery's result.
+"""The test task that drills (fault-injection tests) send. The task records each of its own runs.
 
 Each execution appends a `begin` and an `end` record to the list `clusterkit:executions:<drill>` in the result
 store. That distinguishes a lost result from a lost task, and an interrupted run from a duplicate.
 
-The task can kill its process, so only a cluster with `drills: true` registers it.
+The task can kill its own process, so it is registered only if the inventory has `drills: true`.
 """
 
 from __future__ import annotations
@@ -42,21 +42,21 @@ _CONFIRM_TIMEOUT: Final = 2_000
 
 
 def key(drill: str) -> str:
-    """Return the key of the list that holds the execution records of `drill`."""
+    """Return the key of the Redis list in which the tasks of the drill `drill` record their runs."""
     return f"clusterkit:executions:{drill}"
 
 
 class ExecutionLog:
-    """Writes execution records to the result store."""
+    """Records the start and the end of each run of a drill's test task in the result store."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
         self._client: redis.Redis | None = None
 
     def write(self, drill: str, record: dict[str, Any], *, replicated: bool) -> None:
-        """Append `record`, retrying until the store accepts it and, if `replicated`, a replica has it.
+        """Append `record` to the drill's list, retrying on errors. If `replicated`, wait for a replica.
 
-        A lost reply can duplicate a record; the copies have the same `run` and `what`.
+        A retry can append the record twice. Readers detect this by the record's `run` and `what` fields.
         """
         cluster = self._app.conf.clusterkit_cluster_file
         if self._client is None:
@@ -86,7 +86,7 @@ def register(app: Celery) -> None:
     def drill(
         task: celery.Task, drill_id: str, number: int, milliseconds: int = 10, kind: Kind = "ok"
     ) -> int:
-        """Sleep for `milliseconds`, record the start and the end, and return `number`."""
+        """Record the start of this run, sleep for `milliseconds`, record the end, and return `number`."""
         if kind == "requeue" and not task.request.delivery_info["redelivered"]:
             raise Reject(requeue=True)
         record = {

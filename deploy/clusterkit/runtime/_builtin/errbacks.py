@@ -1,7 +1,7 @@
-"""The task that calls the errbacks of a dead-lettered task.
+"""The task that calls the errbacks (`link_error` callbacks) of a dead-lettered task.
 
-Celery calls some errbacks in-process, which needs the app's code. The dead-letter notifier does not have that
-code, so it delegates to a worker.
+Celery calls some errbacks in-process, which needs the app's code. The process that handles dead letters does
+not have that code, so it sends this task to a worker.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ def register(app: Celery) -> None:
 
     @app.task(name=PROBE, bind=True, ignore_result=False, shared=False)  # type: ignore[untyped-decorator]
     def probe(task: celery.Task, note: str = "") -> dict[str, str | int]:
-        """Return the node name, process id and release that ran the task, and `note` unchanged."""
+        """Return the worker's node name, process id and app release id, together with the caller's `note`."""
         return {
             "node": task.request.hostname,
             "pid": os.getpid(),

@@ -1,7 +1,7 @@
-"""Restore stock Celery behaviour (`celery_settings: stock`), so that drills can show how it loses tasks.
+"""Restore Celery's default behaviour (`celery_settings: stock`), so that fault tests can show task loss.
 
-That means early acknowledgements, no confirms, no `mandatory` flag, and Celery's own task class, consumer,
-producer and result backend. Addresses, passwords, queue names and execution records are kept.
+The defaults are early acknowledgements, no publisher confirms, no `mandatory` flag, and Celery's own classes.
+The cluster's addresses, passwords and queue names still apply, and test tasks still record their runs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _EXCHANGE_SETTINGS = {"task_default_exchange", "task_default_exchange_type"}
 
 
 def undo(app: Celery, cluster: ClusterFile, changed: Iterable[str]) -> None:
-    """Restore Celery's own classes in `app`, and Celery's defaults for the settings in `changed`."""
+    """Undo clusterkit's changes to `app`: restore Celery's classes, and reset the settings in `changed`."""
     app.amqp_cls, app.control_cls = Celery.amqp_cls, Celery.control_cls
     defaults = {name: DEFAULTS[name] for name in changed if name in DEFAULTS}
     apps.hold(app, **{name: defaults[name] for name in defaults.keys() - _EXCHANGE_SETTINGS})

@@ -1,1 +1,1 @@
-"""What a release runs on a host: manifest, hooks and environment."""
+"""Helpers that a deployment runs on each host, to inspect the app, run hooks and set the environment."""

@@ -1,9 +1,9 @@
-"""Start a program with the app's environment variables, byte for byte.
+"""Start a program with the app's environment variables, keeping their values exactly as given.
 
     CLUSTERKIT_ENVIRONMENT=eyJ... python -I -m clusterkit.runtime.base.environment PROGRAM [ARGUMENT]...
 
-systemd, supervisor and Compose each alter values: they strip quotes, cut at `#` or expand `$`. A service
-therefore gets all variables in one, as Base64-encoded JSON. If that one is unset, standard input is read.
+systemd, supervisor and Compose alter values: they strip quotes, cut at `#` or expand `$`. So all variables
+are passed as Base64-encoded JSON in `CLUSTERKIT_ENVIRONMENT`, or on standard input if that is unset.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ COMMAND: Final = "clusterkit.runtime.base.environment"
 
 
 def packed(variables: Mapping[str, str]) -> str:
-    """Encode `variables` as the value of `CLUSTERKIT_ENVIRONMENT`; an empty string if there are none."""
+    """Encode `variables` as Base64 JSON for `CLUSTERKIT_ENVIRONMENT`. Return "" if there are no variables."""
     text = json.dumps(dict(sorted(variables.items())))
     return base64.b64encode(text.encode()).decode() if variables else ""
 
 
 def unpacked(text: str | bytes) -> dict[str, str]:
-    """Decode the result of `packed`."""
+    """Decode Base64-encoded JSON, as produced by `packed`, into a dict of environment variables."""
     variables: dict[str, str] = json.loads(base64.b64decode(text)) if text else {}
     return variables
 
 
 def main() -> None:
-    """Replace this process with the program named on the command line."""
+    """Decode the app's environment variables, then exec the program on the command line with them."""
     environment = dict(os.environb)
     text = environment.pop(VARIABLE.encode(), b"") or sys.stdin.buffer.read()
     # Always UTF-8; os.environ would use the locale's encoding.

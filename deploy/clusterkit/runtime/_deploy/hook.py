@@ -1,4 +1,4 @@
-"""Run the commands of a release hook in a worker node's environment, and print their results as JSON.
+"""Run a deployment hook (shell commands such as a database migration), and print the results as JSON.
 
     echo ORDER | python -I -m clusterkit.runtime.base.hook
 
@@ -39,7 +39,7 @@ _MAX_OUTPUT: Final = 100_000
 
 @dataclass(frozen=True)
 class HookOrder:
-    """The shell commands of a hook and their environment. `secrets` names the variables to redact."""
+    """A request to run a hook's shell commands. `secrets` names the variables to redact from the output."""
 
     commands: list[str]
     time_limit: int
@@ -50,7 +50,7 @@ class HookOrder:
     secrets: list[str]
 
     def packed(self) -> str:
-        """Encode the order for this module's standard input."""
+        """Return this request as Base64-encoded JSON, the format that `main` reads from standard input."""
         return base64.b64encode(json.dumps(asdict(self)).encode()).decode()
 
 
@@ -64,7 +64,7 @@ class CommandResult:
 
 
 def run(order: HookOrder) -> list[CommandResult]:
-    """Run the commands until one fails, and return the results of those that ran."""
+    """Run the hook's commands in order, stopping at the first failure. Return a result per command run."""
     secrets = [order.variables[name] for name in order.secrets]
     secrets += passwords_in(order.cluster_file)
     results: list[CommandResult] = []
@@ -128,7 +128,6 @@ def run_command(
 
 
 def _terminate(process: subprocess.Popen[bytes]) -> bytes:
-    """Terminate a command's process group and return its output."""
     os.killpg(process.pid, signal.SIGTERM)
     with contextlib.suppress(subprocess.TimeoutExpired):
         return process.communicate(timeout=_GRACE)[0]
@@ -137,6 +136,6 @@ def _terminate(process: subprocess.Popen[bytes]) -> bytes:
 
 
 def main() -> None:
-    """Run the `HookOrder` on standard input."""
+    """Read a Base64-encoded `HookOrder` from standard input, run its commands, and print JSON results."""
     order = HookOrder(**json.loads(base64.b64decode(sys.stdin.buffer.read())))
     json.dump([asdict(result) for result in run(order)], sys.stdout)

@@ -2,7 +2,7 @@
 
     python -m clusterkit.runtime.manifest mycompany.worker:app [OUTBOX]
 
-A deployment runs this in each new release, so an app that cannot be imported never reaches a worker.
+A deployment runs this module on each new release, so an app that cannot be imported never reaches a worker.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ _STDOUT, _STDERR = 1, 2
 
 
 def manifest(app: Celery) -> dict[str, Any]:
-    """Import all task modules of `app` and return its manifest.
+    """Import all task modules of `app`, and return a dict that describes its tasks and their queues.
 
-    `tasks` maps task names to queues (None for the default queue). `schedule` and `named` map schedule
-    entries and settings to the queues they specify. `urgent` lists the tasks that have a priority. `memory`
-    is this process's resident memory in KiB, about that of an idle worker process.
+    `tasks` maps each task name to its queue (None for the default queue). `schedule` maps beat entries to
+    their queues, and `named` maps `task_routes` patterns to their queues. `urgent` lists the tasks that have
+    a priority. `memory` is this process's RSS in KiB, which approximates that of an idle worker process.
 
     Raises:
         BadInputError: The app has no tasks, was not passed to `configure`, or has an async or generator task.
@@ -137,7 +137,6 @@ def _has_priority(app: Celery, name: str) -> bool:
 
 
 def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
-    """Yield each pattern in `task_routes` with its route. Router functions are skipped."""
     given = app.conf.task_routes or ()
     for routes in given if isinstance(given, (list, tuple)) else [given]:
         if isinstance(routes, (Mapping, list, tuple)):
@@ -174,7 +173,7 @@ def _inspect_app(name: str) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Print the manifest of the app named on the command line."""
+    """Print the task names, queues and settings of the app named on the command line, as JSON."""
     if len(sys.argv) not in {2, 3}:
         sys.exit("usage: python -m clusterkit.runtime.manifest MODULE:APP [OUTBOX]")
     atexit.register(gc.freeze)  # skips the collection at exit

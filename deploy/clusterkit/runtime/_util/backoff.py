@@ -1,4 +1,4 @@
-"""Non-blocking exponential backoff, for a main process that must not wait for a dead server."""
+"""Exponential backoff that never sleeps: the caller asks whether the next attempt is due."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Backoff:
         return time.monotonic() >= self._until
 
     def start(self) -> float:
-        """Start the next delay after a failure, and return it in seconds."""
+        """Begin a waiting period after a failure, and return its length in seconds."""
         seconds = self._seconds
         self._until = time.monotonic() + seconds
         self._seconds = min(2 * seconds, _LONGEST)

@@ -13,14 +13,14 @@ FULL_SHARE = 0.02
 
 
 def is_full(free: int, size: int) -> bool:
-    """Return whether a filesystem of ``size`` bytes counts as full with ``free`` bytes left."""
+    """Return whether ``free`` bytes is below both 100 MiB and 2 % of the filesystem's ``size`` in bytes."""
     return free < min(FULL_BYTES, FULL_SHARE * size)
 
 
 def measure() -> dict[str, float]:
     """Return free and total disk space and memory in bytes, and the 1-minute load average per core.
 
-    The disk is the fuller of the filesystems of ``$CLUSTERKIT_HOME`` and /var/log.
+    Of the two filesystems that hold ``$CLUSTERKIT_HOME`` and /var/log, the fuller one is reported.
     """
     disks = [os.statvfs(place) for place in (os.environ.get("CLUSTERKIT_HOME", "/"), "/var/log")]
     disk = min(disks, key=lambda one: one.f_bavail / max(one.f_blocks, 1))

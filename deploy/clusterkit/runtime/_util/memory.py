@@ -25,7 +25,7 @@ def of_host() -> dict[str, int]:
 
 
 def available() -> int:
-    """Return the available memory in KiB: the host's, or that of this cgroup if it is less."""
+    """Return the available memory in KiB: the lesser of what the host and this process's cgroup have left."""
     free = of_host()["MemAvailable"]
     try:
         group = Path("/proc/self/cgroup").read_text(encoding="utf-8").partition("0::/")[2].strip()

@@ -1,7 +1,7 @@
-"""Finds quorum queue members that do not work although their broker node runs.
+"""Finds quorum queue members (replicas) that are broken although their broker node is running.
 
-RabbitMQ 4.0.5 leaves two kinds after a node's disk was full, and both last until the node is restarted: a
-member whose process is gone, and one that runs but never catches up. Each is a missing replica.
+After a node's disk was full, RabbitMQ 4.0.5 can leave a member without a process, or a member that never
+catches up with the leader. Either member stays broken until the node is restarted.
 
 Uses only the standard library: the Ansible modules import this file as `clusterkit_quorum`.
 """
@@ -34,15 +34,15 @@ def critical_queues(query: Query) -> list[str]:
 def members_down(
     queues: Iterable[Mapping[str, Any]], running: Collection[str], query: Query
 ) -> dict[str, list[str]]:
-    """Return node -> names of the queues whose member on that node is down, for the ``running`` nodes.
+    """Map each ``running`` broker node to the quorum queues whose member (replica) on that node is down.
 
     ``queues`` are items of ``/api/queues``. A member that is starting or catching up is also down for some
     seconds, so callers check twice.
 
-    `online` lists a member that is stuck, and is not updated without a leader. So the Raft state is also
-    queried (RabbitMQ 4.0 and later). That takes a request per queue, so it is limited to the queues that
-    RabbitMQ reports as critical, plus one that reveals a node on which all members are gone. RabbitMQ 3.10
-    has no such query, so its critical queues are returned for the node UNKNOWN.
+    A queue's `online` field includes stuck members, and goes stale when the queue has no leader. So the Raft
+    state is also queried, at one request per queue: for the queues that RabbitMQ reports as quorum-critical,
+    and for one more queue, to detect a node that has lost all its members. RabbitMQ 3.10 cannot report the
+    Raft state, so its quorum-critical queues are returned under the key `UNKNOWN`.
     """
     quorum = {queue["name"]: queue for queue in queues if queue.get("members") and "online" in queue}
     down = {

@@ -23,7 +23,7 @@ def passwords_in(text: str) -> list[str]:
 def redacted(text: str, secrets: Iterable[str]) -> str:
     """Return ``text`` with each of ``secrets`` replaced by ``***``.
 
-    Also replaces a secret's long lines and URL passwords, and their Python- and JSON-escaped forms.
+    Parts of a secret are replaced too: each line of 8 or more characters, URL passwords, and escaped forms.
     """
     parts = {part for secret in secrets for part in (secret, *passwords_in(secret))}
     parts |= {unquote(part) for part in parts}

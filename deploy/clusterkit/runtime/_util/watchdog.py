@@ -33,7 +33,7 @@ _MICROSECONDS: Final = 1_000_000
 
 
 class Watchdog:
-    """The main process's side of the watchdog: sends the keep-alives."""
+    """Sends keep-alives from a worker's main process to the monitor that kills the process if it hangs."""
 
     def __init__(self) -> None:
         self.seconds = float(os.environ.get(VARIABLE) or 0)
@@ -43,7 +43,7 @@ class Watchdog:
         self._sent_at = 0.0
 
     def arm(self) -> None:
-        """Start monitoring this process. Idempotent."""
+        """Turn on hang detection for this process. Further calls have no effect."""
         if not self.seconds or self._process == os.getpid():
             return
         self._process = os.getpid()
@@ -57,7 +57,7 @@ class Watchdog:
             self._notify(f"WATCHDOG_USEC={self.seconds * _MICROSECONDS:.0f}")
 
     def beat(self) -> None:
-        """Send a keep-alive, at most once per half `INTERVAL`."""
+        """Send a keep-alive, unless one was already sent in the last `INTERVAL / 2` seconds."""
         now = time.monotonic()
         if self._process != os.getpid() or now - self._sent_at < INTERVAL / 2:
             return
@@ -68,7 +68,7 @@ class Watchdog:
         self._notify("\n".join(state))
 
     def stopping(self) -> None:
-        """Start extending systemd's stop timeout, so that running tasks can finish."""
+        """Ask systemd, with each keep-alive from now on, for more time to finish the running tasks."""
         if self._stop_by is None:
             self._stop_by = time.monotonic() + float(os.environ.get(STOP_VARIABLE) or 0)
             self._sent_at = 0.0
@@ -112,7 +112,7 @@ watchdog = Watchdog()
 
 
 def watch(process: int, seconds: float, keepalives: socket.socket) -> str:
-    """Block until a process exits (return "") or sends nothing for ``seconds`` (return the reason).
+    """Wait until ``process`` exits or hangs. Return "" on exit, or a message after ``seconds`` of silence.
 
     ``process`` is a pidfd, which unlike a pid cannot be reused. Time in which the monitor itself is suspended
     (a sleeping laptop, a frozen container) does not count.
@@ -128,7 +128,6 @@ def watch(process: int, seconds: float, keepalives: socket.socket) -> str:
 
 
 def _receive(keepalives: socket.socket) -> bool:
-    """Read one keep-alive. Return False if the socket is closed."""
     try:
         return bool(keepalives.recv(4096))
     except OSError:
@@ -144,7 +143,7 @@ def kill(process: int) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Monitor the parent. ``arguments`` are its pid and the timeout; keep-alives arrive on stdin."""
+    """Kill the parent process if its keep-alives on stdin stop. ``arguments`` are its pid and a timeout."""
     pid, seconds = int(arguments[0]), float(arguments[1])
     process = os.pidfd_open(pid)
     leads_group = os.getpgid(pid) == pid == os.getpgrp()

@@ -30,7 +30,7 @@ __all__ = ["add"]
 
 
 def add(signature: Signature, using: Any = "default", *, key: str | None = None) -> AsyncResult:
-    """Store the messages of `signature.apply_async()` in the current transaction, and return its result.
+    """Save a task in the current database transaction, to be sent after commit. Return its `AsyncResult`.
 
     Args:
         signature: The task with its options, such as `charge.s(5).set(countdown=60)`. A countdown starts

@@ -1,4 +1,4 @@
-"""Run an outbox relay until SIGTERM or SIGINT. Set CLUSTERKIT_CONFIG to a cluster file, such as client.json.
+"""Publish the tasks in an outbox table until SIGTERM or SIGINT. Set CLUSTERKIT_CONFIG, e.g. to client.json.
 
 Examples:
   python -m clusterkit.runtime.outbox mycompany.database:engine    a SQLAlchemy engine
@@ -26,7 +26,7 @@ from clusterkit.runtime.outbox.relay import Relay
 
 
 def main() -> int:
-    """Run a relay and return the exit code."""
+    """Publish the tasks in the outbox table until SIGTERM or SIGINT, then return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m clusterkit.runtime.outbox",
         description=__doc__,

@@ -1,4 +1,4 @@
-"""The size of the outbox. Only a relay can read the app's database, so it reports to the result store."""
+"""Count the unsent tasks in the outbox table, and share the count with status commands through Redis."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Backlog:
 
 
 def count(using: Any) -> Backlog:
-    """Return the backlog of the outbox in the database `using`."""
+    """Return the number of unsent tasks in the outbox of the database `using`, and the age of the oldest."""
     ((tasks, first),) = run(using, f"SELECT count(*), min(added_at) FROM {MESSAGES}")
     return Backlog(tasks, round(max(time.time() - first, 0.0), 1) if tasks else 0.0)
 
@@ -51,6 +51,6 @@ def report(cluster: ClusterFile, using: Any, stop: threading.Event) -> None:
 
 
 def read(store: Any) -> Backlog | None:
-    """Return the backlog from the result store, or None if no relay reported it in the last minute."""
+    """Return the outbox backlog last written to the result store, or None if it is over a minute old."""
     found = store.get(KEY)
     return Backlog(**json.loads(found)) if found else None

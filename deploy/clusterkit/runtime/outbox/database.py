@@ -89,10 +89,10 @@ def find(location: str) -> Any:
 
 
 def run(using: Any, sql: str, **values: Any) -> Any:
-    """Execute `sql` and return its rows, or the number of changed rows if it returns none.
+    """Execute `sql`. Return the selected rows, or the number of changed rows for a write statement.
 
-    `using` is a SQLAlchemy session, connection or engine, or a Django database alias. An engine commits
-    immediately, and so does Django outside a transaction.
+    `using` is a SQLAlchemy session, connection or engine, or a Django database alias. The statement is
+    committed at once if `using` is an engine, or a Django alias with no open transaction.
 
     Raises:
         BadInputError: `using` is asynchronous.

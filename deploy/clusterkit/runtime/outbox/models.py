@@ -1,4 +1,4 @@
-"""The outbox tables as Django models. `database.add_tables` defines the same for SQLAlchemy."""
+"""The outbox tables as Django models. `database.add_tables` defines the same tables for SQLAlchemy."""
 
 from django.db import models
 
@@ -26,7 +26,7 @@ class Message(models.Model):
 
 
 class Relay(models.Model):
-    """The lease that makes one relay active."""
+    """A single row that records which relay process currently holds the right to publish the outbox."""
 
     id = models.IntegerField(primary_key=True)
     holder = models.TextField()

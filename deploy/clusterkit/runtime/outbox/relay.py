@@ -1,4 +1,4 @@
-"""Publish the outbox's rows, and delete each row when the broker has confirmed its message.
+"""The outbox relay: publish each row of the outbox table, and delete the row when the broker confirms it.
 
 One relay is active and keeps incrementing a counter in the database. A standby takes over when the counter
 has not changed for 15 s by its own clock, so host clocks need not agree. If a relay dies between a confirm
@@ -62,7 +62,7 @@ class Row(NamedTuple):
     added_at: float
 
     def message(self) -> Message:
-        """Return the message to publish. A refusal is not retried, so that other rows are not delayed."""
+        """Return the row as a message to publish once: a retry after a rejection would delay other rows."""
         where = target(self.exchange, self._routing_key(), mandatory=True)
         head, body = bytes(self.head), bytes(self.body)
         return Message(self.id, self.task_id, where, head, body, self.priority, give_up_at=time.monotonic())
@@ -77,7 +77,7 @@ class Row(NamedTuple):
 
 
 class Lease:
-    """A lease in the database that makes one of several relays active."""
+    """An expiring lock in the database, which ensures that only one relay process publishes the outbox."""
 
     def __init__(self, using: Any) -> None:
         self._using = using
@@ -141,7 +141,7 @@ class Relay:
         self._skipped_rows: dict[int, float] = {}
 
     def run(self) -> None:
-        """Relay until stopped, retrying after broker and database errors."""
+        """Publish outbox rows until `stop` is set, retrying after broker and database errors."""
         while not self._stop.is_set():
             try:
                 if not (self._lease.hold() and self._send_batch()):
@@ -155,7 +155,6 @@ class Relay:
             self._lease.release()
 
     def _send_batch(self) -> bool:
-        """Send the oldest messages, and return whether there were any."""
         self._delete_confirmed()  # retries a delete that failed
         rows = self._oldest()
         for group in _one_of_each_key(rows):
@@ -179,7 +178,6 @@ class Relay:
         return [Row(*values) for values in run(self._using, sql, **queues)]
 
     def _send(self, rows: list[Row]) -> None:
-        """Send ``rows``, and delete those that the broker has confirmed."""
         try:
             self._publish(rows)
         except (ChannelError, NotAllowedError) as error:
@@ -205,7 +203,7 @@ class Relay:
                 return
 
     def _find_refused(self, rows: list[Row], error: Exception) -> None:
-        """Bisect `rows` to skip the one for which the broker closed the channel, and send the others."""
+        """Bisect `rows` to find the row that made the broker close the channel, and send the other rows."""
         if len(rows) == 1:
             self._skipped_rows[rows[0].id] = time.monotonic() + _SKIP_SECONDS
             logger.error("task %s[%s] cannot be sent: %s", rows[0].task, rows[0].task_id, error)
@@ -226,11 +224,11 @@ class Relay:
             self._confirmed.clear()
 
     def confirmed(self, message: Message) -> None:
-        """Mark a confirmed message for deletion. Called by the pipeline."""
+        """Handle the broker's confirm of `message`: remember that its outbox row can be deleted."""
         self._confirmed.append(message.number)
 
     def refused(self, message: Message, reason: str) -> None:
-        """Skip the queue of a message that was unroutable or hit a full queue. Called by the pipeline."""
+        """Handle a message that the broker rejected: keep its row, and send nothing to its queue for 10 s."""
         row = self._sent[message.number]
         if row.routing_key not in self._skipped_queues:
             logger.error("task %s[%s] was refused and stays in the outbox: %s", row.task, row.task_id, reason)

@@ -1,1 +1,1 @@
-"""Entry points of the scheduler, the metrics exporter and the dead-letter notifier."""
+"""Long-running services: the beat scheduler, the Prometheus exporter and the handler of dead letters."""

@@ -22,7 +22,7 @@ _log = get_logger("celery.beat")
 
 
 class DatabaseScheduler(Unlocked):
-    """A scheduler that sends tasks only while it holds the lock, which RedBeat acquires when beat starts."""
+    """A django-celery-beat scheduler that sends tasks only while it holds RedBeat's lock in Redis."""
 
     lock: Any = None
 
@@ -48,10 +48,10 @@ class DatabaseScheduler(Unlocked):
         return seconds
 
     def _reset_future_times(self, now: datetime) -> int:
-        """Set last-run times that are in the future to `now`, and return how many there were.
+        """Set last-run times that are in the future to `now`, and return how many were changed.
 
-        An entry that never ran is timed from its last change. If it has a last-run time anyway, a program
-        set that to postpone it, and it is kept.
+        An entry that never ran is timed from its modification time, so that time is reset instead. If such an
+        entry has a last-run time, the app set that time to postpone the entry, and the time is kept.
         """
         if not getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True):
             now = now.replace(tzinfo=None)

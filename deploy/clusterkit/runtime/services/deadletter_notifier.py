@@ -85,7 +85,7 @@ _REASONS: Final = {
 
 @dataclass(frozen=True)
 class Notification:
-    """A dead-lettered task. `times` counts how often it was dead-lettered, including after replays."""
+    """The details of a dead-lettered task. `times` is how often its message has been dead-lettered so far."""
 
     request: Context
     queue: str
@@ -97,7 +97,7 @@ class Notification:
 
     @classmethod
     def of(cls, message: amqp.Message) -> Notification | None:
-        """Parse a dead-lettered message, however malformed. Return None if it has no valid task id."""
+        """Parse a dead-lettered message, even a malformed one. Return None if it has no valid task id."""
         headers = message.headers or {}
         payload = _payload(bytes(message.body or b""), headers.get("compression"))
         args, kwargs, fields = _parts(payload)
@@ -138,7 +138,7 @@ class Notification:
         return str(states.REVOKED if self.reason == "expired" else states.FAILURE)
 
     def error(self, rejection: rejections.Rejection | None) -> Exception:
-        """Return the exception for the caller, with the worker's reason if there is a `rejection`."""
+        """Return the exception to store as the task's result. `rejection` adds why a worker rejected it."""
         why = _REASONS.get(self.reason, self.reason or "for an unknown reason")
         if rejection:
             why = f"{why} {logical(rejection.node)}: {rejection.kind}: {rejection.detail}"
@@ -164,7 +164,6 @@ def _payload(body: bytes, compression: Any) -> Any:
 
 
 def _parts(payload: Any) -> tuple[Any, Any, dict[str, Any]]:
-    """Return the args, kwargs and other fields of a protocol 1 or protocol 2 body."""
     if isinstance(payload, list) and len(payload) == validation.BODY_PARTS:
         args, kwargs, embed = payload
         return args, kwargs, embed if isinstance(embed, dict) else {}
@@ -174,10 +173,10 @@ def _parts(payload: Any) -> tuple[Any, Any, dict[str, Any]]:
 
 
 class Backend(results.Backend):
-    """The result backend for a process that does not have the app's code."""
+    """A result backend that records dead-lettered tasks as failed, without importing the app's code."""
 
     def call_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
-        """Send a task that calls the errbacks of `request` to the failed task's queue."""
+        """Delegate the errbacks of `request` to a worker, through a task sent to the failed task's queue."""
         del traceback
         fields = {name: getattr(request, name, None) for name in _ERRBACK_FIELDS}
         app.send_task(
@@ -189,11 +188,11 @@ class Backend(results.Backend):
         )
 
     def result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
-        """Mark each stored result, also of a chord or chain, so that a replay can recognize it."""
+        """Add the dead-letter count to a result, so that a later replay can recognize the result."""
         return {**super().result_meta(*args, **options), settled.MARK: _current.times}
 
     def store_failure(self, notification: Notification, error: Exception) -> bool:
-        """Store and publish the task's failure. Return False if it had finished or was replayed."""
+        """Store the task's failure. Return False if the task has already finished or been republished."""
         request, state = notification.request, notification.state
         meta = self.result_meta(self.encode_result(error, state), state, None, request)
         value = self.encode({**meta, "task_id": request.id})
@@ -207,7 +206,7 @@ class Backend(results.Backend):
 
 
 def channel_of(request: Context) -> str | None:
-    """Return the channel on which a `ClusterExecutor` awaits the task, or None for any other task."""
+    """Return the Redis pub/sub channel on which a `ClusterExecutor` awaits this task's result, or None."""
     args = request.args
     if request.task != CALL or not isinstance(args, list) or len(args) <= _CHANNEL:
         return None
@@ -225,7 +224,7 @@ _current = _Current()
 
 
 class Notifier:
-    """Handles notifications, from several threads. Events name `node` as their worker."""
+    """Reports dead-lettered tasks as failed; thread-safe. Its Celery events use `node` as the hostname."""
 
     def __init__(self, node: str) -> None:
         self._node = node
@@ -265,7 +264,6 @@ class Notifier:
         settled.settle(backend.client, notification.death)
 
     def _send_event(self, notification: Notification, error: Exception) -> None:
-        """Send a task event for Flower, without a confirm."""
         request = notification.request
         about = {"uuid": request.id, "name": request.task}
         with self._lock, contextlib.suppress(OSError, AMQPError, OperationalError):
@@ -286,7 +284,7 @@ class Notifier:
 
 @dataclass(frozen=True, eq=False)
 class InProgress:
-    """A notification that is being handled and is not acknowledged yet."""
+    """A dead-lettered message that a thread is still handling, and that is not yet acknowledged."""
 
     message: amqp.Message
     future: Future[None]
@@ -295,7 +293,7 @@ class InProgress:
 
 
 class Consumer:
-    """Consumes the notification queue and passes each message to `notifier`, until `stop` is set."""
+    """Consumes copies of dead-lettered messages and passes each to `notifier`, until `stop` is set."""
 
     def __init__(self, notifier: Notifier, stop: threading.Event) -> None:
         self._notifier, self._stop = notifier, stop
@@ -341,7 +339,6 @@ class Consumer:
         self._settle(channel)
 
     def _dispatch(self, connection: Connection) -> None:
-        """Submit the notifications that have arrived to the thread pool."""
         arrived = self._arrived.copy()
         if not arrived:
             return
@@ -355,7 +352,6 @@ class Consumer:
         ]
 
     def _settle(self, channel: Any) -> None:
-        """Acknowledge the notifications that have been handled."""
         for held in [one for one in self._held if one.future.done()]:
             self._held.remove(held)
             if held.future.exception():
@@ -387,7 +383,7 @@ def _exit_with_worker(stop: threading.Event) -> None:
 
 
 def main(node: str) -> None:
-    """Run the notifier until the main process of the worker `node` exits."""
+    """Report dead-lettered tasks as failed, until the main process of the worker `node` exits."""
     logging.basicConfig(
         level=logging.INFO, format="[%(asctime)s: %(levelname)s/notifier] %(message)s", stream=sys.stderr
     )

@@ -57,11 +57,11 @@ class Broker:
         return self._get("queues/%2F")
 
     def nodes(self) -> list[dict[str, Any]]:
-        """Return the broker nodes with their alarms, disk space and memory. Raise as `queues` does."""
+        """Return the broker nodes with their alarms, disk space and memory use, from the HTTP API."""
         return self._get("nodes?columns=name,running,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit")
 
     def query(self, path: str) -> Any:
-        """Return the JSON body of `path`, even of a failing health check, or None if the request fails."""
+        """GET `path` and return the JSON body of a 200 or 503 response. Return None on any other outcome."""
         try:
             return self._get(path, HTTPStatus.SERVICE_UNAVAILABLE)
         except (OSError, HTTPException, ValueError):
@@ -89,7 +89,7 @@ class Certificates:
         self.expiries: dict[tuple[str, str], float] = {}
 
     def run(self, ca_file: str) -> None:
-        """Check the certificates periodically, forever. An unreachable server keeps its last value."""
+        """Refresh the expiry times in an endless loop. An unreachable server keeps its last known time."""
         while True:
             try:
                 servers = json.loads(self._store.get(EXPECTED) or "{}").get("servers", [])
@@ -154,7 +154,7 @@ def with_basic_auth(app: Any, users: dict[str, str]) -> Callable[..., Iterable[b
 
 
 def main() -> None:
-    """Serve forever. The options file has `address`, `port`, `users` (name -> password) and `broker_api`."""
+    """Serve the metrics over HTTP forever, configured by the JSON file named on the command line."""
     options = json.loads(Path(sys.argv[1]).read_text(encoding="utf-8"))
     logging.basicConfig(format="[%(asctime)s: %(levelname)s] %(message)s", stream=sys.stderr)
     cluster = ClusterFile.load(os.environ[CONFIG_VARIABLE])

@@ -1,7 +1,7 @@
 """The Prometheus metrics, and the collector that reads them from the result store and the broker.
 
-The collector is stateless, so any number of exporters report the same values. A worker node and its
-replacement have different `worker` labels: a sum of their counters would drop when the old node exits.
+The collector is stateless, so any number of exporters report the same values. During a deployment, the old
+and the new worker get different `worker` labels. A shared counter would drop when the old worker exits.
 """
 
 from __future__ import annotations
@@ -166,13 +166,13 @@ class Broker(Protocol):
     """The parts of RabbitMQ's HTTP API that the collector uses."""
 
     def queues(self) -> list[dict[str, Any]]:
-        """Return all queues."""
+        """Return all queues, as listed by RabbitMQ's HTTP API."""
 
     def nodes(self) -> list[dict[str, Any]]:
-        """Return all nodes."""
+        """Return all broker nodes, as listed by RabbitMQ's HTTP API."""
 
     def query(self, path: str) -> Any:
-        """Return the JSON body of ``path``, or None."""
+        """GET ``path`` from RabbitMQ's HTTP API and return the JSON body, or None if the request fails."""
 
 
 class Certificates(Protocol):
@@ -183,7 +183,7 @@ class Certificates(Protocol):
 
 
 class Metrics:
-    """A `prometheus_client` collector that queries its sources on every scrape. `names` are the queues."""
+    """A Prometheus collector that queries Redis and RabbitMQ on each scrape. `names` are the queue names."""
 
     def __init__(
         self,
@@ -195,7 +195,7 @@ class Metrics:
         self._store, self._broker, self._names, self._certificates = store, broker, names, certificates
 
     def collect(self) -> Iterator[Any]:
-        """Yield all metrics. Those of a source that does not respond have no samples."""
+        """Yield all metric families. If the broker or result store is down, its families are empty."""
         families = {name: metric.family(name) for name, metric in METRICS.items()}
         for source, values in (("results", self._of_store), ("broker", self._of_broker)):
             try:
@@ -224,7 +224,6 @@ class Metrics:
             yield from _of_worker((logical(worker), worker), report)
 
     def _of_store_health(self, servers: list[list[Any]]) -> Iterator[Value]:
-        """Yield the result store's memory use and its number of missing replicas."""
         try:
             info: Any = self._store.info("memory", "replication")
         except NoPermissionError:  # during a rollback, the ACL of an older version denies INFO

@@ -1,7 +1,7 @@
-"""The scheduler: RedBeat, which keeps the schedule and a lock in the result store, with two fixes.
+"""The Celery beat scheduler: RedBeat, which keeps the schedule and a lock in Redis, with two fixes.
 
-RedBeat 2.4 computes and stores local times, so at a daylight saving change entries stop running or run
-continuously; this module uses UTC. RedBeat also stores custom schedules as plain intervals or crontabs.
+RedBeat 2.4 uses local times, so entries stall or run continuously when daylight saving time changes. This
+module uses UTC instead. It also preserves custom schedule classes, which RedBeat reduces to their base class.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _NEVER: Final = timedelta(days=36_500)
 def last_run_in_future(store: Any, now: datetime) -> list[str]:
     """Return the names of entries whose recorded last run is more than `CLOCK_TOLERANCE` after `now`.
 
-    An entry that a program created with such a time, to postpone it, has no run count and is omitted.
+    Entries that never ran are omitted if the app created them with a future time in order to postpone them.
 
     Raises:
         redis.exceptions.RedisError: `store` did not respond.
@@ -69,7 +69,7 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
 
     @classmethod
     def from_key(cls, key: str, app: Celery) -> Self:
-        """Load the entry stored at `key`, taking a custom schedule from the app's `beat_schedule`."""
+        """Load the entry at the Redis `key`. A custom schedule object is restored from `beat_schedule`."""
         entry: Self = super().from_key(key, app=app)
         given = dict(app.conf.beat_schedule.get(entry.name, {})).get("schedule")
         if isinstance(given, BaseSchedule):
@@ -79,7 +79,7 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
         return entry
 
     def save(self) -> Self:
-        """Store the entry."""
+        """Save the entry in Redis. A custom schedule, which RedBeat cannot store, gets a placeholder."""
         if not _is_custom(self.schedule):
             super().save()
             return self
@@ -154,14 +154,14 @@ class Scheduler(RedBeatScheduler):
         return seconds
 
     def reserve(self, entry: RedBeatSchedulerEntry) -> RedBeatSchedulerEntry:
-        """Record that `entry` runs now, and return it without the `starting_deadline` option."""
+        """Record that `entry` runs now. Return it without `starting_deadline`, a scheduler-only option."""
         reserved = super().reserve(entry)
         reserved.options = {name: value for name, value in entry.options.items() if name != STARTING_DEADLINE}
         return reserved
 
 
 def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
-    """Return django-celery-beat's scheduler if the Django project has it installed, else RedBeat's."""
+    """Create the beat scheduler for `app`: django-celery-beat's if Django has it installed, else RedBeat."""
     django = sys.modules.get("django.apps")
     if django and django.apps.ready and django.apps.is_installed("django_celery_beat"):
         from clusterkit.runtime.services.database_scheduler import DatabaseScheduler  # noqa: PLC0415 - few have Django

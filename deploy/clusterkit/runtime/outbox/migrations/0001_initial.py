@@ -8,7 +8,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    """Create the message table and the relay lease table."""
+    """Create the table of unsent messages, and the table that records which relay process is active."""
 
     initial = True
     dependencies: list[Any] = []
