@@ -48,7 +48,7 @@ class Service:
 
     @property
     def name(self) -> str:
-        """The program name without its suffix: worker-cpu for the program worker-cpu.b."""
+        """The name without the `.b` suffix that lets two releases run side by side, such as worker-cpu."""
         return self.program.partition(".")[0]
 
     @property
@@ -124,7 +124,7 @@ class Supervisor:
                 os.killpg(found["pid"], signal.SIGKILL)
 
     def start(self, program: str) -> None:
-        """Start ``program``, without waiting for it."""
+        """Start ``program``, without waiting until the program is running."""
         self._call("startProcess", program, False)  # noqa: FBT003 - as above
 
     def _call(self, method: str, *arguments: object) -> Any:

@@ -4,9 +4,10 @@
     python -P launcher.py module NAME ARGUMENT...
     python -P launcher.py check APP SOURCE_FOLDER
 
-Importing Celery takes two thirds of a small app's start-up time, so `make dev` starts these processes before
-a file is saved. The input line is a suffix for the worker's name, such as ``.b``. This file runs in the
-deployed app's environment, which has no `clusterkit.ops` and may have an older `clusterkit.runtime`.
+Importing Celery takes two thirds of a small app's start-up time. To restart the app faster, `make dev` starts
+launchers in advance, and sends each a line when the developer saves a source file. The line is a suffix for
+the worker's name, such as ``.b``. The launcher runs in the deployed app's virtual environment. That
+environment has no `clusterkit.ops` and may have an older `clusterkit.runtime`.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class Process:
     """A subprocess that preloads Celery, and imports the app only when `start` is called.
 
-    Its output is appended to the service's log file. If ``stdout`` is given, standard output goes there.
+    Output is appended to the service's log file. If ``stdout`` is given, standard output goes to ``stdout``.
     """
 
     def __init__(self, service: Service, stdout: IO[bytes] | None = None) -> None:

@@ -1,4 +1,4 @@
-"""One run of `make dev`: replace the deployed services, restart on every save, restore the services."""
+"""One run of `make dev`: run the app's services from source, in place of the deployed services."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
 
 
 def needs_release(cluster: Cluster, source: Source) -> bool:
-    """Return whether the app must be rebuilt, because its dependencies may differ from those deployed."""
+    """Return whether to rebuild the app, because the deployed dependencies may be out of date."""
     current = releases.Record.load(cluster).current
     if not current or current.source != cluster.app_source:
         return True
@@ -87,7 +87,7 @@ def needs_release(cluster: Cluster, source: Source) -> bool:
 
 
 class _Session:
-    """The event loop of `make dev`. It uses one thread, because a child exits with its parent thread."""
+    """The `make dev` loop. Single-threaded: a child process exits with the thread that started it."""
 
     def __init__(self, cluster: Cluster, source: Source, console: Console) -> None:
         self._cluster, self._source = cluster, source
@@ -151,7 +151,7 @@ class _Session:
             )
 
     def _restart(self) -> None:
-        """Stop the running services, then test-import the new code, so that an error is shown only once."""
+        """Stop the services, then test-import the app, so that not every service logs an import error."""
         for process in self._running:
             process.stop()
         if self._check:
@@ -162,7 +162,7 @@ class _Session:
         self._check.start()
 
     def _advance(self) -> None:
-        """Start the services once the test import succeeds; then preload processes for the next save."""
+        """Start the services once the app imports cleanly; then preload processes for the next restart."""
         if not self._check:
             if time.monotonic() > self._standby_at:
                 self._launch_standby()
@@ -217,7 +217,6 @@ class _Session:
         return process if process and process.poll() is None else self._launch(service)
 
     def _poll(self) -> None:
-        """Print new log lines, and forget the processes that have exited."""
         exited = {process: status for process in self._running if (status := process.poll()) is not None}
         self._print_logs()
         for process, status in exited.items():

@@ -40,7 +40,7 @@ class Source:
 
     @classmethod
     def of(cls, cluster: Cluster, override: str = "") -> Source:
-        """Return the source that ``override`` names, or else the inventory's `app_source`.
+        """Return the source at the path ``override`` if given, otherwise at the inventory's `app_source`.
 
         Raises:
             BadInputError: the source is not a folder, or does not contain the module of `celery_app`.

@@ -1,7 +1,8 @@
 """Add worker hosts when tasks would wait too long, and remove hosts that are no longer needed.
 
-The operator's `scale_out` and `scale_in` commands create and destroy the machines. A host that is being added
-or removed is recorded as "unfinished". Each run first removes such hosts, so that no machine is leaked.
+The inventory's `scale_out` and `scale_in` commands create and destroy the machines. While a host is being
+added or removed, it is recorded as "unfinished". Each run first destroys the hosts that an earlier run left
+unfinished, so that no machine is leaked.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _TAIL_LINES: Final = 40
 
 @dataclass(frozen=True)
 class Decision:
-    """The hosts to add and remove, and why. ``spare`` is an unneeded host, not yet due for removal."""
+    """The hosts to add and remove, and why. ``spare`` is an unneeded host that is kept a while longer."""
 
     why: str
     add: tuple[str, ...] = ()
@@ -79,7 +80,7 @@ def decide(
 ) -> Decision:
     """Decide which hosts to add or remove for the load on ``nodes``.
 
-    ``added`` lists the autoscaled hosts, oldest first, and ``free`` the names available for new hosts.
+    ``added`` lists the autoscaled hosts, oldest first. ``free`` lists the names available for new hosts.
     ``spare_for`` is the number of seconds for which the newest host has been unneeded.
     """
     if len(added) > settings.max_hosts:
@@ -147,7 +148,7 @@ class Autoscaler:
             and (wait := _COOLDOWN - scaled_hosts.seconds_since_failure(self._cluster)) > 0
         ):
             raise PreflightError(
-                f"{decision.why}, but the last host failed to join, so scale-out is paused for {wait:.0f} s",
+                f"{decision.why}, but a new host failed to join, so scale-out is paused for {wait:.0f} s",
                 next_step="run make cluster-audit to see the failure, or"
                 f" {self._cluster.make('cluster-autoscale', FORCE='yes')} to retry now",
             )
@@ -197,9 +198,9 @@ class Autoscaler:
         return list(itertools.islice(free, max(self._settings.max_hosts - len(machines), 0)))
 
     def _lost(self) -> list[str]:
-        """Return the autoscaled hosts that send no reports and are unreachable over SSH.
+        """Return the autoscaled hosts that send no status reports and are unreachable over SSH.
 
-        If a host in hosts.yml is unreachable too, return []. Drained hosts may be rebooting and are left out.
+        Return [] if a permanent host is unreachable too. Drained hosts may be rebooting and are left out.
         """
         drained = {mark.host for mark in drain_marks.marks(self._cluster)} - {
             *scaled_hosts.unfinished(self._cluster)
@@ -224,13 +225,13 @@ class Autoscaler:
             self._load()
             if self._cluster.hosts != before:
                 raise PreflightError(
-                    "the list of hosts changed during this run, so it stopped",
+                    "the list of hosts changed during this run, so the autoscaler stopped",
                     next_step="run the command again",
                 )
             if releases.Record.load(self._cluster).unfinished:  # a deployment would roll it back
                 raise PreflightError(
                     "the last release reached only some hosts; no host was added or removed",
-                    next_step="run make cluster-release to finish it, or make cluster-rollback to undo it",
+                    next_step="run make cluster-release to finish the release, or make cluster-rollback",
                 )
             yield
 
@@ -253,7 +254,7 @@ class Autoscaler:
             scaled_hosts.record_join(self._cluster, failed=False)
 
     def _join(self, hosts: Sequence[str]) -> None:
-        """Create a machine for each host. If a creation fails, still deploy to the machines that exist."""
+        """Create a machine for each host and deploy to the new machines, even if a later creation fails."""
         machines: dict[str, str] = {}
         failure = None
         try:
@@ -271,19 +272,17 @@ class Autoscaler:
             raise failure
 
     def _create_machine(self, host: str, others: Sequence[str]) -> str:
-        """Create a machine for ``host`` and return its IP address, which no other host may already use."""
         taken = {*others, *(one.address for one in addresses.resolved(self._cluster).hosts.values())}
         for line in reversed(self._run("scale_out", host).splitlines()):
             with contextlib.suppress(ValueError):
                 if (address := str(ipaddress.IPv4Address(line.strip()))) not in taken:
                     return address
         raise DeployError(
-            f"scale_out printed no address for {host}, or one that another host already uses",
-            next_step="change it to print the new machine's IPv4 address on a line of its own",
+            f"scale_out printed no address for {host}, or an address that another host already uses",
+            next_step="change scale_out to print the new machine's IPv4 address on a line of its own",
         )
 
     def _remove(self, hosts: Sequence[str], *, unfinished: bool = False) -> None:
-        """Drain and remove ``hosts``; ``unfinished`` also removes half-added and half-removed hosts."""
 
         def wanted() -> list[str]:
             return list(
@@ -344,7 +343,7 @@ class Autoscaler:
                 tail = "".join(f"\n  {line}" for line in end_of(output, _TAIL_LINES))
                 raise DeployError(
                     f"{hook} for {host}: `{command}` failed with exit code {code}{tail}",
-                    next_step=f"fix it, then run {self._cluster.make('cluster-autoscale')} to resume",
+                    next_step=f"fix the command; run {self._cluster.make('cluster-autoscale')} to resume",
                 )
             progress.show(command, output)
             progress.done(host, changed=True)

@@ -1,7 +1,7 @@
 """Back up and restore a cluster's inventory, secrets, certificates, broker definitions and schedule.
 
-A backup is one encrypted file, without messages or results. A restore makes no temporary decrypted copies,
-except for a copy of the inventory, which it validates in an owner-only directory under `.cluster`.
+A backup is one encrypted file, without messages or results. During a restore, the only temporary decrypted
+data on disk is a copy of the inventory, written for validation to an owner-only directory under `.cluster`.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class Backup:
 
 def _check_format(found: str) -> None:
     if found != FORMAT:
-        raise ValueError(f"its format is {found!r}, not {FORMAT!r}")
+        raise ValueError(f"the file's format is {found!r}, not {FORMAT!r}")
 
 
 def _encode(files: Files) -> dict[str, str]:
@@ -238,7 +238,6 @@ def conflicts(
 
 
 def _is_same_cluster(backup: Backup, state_dir: Path) -> bool:
-    """Return whether the secrets file in ``state_dir`` is identical to the secrets file in the backup."""
     return _state_files(state_dir).get(_SECRETS) == backup.state[_SECRETS]
 
 
@@ -260,7 +259,8 @@ class Restored:
 def restore_files(backup: Backup, cluster: Cluster, directory: Path, *, keep_inventory: bool) -> Path | None:
     """Restore the inventory to ``directory``, and secrets and certificates to the state directory.
 
-    Existing files that differ from the backup are moved to a new directory. Return that directory, or None.
+    Existing files that differ from the backup are moved aside. Return their new directory, or None if no
+    file was moved.
     """
     aside = None
     # The deployment that follows checks the cluster's home against the restored secrets.

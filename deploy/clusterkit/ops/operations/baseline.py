@@ -57,7 +57,7 @@ class Unchanged:
 
 @dataclass(frozen=True)
 class Baseline:
-    """A snapshot of the last successful deployment. ``order`` is a digest of that deployment's inputs."""
+    """A snapshot of the last successful deployment. The field ``order`` holds a digest of its inputs."""
 
     order: str
     facts: dict[str, HostFacts]
@@ -80,7 +80,7 @@ class Baseline:
 
 
 def difference(before: State, now: State) -> str:
-    """Return the host and item of the first difference between two states, or "" if they are equal."""
+    """Compare two snapshots of the hosts. Return the first difference as "host: item", or "" if none."""
     for where in sorted({*before, *now}):
         if other := {*before.get(where, ())} ^ {*now.get(where, ())}:
             return f"{where}: {min(other).partition(': ')[0]}"
@@ -143,7 +143,7 @@ def _release(
     """Return the release to deploy, built for the Python versions in the baseline.
 
     Raises:
-        ChangedError: the hosts changed (and may have another Python), or release hooks are pending.
+        ChangedError: the hosts have changed since the baseline, or the release's hooks have not run yet.
         ReleaseError: the release cannot be found or built.
     """
     if before.facts.keys() != cluster.hosts.keys():
@@ -199,7 +199,7 @@ def verify(cluster: Cluster, before: Baseline) -> tuple[NodeStatus, ...]:
 
 
 def drift(cluster: Cluster) -> State | None:
-    """Return host -> manual changes since the last deployment, or None if no baseline was saved."""
+    """Return the manual changes on each host since the last deployment, or None if no baseline exists."""
     before = Baseline.load(cluster)
     if not before:
         return None
@@ -278,5 +278,4 @@ def _broker_state(cluster: Cluster) -> list[str]:
 
 
 def _describe(section: str, items: Iterable[dict[str, Any]]) -> list[str]:
-    """Return a ``section name: digest`` line per item. A digest is used because items contain secrets."""
     return [f"{section} {item.get('name') or item['user']}: {_digest(item)}" for item in items]

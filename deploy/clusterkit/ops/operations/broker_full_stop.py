@@ -36,7 +36,7 @@ _DOCS: Final = "docs/howto/brokers.md#from-debian-13-to-14"
 
 @dataclass(frozen=True)
 class UpgradeResult:
-    """The result of an upgrade: versions, client downtime (``away``, seconds) and verified counts."""
+    """The result of a RabbitMQ upgrade. ``away`` is the number of seconds for which clients were blocked."""
 
     before: str
     after: str
@@ -53,12 +53,12 @@ def plan(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
     """Plan an upgrade that stops all brokers at once. ``offers`` gives the running and new versions.
 
     Raises:
-        PreflightError: the cluster runs on this machine, or has no backup from the last 24 hours.
+        PreflightError: the cluster is a single-machine cluster, or has no backup from the last 24 hours.
     """
     if not cluster.tls:
         raise PreflightError(
-            f"cannot upgrade RabbitMQ for cluster {cluster.name!r}: it uses this machine's packages",
-            next_step=f"run {cluster.make('cluster-down')}, upgrade the machine's packages, then run"
+            f"cannot upgrade RabbitMQ for cluster {cluster.name!r}: the cluster uses this machine's packages",
+            next_step=f"run {cluster.make('cluster-down')}, upgrade RabbitMQ on this machine, then run"
             f" {cluster.make('cluster-up')}",
         )
     if time.time() - (audit.last_backup(cluster) or 0) > _MAX_BACKUP_AGE:
@@ -85,7 +85,7 @@ These versions cannot run side by side, so all brokers stop at once:
 def missing(before: Holdings, after: Holdings) -> list[str]:
     """Return a line for each item that the brokers held before the upgrade and no longer hold.
 
-    Messages are compared by total, because delayed messages move between queues in the meantime.
+    Only the total message count is compared, because delayed messages move between queues in the meantime.
     """
     found = []
     if after.total < before.total:
@@ -106,7 +106,7 @@ def upgrade(
 ) -> UpgradeResult:
     """Upgrade all brokers at once, or resume such an upgrade at the stage saved in ``state``.
 
-    ``force`` continues despite missing data, but only if the previous attempt already reported that loss.
+    ``force`` accepts missing queues or messages, but only if an earlier attempt already reported the loss.
 
     Raises:
         DeployError, InterruptedByUserError: a step failed or was interrupted. If a broker was already
@@ -138,8 +138,6 @@ def upgrade(
 
 
 class _Run:
-    """Runs the stages of an upgrade of all brokers at once, and saves the progress after each stage."""
-
     def __init__(self, cluster: Cluster, state: BrokerUpgrade, progress: Progress, gate_timeout: int) -> None:
         self.state = state
         self._cluster = cluster

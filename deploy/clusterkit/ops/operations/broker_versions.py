@@ -1,7 +1,8 @@
 """The supported RabbitMQ upgrade paths: rolling (one broker at a time) or full-stop (all brokers at once).
 
 Sources, as of RabbitMQ 4.2: https://www.rabbitmq.com/docs/upgrade ("version upgradability", "feature flags")
-and https://www.rabbitmq.com/docs/which-erlang. Only versions with a rolling path may be mixed in a cluster.
+and https://www.rabbitmq.com/docs/which-erlang. Two versions may run in one cluster only if RabbitMQ supports
+a rolling upgrade between them.
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ class Offer:
 
     @property
     def due(self) -> bool:
-        """Whether an upgrade is due: apt has a newer package, or the installed one is not yet running."""
+        """Whether an upgrade is due: apt has a newer package, or the installed version is not running yet."""
         return self.order == "newer" or (
             self.order == "same" and parts(self.running) != parts(self.installed)
         )
@@ -220,7 +221,6 @@ def _erlang_problems(offer: Offer) -> list[str]:
 
 
 def _mixed_versions(offers: list[Offer]) -> list[str]:
-    """Return a message for each pair of incompatible RabbitMQ versions that the brokers are running."""
     running = sorted({parts(offer.running)[:2] for offer in offers})
     return [
         f"the cluster mixes RabbitMQ {a[0]}.{a[1]} and {b[0]}.{b[1]}, which is not supported ({_DOCS})"

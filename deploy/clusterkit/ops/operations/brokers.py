@@ -1,7 +1,7 @@
 """Restart, upgrade and remove brokers one at a time, so that clients can always reach the others.
 
-The safety checks before and after each restart are in the rabbitmq role (tasks/restart.yml), which
-`cluster restart` and `cluster up` use too.
+The safety checks before and after each restart are in tasks/restart.yml of the rabbitmq role.
+`cluster restart` and `cluster up` run the same checks.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ class BrokerRestart:
 
 @dataclass(frozen=True)
 class RestartResult:
-    """A rolling restart: each broker's restart (``turns``), and queue or flag repairs (``mended``)."""
+    """The result of a rolling restart of the brokers.
+
+    ``turns`` has one entry per restarted broker. ``mended`` lists the repairs to queues and feature flags.
+    """
 
     turns: tuple[BrokerRestart, ...]
     mended: tuple[str, ...]
@@ -92,8 +95,9 @@ def upgrade(
     release: str = "",
     gate_timeout: int = GATE_TIMEOUT,
 ) -> RestartResult | BrokerUpgrade:
-    """Upgrade the brokers one at a time, from their package sources, a bundle or a Debian ``release``.
+    """Upgrade RabbitMQ on the brokers, one at a time.
 
+    Packages come from the hosts' apt sources, the offline archive ``bundle_path``, or Debian ``release``.
     If the new version requires stopping all brokers at once, change nothing and return a plan instead.
 
     Raises:
@@ -103,7 +107,7 @@ def upgrade(
     if Servers.load(cluster):
         raise PreflightError(
             f"cluster {cluster.name!r} runs RabbitMQ from conda-forge, which cannot be upgraded in place",
-            next_step=f"to get the pinned version, save what you need ({cluster.make('queue-dump')}),"
+            next_step=f"to get the pinned version, save any messages ({cluster.make('queue-dump')}),"
             f" then {cluster.make('cluster-destroy')} and {cluster.make('cluster-up')}",
         )
     if bundle_path:
@@ -173,7 +177,8 @@ def _check_versions(
 def remove(cluster: Cluster, host: str, console: Console) -> None:
     """Remove ``host`` from the RabbitMQ cluster, along with its queue replicas and data.
 
-    The host may be down or gone from the inventory. If it is still listed, the next deployment adds it again.
+    The host may be down or no longer in the inventory. If the inventory still lists the host, the next
+    deployment adds the host again.
 
     Raises:
         BadInputError: the host is the only broker.

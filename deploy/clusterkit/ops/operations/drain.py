@@ -104,7 +104,7 @@ class _Nodes:
         )
 
     def include(self, services: list[ServiceStatus]) -> None:
-        """Set the node names from the host's running ``services``, so that silent nodes are known too."""
+        """Take the node names from the host's ``services``, to include nodes that do not reply to a ping."""
         names = {
             f"{service.name.removeprefix(_WORKER)}@{service.host}"
             for service in services
@@ -156,7 +156,7 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
     Raises:
         BadInputError: the host has no worker nodes.
         PreflightError: a queue would have no consumer; nothing was changed.
-        WaitTimeoutError, InterruptedByUserError: tasks may still be running; the host takes no new ones.
+        WaitTimeoutError, InterruptedByUserError: tasks may still be running; the host takes no new tasks.
     """
     if host not in cluster.group("workers"):
         raise BadInputError(
@@ -220,8 +220,8 @@ def _services(cluster: Cluster, host: str) -> list[ServiceStatus]:
     services = [service for service in session.services(cluster) if service.host == host]
     if any(service.state in NO_ANSWER for service in services):
         raise PreflightError(
-            f"{host} takes no new tasks, but it is unreachable, so its worker nodes cannot be stopped",
-            next_step=f"{_resume_advice(cluster, host)}; if it is gone for good, remove it from hosts.yml",
+            f"{host} takes no new tasks, but is unreachable, so its worker nodes cannot be stopped",
+            next_step=f"{_resume_advice(cluster, host)}; or remove {host} from hosts.yml if it is gone",
         )
     return services
 
@@ -231,7 +231,7 @@ def _mark_drained(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOpti
         raise PreflightError(
             f"draining {host} would leave no consumer for queues: {', '.join(nodes.orphaned_queues)};"
             " nothing was changed",
-            next_step="serve them from another host first, or pass --force (FORCE=1) to let messages wait",
+            next_step="consume these queues on another host, or pass --force (FORCE=1) to let messages wait",
         )
     add_to_audit(hosts=[host])
     return drain_marks.mark(cluster, host, options.reason)

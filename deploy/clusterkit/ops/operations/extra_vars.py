@@ -113,7 +113,6 @@ def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]
 
 
 def _broker_remedies(cluster: Cluster) -> dict[str, str]:
-    """Return the commands that broker error messages suggest. Ansible fills in the ``{host}`` field."""
     return {
         "start": cluster.make("cluster-up"),
         "restart": f"{cluster.make('broker-restart')} HOST={{host}}",

@@ -1,7 +1,7 @@
 """Upgrade a cluster's hosts to the next Debian release, one at a time, while the others keep working.
 
-First, RabbitMQ is upgraded to that release's version if this requires stopping all brokers. Each host is then
-drained, stopped, upgraded and redeployed with the current app release. A rerun resumes: it finds the
+If the new Debian release's RabbitMQ does not allow a rolling upgrade, all brokers are upgraded first. Each
+host is then drained, stopped, upgraded and redeployed with the current app release. A rerun finds the
 remaining work from the hosts' Debian versions and from the record of drained hosts.
 """
 
@@ -70,7 +70,7 @@ class Upgraded:
 def plan(cluster: Cluster, release: str, console: Console, *, force: bool = False) -> Plan:
     """Plan the upgrade of all hosts to Debian ``release``, without changing anything.
 
-    ``force`` allows a queue to be without a consumer while its only host is upgraded.
+    ``force`` allows upgrading a host that runs the only consumer of a queue.
 
     Raises:
         PreflightError: the upgrade is not possible; lists all reasons.
@@ -78,7 +78,7 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
     """
     if not cluster.tls:
         raise PreflightError(
-            f"cluster {cluster.name!r} runs on this machine, which clusterkit does not upgrade",
+            f"cluster {cluster.name!r} runs on this machine, and clusterkit upgrades only remote hosts",
             next_step=f"run {cluster.make('cluster-down')}, upgrade the machine, then run"
             f" {cluster.make('cluster-up')}",
         )
@@ -156,10 +156,10 @@ def problems(
 
 
 def skipped_hosts(cluster: Cluster, release: str) -> list[str]:
-    """Return the hosts that cannot be upgraded in place because they run the only broker or result store.
+    """Return the hosts that cannot be upgraded in place to Debian ``release``.
 
-    An upgrade to Debian 13 skips all broker and result store hosts, because RabbitMQ cannot be upgraded
-    directly from the version in Debian 12.
+    A host is skipped if it runs the only broker or the only result store. For Debian 13, all broker and
+    result store hosts are skipped, because RabbitMQ cannot be upgraded directly from Debian 12's version.
     """
     servers = (cluster.group("brokers"), cluster.group("results"))
     return sorted({host for hosts in servers for host in hosts if len(hosts) == 1 or release == "trixie"})
@@ -257,7 +257,7 @@ def _in_progress(cluster: Cluster, release: str) -> tuple[str, ...]:
     """Return the partly upgraded hosts.
 
     Raises:
-        PreflightError: a host is drained for another reason, and the upgrade would undrain it.
+        PreflightError: a host was drained for another reason, and the upgrade would return it to service.
     """
     marks = drain_marks.marks(cluster)
     in_progress = tuple(mark.host for mark in marks if mark.reason == _reason(release))

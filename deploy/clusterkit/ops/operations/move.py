@@ -1,7 +1,7 @@
 """Move all work from one cluster to another (blue/green), for when an in-place upgrade is impossible.
 
-To avoid losses, the old cluster first stops working, then results and revoked task ids move, and messages
-move last. Every step is idempotent, so no progress is recorded.
+To avoid losses, the old cluster first stops running tasks. Results and revoked task ids are moved next, and
+messages last. Every step is idempotent, so no progress is recorded.
 """
 
 from __future__ import annotations
@@ -223,7 +223,7 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
 
 
 def stop(old: Cluster, console: Console) -> None:
-    """Stop the old cluster after a move, so that clients do not keep waiting for results from it."""
+    """Stop the old cluster after a move, so that its clients do not keep waiting for results."""
     try:
         down.down(old, console)
     except ClusterkitError as error:

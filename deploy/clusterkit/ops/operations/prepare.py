@@ -107,7 +107,7 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
     """Return the release that all hosts run, rebuilding it if ``targets`` includes a new Python version.
 
     Raises:
-        ReleaseError: there is no such release, the build failed, or the release's source has changed.
+        ReleaseError: no release has reached all hosts, the build failed, or the app's source has changed.
     """
     current = Record.load(cluster).current
     if current is None:
@@ -128,7 +128,7 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
 
 
 def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress: Progress) -> ReleaseHooks:
-    """Return the release's hooks, set up to run on the first host that has worker nodes."""
+    """Return the release's hook commands, set up to run on the first host that has worker nodes."""
     workers = cluster.group("workers")
     host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
 
@@ -230,7 +230,7 @@ def _refuse_alarms(cluster: Cluster) -> None:
 def task_names(
     cluster: Cluster, outcome: playbook.Outcome, progress: Progress, *, new: bool
 ) -> dict[str, str | None]:
-    """Return task name -> queue from the release manifest in ``outcome``.
+    """Return a map of task name to queue, from the release manifest in the playbook result ``outcome``.
 
     If the release is ``new``, also report the app's configuration settings that have no effect.
     """

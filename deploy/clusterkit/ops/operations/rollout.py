@@ -1,8 +1,8 @@
 """Roll a release out to the worker hosts, or back, without downtime: a canary first, then in batches.
 
 Every host installs and imports the release before any host switches to it. New worker nodes start next to the
-old nodes, so capacity never drops. Clients are told about an added task only after all workers have that
-task, and about a removed task before any worker loses it.
+old nodes, so capacity never drops. Clients may send a newly added task only after all workers have that
+task. Clients are told to stop sending a removed task before any worker loses that task.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class RolloutOptions:
 
     ``canary`` is the first host to update (default: the first host with worker nodes). The other hosts follow
     in batches of ``serial`` (default: a third of the hosts, at least two). ``allow_missing`` accepts a
-    release that lacks tasks of the current release.
+    new release that no longer defines some tasks of the current release.
     """
 
     canary: str = ""
@@ -68,7 +68,7 @@ class RolloutResult:
 
 @dataclass(frozen=True)
 class KnownRelease:
-    """A deployed release, the ``hosts`` that run it, and the hosts on which it is ``installed``."""
+    """A deployed release. ``hosts`` run the release; the hosts in ``installed`` have it on disk."""
 
     entry: ReleaseEntry
     hosts: tuple[str, ...]
@@ -201,7 +201,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
 
 @dataclass(frozen=True)
 class _TaskChanges:
-    """Maps of task name to queue: for the clients (``known``), the ``old`` release and the ``new`` one."""
+    """Three maps of task name to queue: what clients may send (``known``), and each release's tasks."""
 
     known: dict[str, str | None]
     old: dict[str, str | None]
@@ -209,7 +209,6 @@ class _TaskChanges:
 
     @property
     def gone(self) -> bool:
-        """Whether the new release removes any task of the old release."""
         return bool(self.old.keys() - self.new.keys())
 
     @property
@@ -222,7 +221,7 @@ class _TaskChanges:
 
 
 def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, progress: Progress) -> None:
-    """Stop clients from sending tasks that the release removes. If it adds none, update schedulers too."""
+    """Stop clients from sending removed tasks. If the release adds no task, switch the schedulers too."""
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.staying())
     if names.only_gone:
@@ -329,7 +328,7 @@ def check_tasks(
 ) -> None:
     """Check that the ``new`` release has every task of the ``old`` one. Both map task names to queues.
 
-    If ``strict`` is false, missing tasks are accepted as long as no messages can be waiting for them.
+    If ``strict`` is false, missing tasks are accepted if their queues and the delay queues are empty.
 
     Raises:
         ReleaseError: lists each missing task with its queue and the queue's message count.
@@ -353,12 +352,12 @@ def check_tasks(
     raise ReleaseError(
         "\n  ".join([f"the release lacks {len(missing)} task names that clients may have sent:", *lines]),
         next_step="keep each task until no client sends it and its queue is empty, or pass ALLOW_MISSING=1"
-        " to deploy anyway and dead-letter its messages",
+        " to deploy anyway; messages for the missing tasks are then dead-lettered",
     )
 
 
 def waiting(queues: dict[str, Queue], name: str) -> int:
-    """Return the number of messages in queue ``name``, plus the delayed messages for any queue."""
+    """Return the number of messages in queue ``name`` plus the number in all of Celery's delay queues."""
     counted = [
         queue for queue in queues.values() if queue.name == name or queue.name.startswith("celery_delayed_")
     ]
@@ -366,7 +365,7 @@ def waiting(queues: dict[str, Queue], name: str) -> int:
 
 
 def known(cluster: Cluster) -> tuple[KnownRelease, ...]:
-    """Return the releases in the history, newest first, each with the hosts on which it is installed."""
+    """Return the releases in the history, newest first, with the hosts that have each release installed."""
     record = releases.Record.load(cluster)
     installed = _processes(session.query(cluster, "releases", {}).of(playbook.Task.LIST_RELEASES))
     current = record.current.id if record.current else ""

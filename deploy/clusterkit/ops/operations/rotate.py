@@ -33,7 +33,7 @@ def rotate(
     before any server presents a certificate signed by that CA. A rerun resumes an interrupted rotation.
 
     Raises:
-        PreflightError: the cluster runs only on this machine and has no certificates.
+        PreflightError: the cluster is a single-machine cluster and therefore has no certificates.
         DeployError: a step failed.
     """
     certificates.require(cluster)

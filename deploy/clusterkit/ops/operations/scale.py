@@ -63,7 +63,7 @@ class Scaled:
 def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: int) -> Scaled:
     """Set the concurrency of worker node ``node`` to ``size`` on each of its hosts, without a restart.
 
-    Wait up to ``timeout`` seconds for the change, because a busy process exits only after its task.
+    Wait up to ``timeout`` seconds for the change, because a busy process finishes its task before exiting.
 
     Raises:
         BadInputError: the node does not exist or cannot be resized; nothing was changed.
@@ -83,7 +83,7 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
 def resize(
     cluster: Cluster, node: str, size: int, *, timeout: int, progress: Progress | None = None
 ) -> tuple[Sized, ...]:
-    """Deploy the concurrency of ``node``; wait up to ``timeout`` seconds until it equals ``size``."""
+    """Deploy the configured concurrency of ``node``; wait up to ``timeout`` s for it to reach ``size``."""
     before = {one.name: one.concurrency for one in _statuses(cluster, node)}
     write_sizes(cluster, node, progress)
     if progress:

@@ -59,9 +59,9 @@ def write(store: redis.Redis, entries: list[ScheduleEntry], *, replace: bool = F
 def hand_over(old: redis.Redis, new: redis.Redis, *, replicated: bool) -> tuple[list[str], list[str]]:
     """Move the schedule from the store ``old`` to ``new``. Both need ``decode_responses=True``.
 
-    For an entry that the app defines, only the last run time is copied, so that its interval does not
-    restart. Entries added at run time are moved whole. If ``replicated``, wait until a replica of ``new`` has
-    the data. Return the names of the moved entries, and the names skipped because ``new`` already had them.
+    For an entry that the app defines, only the last run time is copied, so that the entry's interval does
+    not restart. Entries added at run time are moved whole. With ``replicated``, wait until a replica of
+    ``new`` has the data. Return the names of the moved entries, and of entries that ``new`` already had.
     """
     static: Any = old.smembers(STATICS)
     entries = read(old)
@@ -81,7 +81,6 @@ def hand_over(old: redis.Redis, new: redis.Redis, *, replicated: bool) -> tuple[
 
 
 def _copy_last_run(store: redis.Redis, entry: ScheduleEntry) -> None:
-    """Copy the last run time of ``entry`` to ``store``, if ``store`` has that entry with no later run."""
     key, old_meta = PREFIX + entry.name, entry.fields.get("meta")
 
     def update(pipeline: Any) -> None:

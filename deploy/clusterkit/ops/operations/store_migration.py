@@ -38,8 +38,8 @@ _MISSING, _NO_EXPIRY = -2, -1
 def move(old: redis.Redis, new: redis.Redis, report: Callable[[str], None], *, replicated: bool) -> int:
     """Move all task-related keys with their remaining TTLs, and return the number of results moved.
 
-    Each key is deleted from ``old`` after ``new`` has stored it; with ``replicated``, after a replica has
-    too. Results that already exist in ``new`` are not overwritten.
+    Each key is deleted from ``old`` only after ``new`` has stored the key. With ``replicated``, a replica of
+    ``new`` must have the key too. Results that already exist in ``new`` are not overwritten.
 
     Raises:
         redis.exceptions.RedisError: a store is unreachable or full.

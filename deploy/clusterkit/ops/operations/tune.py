@@ -69,7 +69,7 @@ class Durations:
 class Proposal:
     """A worker node's current and recommended (``better_*``) settings, and its task measurements.
 
-    ``mean`` and ``longest`` are task run times in seconds. A running task uses ``share`` of one CPU core.
+    ``mean`` and ``longest`` are task run times in seconds. ``share`` is a task's CPU usage, in cores.
     """
 
     node: str
@@ -109,7 +109,7 @@ class Tuning:
 
 @dataclass(frozen=True)
 class Sample:
-    """A task that generates load on an idle cluster. ``number`` calls are kept queued or running."""
+    """A task that `tune` submits to load an idle cluster, keeping ``number`` calls queued or running."""
 
     task: str
     queue: str
@@ -157,7 +157,7 @@ class Watch:
 
 
 def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None = None) -> Tuning:
-    """Measure ``cluster`` for ``seconds`` and recommend settings. ``app`` must connect as the operator."""
+    """Measure ``cluster`` for ``seconds`` and recommend settings. ``app`` must log in as `operator`."""
     watch = Watch()
     with ThreadPoolExecutor(2, thread_name_prefix="tune") as pool:
         futures = [pool.submit(listen, app, watch)]
@@ -257,7 +257,6 @@ def prefetch_for(mean: float) -> int:
 def _processes(
     node: WorkerNode, share: float, measured: list[tuple[Durations, NodeUse, HostResources]]
 ) -> tuple[int, str]:
-    """Return the process count that keeps the cores busy on the node's smallest host, and the reason."""
     per_core = min(1 / max(share, 1 / MAX_PER_CORE), MAX_PER_CORE)
     found = []
     for _, use, host in measured:

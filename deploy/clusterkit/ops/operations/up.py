@@ -72,12 +72,12 @@ def up(  # noqa: PLR0913 - the options of the command
 
     ``bundle_path`` is an archive of Debian packages for offline hosts. ``keep_release`` deploys the current
     release even if the app's source has changed. If nothing changed since the last deployment, only the
-    probes run, unless ``full`` is set. ``allow_missing`` accepts a release that lacks existing tasks.
+    probes run, unless ``full`` is set. ``allow_missing`` accepts a release that removes tasks.
 
     Raises:
         PreflightError: a host failed a check; nothing was changed.
-        ReleaseError: a release hook failed; or the app cannot be built or imported, or lacks existing tasks,
-            in which case no service was changed.
+        ReleaseError: a release hook failed. Also raised, before any service is changed, if the app cannot be
+            built or imported, or no longer defines a task of the current release.
         DeployError: a step failed.
         ClusterUnhealthyError: a worker node did not respond to its probes.
     """
@@ -151,7 +151,7 @@ def _health_check(cluster: Cluster, progress: Progress) -> Probes:
 
 @contextlib.contextmanager
 def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iterator[None]:
-    """Let a new single-machine cluster start its broker early; remove the broker if installation fails."""
+    """Start a new single-machine cluster's broker early; remove the broker if installing the app fails."""
     early = cluster.service_backend == "supervisor" and not servers.has_data(cluster)
     ready.variables["cluster_early_broker"] = early
     try:

@@ -1,6 +1,6 @@
 """List, replay and drop dead-lettered messages without losing any.
 
-A reader holds all messages unacknowledged until it finishes, so that requeueing preserves their order.
+A command leaves the messages unacknowledged until it has read them all, so that requeueing keeps their order.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ Report = Callable[[str], None]
 
 @dataclass
 class Survey:
-    """The number of messages in the dead-letter queue, and how many match a filter or would be skipped."""
+    """Counts of dead letters: in total, matching a filter, and matching but not eligible for replay."""
 
     total: int
     matched: int = 0
@@ -183,8 +183,9 @@ def replay(
     """Republish the matching dead letters to their original queues, or to ``to``.
 
     Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
-    message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set, which also removes
-    a past ``expires`` header. Messages from queues not in the inventory are skipped unless ``to`` is set.
+    message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
+    removes an ``expires`` header that is in the past. Messages from queues that are not in the inventory are
+    skipped unless ``to`` is set.
 
     Raises:
         UnknownTaskError: all matching messages were skipped.
@@ -253,7 +254,6 @@ class _Results:
         return self._call(lambda: settled.result(self._store, dead.id)) if dead.id else None
 
     def reset(self, dead: DeadLetter, before: bytes | None) -> None:
-        """Clear the stored failure of a replayed task and of the tasks chained after it."""
 
         def forget() -> None:
             death = settled.Death(dead.id, identity(dead.id, dead.message.headers), dead.times)
@@ -308,7 +308,7 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
     Raises:
         BadInputError: the file exists or cannot be written, or another command is reading the queue.
         ClusterUnreachableError: the connection was lost; the dropped messages are in the incomplete file.
-        InterruptedByUserError: Ctrl-C was pressed; the dropped messages are in the file, the rest queued.
+        InterruptedByUserError: Ctrl-C was pressed; dropped messages are in the file; the rest stay queued.
     """
     dropped = 0
     written: list[Message] = []
@@ -337,7 +337,7 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
         if not dropped:
             raise
         raise type(error)(
-            f"{error}; {path} has up to {dropped} messages, and the last ones may also still be in the queue",
+            f"{error}; {path} has up to {dropped} messages, and the last of them may still be queued too",
             next_step=error.next_step,
         ) from error
     if interrupted() and dropped < found.matched:
@@ -357,10 +357,10 @@ def _remove(reader: Reader, file: Writer, written: list[Message]) -> None:
 
 
 def show(cluster: Cluster, name: str, warn: Report) -> list[DeadLetter]:
-    """Return the dead letters named ``name``: a task id (or content hash), or a unique prefix of one.
+    """Return the dead letters whose task id (or content hash) is ``name`` or starts with ``name``.
 
     Raises:
-        BadInputError: the name is unknown or ambiguous.
+        BadInputError: ``name`` matches no dead letter, or is a prefix of several different ids.
     """
     selection = Selection(names=(name,))
     found = [dead for _, dead in read(cluster, selection, warn)]

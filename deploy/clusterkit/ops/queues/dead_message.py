@@ -1,4 +1,4 @@
-"""Parse dead-lettered messages, and select them by name, task, queue or reason."""
+"""Parse dead-lettered messages, and select them by task id, task name, queue or reason."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Reason(StrEnum):
 
     @property
     def description(self) -> str:
-        """The reason as shown to the operator."""
+        """The reason as a phrase for command output."""
         return {
             Reason.REJECTED: "rejected by the worker",
             Reason.DELIVERY_LIMIT: "delivery limit reached",
@@ -169,7 +169,6 @@ class DeadLetter:
 
 
 def _followers(chain: Any) -> Iterator[str]:
-    """Yield the task ids in a message's ``chain``, including the bodies of chords."""
     for task in chain if isinstance(chain, list) else ():
         if isinstance(task, dict):
             task_id = (task.get("options") or {}).get("task_id")
@@ -256,13 +255,13 @@ class Selection:
         )
 
     def check(self, found: Iterable[str]) -> None:
-        """Raise `BadInputError` if a requested name or prefix matches no name in ``found``, or several."""
+        """Raise `BadInputError` unless each requested id or id prefix identifies one id in ``found``."""
         found = sorted(set(found))
         for name in self.names:
             hits = [candidate for candidate in found if candidate.startswith(name)]
             if not hits:
                 raise BadInputError(
-                    f"there is no dead letter {name!r}", next_step="run make dlq-list to list them"
+                    f"there is no dead letter {name!r}", next_step="run make dlq-list to list dead letters"
                 )
             if len(hits) > 1 and name not in hits:
                 raise BadInputError(
@@ -271,7 +270,7 @@ class Selection:
                 )
 
     def exact(self, found: Iterable[str]) -> frozenset[str]:
-        """Return the selected names in ``found``. A name with an exact match is not used as a prefix."""
+        """Return the ids in ``found`` that equal a requested id or, failing that, start with that id."""
         found = set(found)
         return frozenset(
             candidate

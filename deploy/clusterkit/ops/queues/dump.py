@@ -118,7 +118,7 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
         raise BadInputError(
             f"{path} is truncated because the command that wrote it was killed; its last messages may also"
             f" still be in queue {summary.queue} of cluster {summary.cluster!r}",
-            next_step="check that queue; --force (FORCE=1) loads the file anyway, and duplicates run twice",
+            next_step="check that queue; --force (FORCE=1) loads the file anyway, but tasks may run twice",
         )
     queue = queue or summary.queue
     with connected(cluster) as connection:
@@ -181,7 +181,7 @@ class _Progress:
             fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise BadInputError(
-                f"another command is loading {self._file}", next_step="wait for it to finish"
+                f"another command is loading {self._file}", next_step="wait for that command to finish"
             ) from None
 
     def _read(self) -> int:
@@ -201,7 +201,6 @@ class _Progress:
         return confirmed
 
     def keep(self, confirmed: int) -> None:
-        """Save the number of messages that the broker has confirmed."""
         # A fixed width lets a single write replace the line.
         line = json.dumps({**self._identity, "confirmed": f"{confirmed:12}"}) + "\n"
         with writing(self.path):

@@ -39,7 +39,8 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
         exists, bindings = queue in broker.queues(), broker.declared()["bindings"]
         if not exists and queue not in queue_problems.unbound_delay_targets(bindings):
             raise BadInputError(
-                f"there is no queue {queue!r}", next_step=f"run {cluster.make('cluster-status')} to list them"
+                f"there is no queue {queue!r}",
+                next_step=f"run {cluster.make('cluster-status')} to list queues",
             )
         if exists:
             _check_unused(cluster, connection, queue)
@@ -68,7 +69,8 @@ def _check_names(cluster: Cluster, queue: str, to: str) -> None:
     if queue in cluster.queues:
         raise BadInputError(
             f"cannot remove queue {queue!r} while it is in the inventory",
-            next_step=f"delete it there, run {cluster.make('cluster-up')}, then repeat this command",
+            next_step=f"delete the queue from the inventory, run {cluster.make('cluster-up')},"
+            " then repeat this command",
         )
     if queue == DEAD_LETTERS or queue_problems.INTERNAL_QUEUES.match(queue):
         raise BadInputError(f"cannot remove queue {queue!r}: Celery or clusterkit needs it")
@@ -91,7 +93,6 @@ def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
 
 
 def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[str]:
-    """Return the name ``queue``, plus the names of removed queues that were redirected to ``queue``."""
     keys = {
         one["routing_key"] for one in bindings if (one["source"], one["destination"]) == (EXCHANGE, queue)
     }
@@ -100,7 +101,7 @@ def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[
 
 
 def _redirect(connection: Connection, name: str, queue: str, to: str) -> None:
-    """Route future messages for ``name``, in particular delayed tasks, to the queue ``to``.
+    """Route future messages with the routing key ``name``, including delayed tasks, to the queue ``to``.
 
     A delayed task that cannot be routed stays in the delay queues, and 32 such tasks block all other delayed
     tasks. The old ``queue`` is unbound first, so that no task reaches both queues.

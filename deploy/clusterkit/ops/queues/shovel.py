@@ -77,7 +77,7 @@ def empty(
 
 
 class Shovel:
-    """Moves all messages from a cluster that has no more producers or consumers to another cluster.
+    """Moves all messages to a new cluster. The old cluster must have no producers or consumers left.
 
     ``waiting`` and ``delayed`` count the moved messages by destination queue.
     """
@@ -142,7 +142,7 @@ class Shovel:
         queue = name if name in self._new.queues else self._routes.get(name, name)
         if queue not in self._new.queues:  # the broker would accept it, but could not route it when due
             raise BadInputError(
-                f"a delayed task is for queue {queue!r}: add it to the inventory of {self._new.name!r}"
+                f"a delayed task needs queue {queue!r}: add the queue to the inventory of {self._new.name!r}"
             )
         return queue
 

@@ -89,7 +89,7 @@ def _without(headers: dict[str, Any], prefixes: tuple[str, ...]) -> dict[str, An
 
 @contextlib.contextmanager
 def connected(cluster: Cluster) -> Iterator[Connection]:
-    """Connect to the broker as the operator. The result store is not needed.
+    """Connect to the broker as the RabbitMQ user `operator`. The result store is not needed.
 
     Raises:
         NoClusterError: the cluster was never deployed from this machine.
@@ -190,7 +190,7 @@ class Reader:
         return message
 
     def remove(self, message: Message, *, all_before: bool = False) -> None:
-        """Remove ``message`` from the queue by acknowledging it; ``all_before`` adds earlier messages."""
+        """Acknowledge ``message`` to remove it. With ``all_before``, acknowledge all earlier messages too."""
         self._channel.basic_ack(message.tag, multiple=all_before)
         self._held -= {tag for tag in self._held if tag <= message.tag} if all_before else {message.tag}
 
@@ -238,7 +238,7 @@ def wait_for_others(connection: Connection, queue: str) -> None:
             if time.monotonic() > deadline:
                 raise BadInputError(
                     f"another command is reading {queue}, and the messages that it holds are not visible",
-                    next_step="wait for it to finish",
+                    next_step="wait for that command to finish",
                 )
             time.sleep(0.5)
 

@@ -35,7 +35,7 @@ _READABLE_BY_OTHERS: Final = 0o077
 
 @dataclass(frozen=True)
 class AppEnvironment:
-    """The app's environment variables for each service: `scheduler`, and one `worker-NAME` per node."""
+    """The app's environment variables by service: `scheduler`, and `worker-NAME` for each worker node."""
 
     services: Mapping[str, Mapping[str, str]] = field(repr=False)
     alerts: Mapping[str, str] = field(repr=False, default_factory=dict)
@@ -54,7 +54,7 @@ class Origin(NamedTuple):
 
 
 def declared(cluster: Cluster) -> dict[str, dict[str, str | Origin]]:
-    """Return each service's variables by name. For a secret, give its source instead of its value."""
+    """Return each service's variables by name. A secret appears as its `Origin`, not as its value."""
     common = _declared_in(cluster, "")
     nodes = enumerate(cluster.worker_nodes)
     return {COMMON: common} | {
@@ -93,7 +93,7 @@ def load(cluster: Cluster) -> AppEnvironment:
         raise PreflightError(
             "nothing was changed; some variables or secrets cannot be used:",
             reader.problems,
-            next_step="fix them and run the command again",
+            next_step="fix these problems and run the command again",
         )
     return found
 

@@ -96,7 +96,7 @@ _FIELDS = {one.name for one in fields(AuditEntry)}
 
 
 def person() -> str:
-    """Return the current operator as `user@host`. Under sudo, `user` is the user who ran sudo."""
+    """Return who runs this command, as `user@host`. Under sudo, `user` is the user who ran sudo."""
     return f"{os.environ.get('SUDO_USER') or getpass.getuser()}@{socket.gethostname()}"
 
 
@@ -138,7 +138,7 @@ def write(cluster: Cluster, entry: AuditEntry) -> None:
 
 
 def entries(cluster: Cluster, last: int) -> list[AuditEntry]:
-    """Return the ``last`` entries of the audit log, oldest first."""
+    """Return the newest entries of the audit log, at most ``last`` of them, oldest first."""
     lines: list[str] = []
     with contextlib.suppress(FileNotFoundError):
         lines = path(cluster).read_text(encoding="utf-8").splitlines()[-last:]

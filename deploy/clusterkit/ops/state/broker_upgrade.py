@@ -72,7 +72,7 @@ class BrokerUpgrade:
             ) from error
 
     def at(self, cluster: Cluster, stage: Stage, held: Holdings | None = None) -> Self:
-        """Save ``stage`` as the next stage and return the updated record. Requires the cluster lock."""
+        """Save ``stage`` as the stage to resume at; return the updated record. Needs the cluster lock."""
         found = replace(self, stage=stage, held=held or self.held, since=self.since or time.time())
         write_private(_path(cluster), json.dumps(asdict(found)).encode())
         return found

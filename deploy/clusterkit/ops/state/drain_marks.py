@@ -56,7 +56,7 @@ def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
 
 
 def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
-    """Record ``host`` as drained, unless it already is, and return the record. Needs the cluster lock."""
+    """Record ``host`` as drained and return the record; keep an existing record. Needs the cluster lock."""
     found = {one.host: one for one in marks(cluster)}
     new = DrainMark(host, datetime.now().astimezone().isoformat(timespec="seconds"), audit.person(), reason)
     _write(cluster, {**found, host: found.get(host, new)})

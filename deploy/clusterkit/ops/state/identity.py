@@ -1,10 +1,10 @@
 """Check that an inventory, the state in `.cluster/<name>/` and the hosts belong to the same cluster.
 
-The cluster's name is no proof, because another checkout or inventory can use the same name.
+Comparing cluster names is not enough, because another checkout or inventory can use the same name.
 
 - The state records the folder of its inventory.
 - Hosts are identified by their certificate authority (CA), which is installed on every host.
-- A single-machine cluster has no CA. Its data directory is identified by the broker's Erlang cookie.
+- A single-machine cluster has no CA. The broker's Erlang cookie identifies its data directory.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def check_inventory(cluster: Cluster) -> None:
         raise PreflightError(
             f"cluster {cluster.name!r} was deployed from the inventory {cluster.root / owner},"
             f" not from {cluster.directory}; nothing was changed",
-            next_step="for a second cluster, give its folder another name; if the inventory was moved:"
+            next_step="for a second cluster, use another inventory folder name; if the inventory was moved:"
             f" rm {quote(str(record))}",
         )
 
@@ -103,8 +103,8 @@ def _check_home(cluster: Cluster) -> None:
         raise PreflightError(
             f"the cluster in {cluster.home} was deployed from another checkout or inventory:"
             f" its Erlang cookie is not the one in {cluster.state_dir}; nothing was changed",
-            next_step="run the command there, restore its backup here, or set another `home`;"
-            f" if its checkout and backups are lost: rm {quote(str(path))}",
+            next_step="run the command in the other checkout, restore a backup here, or set another `home`;"
+            f" if that checkout and its backups are lost: rm {quote(str(path))}",
         )
 
 

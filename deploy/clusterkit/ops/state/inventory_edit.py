@@ -39,7 +39,7 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
             file.write_text(text, encoding="utf-8")
             raise InventoryError(
                 f"{file}: {key} of worker node {node!r} cannot be changed by this command: {error}",
-                next_step=f"set `{key}: {value}` there by hand, then run `{cluster.make('cluster-up')}`",
+                next_step=f"set `{key}: {value}` in that file, then run `{cluster.make('cluster-up')}`",
             ) from error
     raise InventoryError(
         f"{cluster.directory}: worker node {node!r} was not found in group_vars/all",
@@ -80,5 +80,5 @@ def _reloaded(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
     changed = loader.load(cluster.directory, cluster.root)
     actual = next(getattr(one, key) for one in changed.worker_nodes if one.name == node)
     if actual != value:
-        raise InventoryError(f"after the edit its value is {actual}, not {value}")
+        raise InventoryError(f"after the edit, {key} is {actual}, not {value}")
     return drain_marks.without(changed)

@@ -1,4 +1,4 @@
-"""The cluster lock: only one command at a time may change a cluster, and each one goes into the audit log.
+"""The cluster lock: only one command at a time may change a cluster. Each such command is audit-logged.
 
 The lock is an flock, so the kernel releases it when its holder exits. If the holder is killed during a
 playbook, the lock lasts until the playbook stops. The lock file contains the holder's audit entry.
@@ -70,7 +70,7 @@ def cluster_lock(cluster: Cluster, *, state_only: bool = False) -> Iterator[Audi
 
 
 def _acquire(cluster: Cluster, file: IO[str]) -> None:
-    """Lock ``file``, or raise if it is locked. If the holder was killed, wait for its playbook to stop."""
+    """Lock ``file``; raise if a running command holds it. Wait for the playbook of a killed command."""
     deadline = time.monotonic() + _KILLED_TIMEOUT
     for attempt in itertools.count():
         try:
@@ -96,7 +96,7 @@ def _is_running(pid: int) -> bool:
 
 
 def descriptors() -> tuple[int, ...]:
-    """Return the file descriptor of the held lock, or (). A child that inherits it shares the lock."""
+    """Return a tuple with the held lock's file descriptor, or (). Pass it to a child to share the lock."""
     return _descriptors.get()
 
 
@@ -104,8 +104,8 @@ def descriptors() -> tuple[int, ...]:
 def audited(cluster: Cluster) -> Iterator[None]:
     """Append the command to the audit log without taking the lock; for commands that only move messages.
 
-    Such commands must not wait for a release or a drain, which can hold the lock for hours, nor block one. If
-    the command is killed, no audit entry is written.
+    A release or a drain can hold the lock for hours. Moving messages must not wait for that lock or
+    block other commands. If the command is killed, no audit entry is written.
     """
     with _audited(cluster, _this_command()):
         yield

@@ -4,7 +4,7 @@ A host's certificate is valid for both client and server use, because broker nod
 All keys and certificates are in one file that is replaced atomically, so a crash cannot mismatch them.
 
 The CA is rotated in steps. Each step is deployed to all hosts before the next, so that every host always
-trusts every certificate in use. The current step is saved, so this loop also resumes an interrupted rotation:
+trusts every certificate in use. The step is saved, so the loop below also resumes after an interruption:
 
     pki = rotate(directory, identities, ca=True)
     while pki.step != "settled":
@@ -71,7 +71,7 @@ class Identity:
 
 @dataclass(frozen=True)
 class Certificate:
-    """A certificate and its private key in PEM. The key is empty only for a CA that no longer issues."""
+    """A certificate and its private key in PEM. An old CA that no longer signs has an empty key."""
 
     certificate: str
     key: str = field(default="", repr=False)
@@ -90,7 +90,7 @@ class Certificate:
         """Return the parsed private key."""
         key = serialization.load_pem_private_key(self.key.encode(), password=None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise TypeError("not an elliptic curve key")
+            raise TypeError("the private key is not an elliptic curve key")
         return key
 
 

@@ -1,6 +1,6 @@
 """The release history of a cluster: which release was deployed, when and by whom.
 
-It is a JSON list in the state directory, newest last. Only the holder of the cluster's lock writes it.
+The history is a JSON list in the state directory, newest last. Writing it requires the cluster lock.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ _MAX_ENTRIES: Final = 100
 class ReleaseEntry:
     """One deployed release. ``source`` is what it was built from; ``tasks`` maps task names to queues.
 
-    ``complete`` means that the release reached every host. ``pinned`` marks a rollback, or a release built
-    from another source than the inventory's. ``hooks`` is None until all hook commands have succeeded.
+    ``complete`` means that the release reached every host. ``pinned`` means that `cluster-up` keeps the
+    release instead of rebuilding the app. Rollbacks are pinned, and so are releases built from a source
+    other than the inventory's `app_source`. ``hooks`` is None until all hook commands have succeeded.
     """
 
     id: str
@@ -89,7 +90,7 @@ class Record:
     def pinned(self, cluster: Cluster) -> ReleaseEntry | None:
         """Return the current release if a deployment must keep it instead of building the app, else None.
 
-        That is the case after a rollback, and after a release from a source other than the inventory's.
+        A release is kept after a rollback, or if it was not built from the inventory's `app_source`.
         """
         current = self.current
         if not current or not current.pinned:
@@ -97,7 +98,7 @@ class Record:
         return None if current.how == "release" and current.source == cluster.app_source else current
 
     def previous(self) -> ReleaseEntry | None:
-        """Return the release to roll back to: the last fully deployed one before the newest release."""
+        """Return the rollback target: the latest fully deployed release other than the newest release."""
         newest = self.entries[-1].id if self.entries else ""
         return next(
             (entry for entry in reversed(self.entries) if entry.complete and entry.id != newest), None
@@ -122,7 +123,7 @@ class Record:
         return all(entry.id != release_id for entry in self.entries if entry.complete)
 
     def needs_hooks(self, release_id: str, hooks: list[str]) -> bool:
-        """Return whether ``hooks`` must run: the release or the hooks changed, or the hooks last failed."""
+        """Return whether ``hooks`` must run: the release or hook list is new, or the last hook run failed."""
         return not self.current or (self.current.id, self.current.hooks) != (release_id, hooks)
 
     def record_hooks(self, hooks: list[str]) -> None:
@@ -138,7 +139,7 @@ class Record:
         self._write(self._before)
 
     def deployed(self, release_id: str, how: How, source: str, tasks: dict[str, str | None]) -> None:
-        """Record that all hosts run this release. Do nothing if it is already current and not pinned."""
+        """Record that all hosts run this release, and clear any pin that a rollback left on the release."""
         known = self.current if not self.unfinished else None
         if known and (known.id, known.pinned) == (release_id, False):
             return

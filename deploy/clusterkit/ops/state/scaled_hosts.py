@@ -52,7 +52,7 @@ def unfinished(cluster: Cluster) -> list[str]:
 
 
 def start(cluster: Cluster, hosts: Iterable[str]) -> None:
-    """Record that ``hosts`` are being added or removed. Unless `finish` follows, they are destroyed."""
+    """Record ``hosts`` as being added or removed. Without `finish`, the autoscaler later destroys them."""
     write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
 
 

@@ -106,7 +106,7 @@ def system_programs() -> dict[str, str]:
 
 
 def programs(cluster: Cluster) -> dict[str, str]:
-    """Return the server paths of a single-machine cluster by package name, or {} for other clusters."""
+    """Return a single-machine cluster's RabbitMQ and Valkey executables by package name; otherwise {}."""
     if servers := Servers.load(cluster):
         return {"rabbitmq-server": str(servers.rabbitmq), "valkey-server": str(servers.valkey)}
     private = cluster.service_backend == "supervisor"

@@ -33,7 +33,7 @@ class VariableChanges:
     now: Digests
 
     def remarks(self) -> list[str]:
-        """Return a list of one message that names the changed variables and services, or [] if unchanged."""
+        """Return one message, in a list, that names the changed variables and their services; [] if none."""
         changes: dict[str, str] = {}
         services = [name for name in self.now if self.before.get(name, self.now[name]) != self.now[name]]
         for service in services:

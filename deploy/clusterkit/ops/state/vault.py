@@ -193,8 +193,8 @@ def _locked(directory: Path) -> Iterator[None]:
 def write_private(path: Path, content: bytes) -> None:
     """Replace ``path`` atomically with ``content``, with mode 0600.
 
-    The caller must hold the directory's lock, because the temporary file has a fixed name. That name lets the
-    next write overwrite a temporary file that a killed process left behind.
+    The caller must hold the directory's lock, because the temporary file has a fixed name. With a fixed name,
+    the next write overwrites any temporary file that a killed process left behind.
     """
     partial = path.with_name(f".{path.name}.part")
     try:
