@@ -43,7 +43,7 @@ def backup(
     """Back up configuration and secrets to an encrypted file.
 
     The file contains the inventory, passwords, certificates, RabbitMQ definitions and the schedule, but not
-    messages, results or the app. It is encrypted with Ansible Vault and cannot be read without the password.
+    messages, results or the app. The file is encrypted with a password, using Ansible Vault.
 
     \b
     Examples:
@@ -90,8 +90,8 @@ def restore(
     """Restore a cluster from a backup.
 
     Restores the inventory, passwords and certificates, and deploys the cluster. Then restores the schedule
-    and the queues and bindings that are not in the inventory. Existing client files keep working. Messages
-    and results are not in a backup. If interrupted, run it again to resume.
+    and the queues and bindings that are not in the inventory. Clients keep their credentials. Messages
+    and results are not in a backup. If the command is interrupted, run it again to resume.
 
     \b
     Examples:

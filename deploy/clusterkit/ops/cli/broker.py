@@ -64,7 +64,7 @@ def upgrade(
     """Upgrade RabbitMQ, one broker at a time.
 
     Installs the newer package from apt, or from an archive made by `clusterkit bundle`. Upgrading from Debian
-    13's RabbitMQ to Debian 14's is an exception: all brokers stop at once, so the command asks for
+    13's RabbitMQ to Debian 14's is a special case: all brokers stop at once, so the command asks for
     confirmation first. If the command is interrupted, run it again to resume.
 
     Fails before any change on an unsupported upgrade path, a downgrade, a required feature flag that is

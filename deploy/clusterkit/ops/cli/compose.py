@@ -43,7 +43,7 @@ def up(
 ) -> None:
     """Build and start the containers, then run a health check.
 
-    A later run replaces only the containers that changed and starts those that are stopped.
+    Running the command again replaces only the containers that changed, and starts any stopped containers.
 
     \b
     Examples:

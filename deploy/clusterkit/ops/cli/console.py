@@ -51,8 +51,8 @@ def confirm(question: str, refusal: BadInputError, declined: str) -> None:
     """Prompt for confirmation.
 
     Raises:
-        BadInputError: the exception ``refusal`` is raised if standard input is not a terminal.
-        InterruptedByUserError: with the message ``declined``, if the user answers no.
+        BadInputError: if standard input is not a terminal. The caller supplies this error as ``refusal``.
+        InterruptedByUserError: if the user answers no. The error message is ``declined``.
     """
     if not sys.stdin.isatty():
         raise refusal

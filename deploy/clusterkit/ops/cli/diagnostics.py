@@ -21,7 +21,7 @@ def doctor(
 ) -> None:
     """Check limits, policies, disk space and backups for risks.
 
-    Changes nothing. Exits with 7 if any finding is more severe than a note. For current failures, use
+    Changes nothing. Exits with 7 if any finding has a severity above "note". For current failures, use
     `cluster status`.
 
     \b
@@ -78,7 +78,7 @@ def audit(
 ) -> None:
     """Show who changed the cluster, when, and with what result.
 
-    Lists the commands run from this checkout, oldest first. The log survives `cluster destroy`.
+    Lists the commands run from this Git checkout, oldest first. The audit log survives `cluster destroy`.
 
     \b
     Examples:

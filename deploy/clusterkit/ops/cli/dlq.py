@@ -229,7 +229,7 @@ def drop(
 ) -> None:
     """Remove dead letters and save them to a file.
 
-    `queue load` restores them from that file.
+    `clusterkit queue load` can restore the dead letters from that file.
 
     \b
     Examples:

@@ -51,7 +51,7 @@ def drill(
     if table:
         if name != "all":
             raise BadInputError(
-                f"unexpected argument {name!r}", next_step="repeat --table for each directory"
+                f"unexpected argument {name!r} after --table", next_step="repeat --table for each directory"
             )
         typer.echo(tables.markdown([outcome.read(path) for path in table]), nl=False)
         return

@@ -168,8 +168,8 @@ def up(
 ) -> None:
     """Deploy or update the cluster, then run a health check.
 
-    A later run applies only the differences and starts stopped services. If nothing changed since the last
-    run, it finishes within seconds.
+    Running the command again applies only what changed, and starts stopped services. If nothing changed,
+    the command finishes within seconds.
 
     \b
     Examples:
@@ -275,7 +275,7 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
     if not probes.complete:
         raise ClusterUnhealthyError(
             "\n  ".join(["some worker nodes did not answer the probe task:", *probes.describe_missing()]),
-            next_step=f"with a backlog, try DEADLINE=300; otherwise {problems.probe_advice(loaded, probes)}",
+            next_step=f"for long queues, try DEADLINE=300; otherwise {problems.probe_advice(loaded, probes)}",
         )
 
 
@@ -382,7 +382,7 @@ def rotate(
     if if_due and authority:
         raise BadInputError(
             "--if-due cannot be combined with --authority",
-            next_step="use --if-due alone: it also replaces the CA when the CA is due",
+            next_step="use --if-due alone: that option also replaces the CA when the CA is close to expiry",
         )
     loaded = load_deployed(cluster)
     due = certificates.due_of(loaded) if if_due else None

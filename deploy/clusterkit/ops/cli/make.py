@@ -1,8 +1,8 @@
 """Translate ``make NOUN-VERB NAME=value ...`` into ``clusterkit noun verb --name value ...``.
 
 The Makefile runs ``python -m clusterkit.ops.cli.make TARGET GOAL...``. Each make variable is named after a
-CLI option or argument. Values are read from ``MAKEFLAGS``, which holds the command line's variables without
-shell or make expansion, and no environment variables.
+CLI option or argument. Values are read from ``MAKEFLAGS``, because it holds only the variables from make's
+command line, exactly as typed. Environment variables are not in ``MAKEFLAGS``.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple
 
 
 def variables(command: Any) -> dict[str, Variable]:
-    """Return the make variables that stand for the options and arguments of ``command``, by name."""
+    """Return the make variables for the options and arguments of ``command``, keyed by variable name."""
     found = [_variable(parameter) for parameter in command.params]
     return {variable.name: variable for variable in found}
 
@@ -126,7 +126,7 @@ def _choices(parameter: Any) -> str:
 
 
 def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
-    """Convert a make target and the variables that the user ``typed`` into `clusterkit` arguments.
+    """Convert a make target and the user's make variables (``typed``) into `clusterkit` arguments.
 
     Raises:
         BadInputError: a variable is unknown, missing or invalid.

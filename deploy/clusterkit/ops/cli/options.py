@@ -67,11 +67,11 @@ def load(name: str, *, containers: bool = False) -> Cluster:
     identity.check_inventory(cluster)
     if cluster.service_backend == "compose" and not containers:
         raise BadInputError(
-            f"cluster {cluster.name!r} is a Compose project",
+            f"cluster {cluster.name!r} is a Compose project, which this command cannot manage",
             next_step="use make compose-up, compose-status or compose-down",
         )
     if cluster.service_backend == "supervisor" and platform.system() != "Linux":
-        raise PreflightError("a private cluster needs Linux: on macOS, run `make compose-up` instead")
+        raise PreflightError("a cluster on this machine needs Linux; on macOS, use `make compose-up`")
     print_warnings(cluster)
     return cluster
 

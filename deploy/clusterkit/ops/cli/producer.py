@@ -20,7 +20,7 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Producer name from th
 def list_producers(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """List the producers and their permissions.
 
-    A producer is an account for a program that sends tasks. The two built-in accounts are listed too.
+    A producer is an account for a program that sends tasks. The list includes the two built-in accounts.
 
     \b
     Examples:

@@ -97,9 +97,9 @@ def remove(
 ) -> None:
     """Move an obsolete queue's messages, then delete the queue.
 
-    Remove the queue from the inventory first. Its delayed tasks are moved too. Fails while a worker
+    Remove the queue from the inventory first. The queue's delayed tasks are moved too. Fails while a worker
     node consumes from the queue or runs one of its tasks. If the command is killed, one message may be in
-    both queues.
+    both the old queue and the destination queue.
 
     \b
     Examples:

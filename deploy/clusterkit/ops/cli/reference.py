@@ -92,7 +92,7 @@ _TITLES = {
 
 
 def _targets() -> str:
-    """Return what `make help` prints; `make` alone stops after the line that names `make help`."""
+    """Return what `make help` prints. Plain `make` prints only the first part of this text."""
     sections: dict[str, list[str]] = {title: [] for title in _TITLES}
     for target, command in make.targets().items():
         lines = sections[target.rpartition("-")[0]]

@@ -30,7 +30,7 @@ def scale(
     """Change a worker node's concurrency without a restart.
 
     Also updates the inventory. When scaling down, idle processes exit at once and busy ones after their task.
-    Exits with 7 if the timeout expires first; scaling then continues in the background.
+    The command exits with 7 if scaling takes longer than --timeout. Scaling then continues in the background.
 
     \b
     Examples:
@@ -48,7 +48,7 @@ def scale(
     if not done.complete:
         late = ", ".join(one.node for one in done.nodes if not one.done)
         raise ClusterUnhealthyError(
-            f"concurrency {size} not reached after {timeout} s: {late}",
+            f"concurrency {size} not reached after {timeout} s on these worker nodes: {late}",
             next_step="busy processes exit when their tasks finish; check with make cluster-status",
         )
 
@@ -70,7 +70,7 @@ def autoscale(
 
     Samples the load for 30 s, then adds hosts if tasks wait too long, or removes an idle host. Run this
     command periodically. Machines are created and deleted by the commands under `autoscale` in the inventory.
-    A host finishes its tasks before removal. Hosts listed in hosts.yml are never removed.
+    A host finishes its tasks before removal. Hosts that you listed in hosts.yml are never removed.
 
     \b
     Examples:
@@ -146,8 +146,8 @@ def tune(
 ) -> None:
     """Measure running tasks and recommend concurrency and prefetch.
 
-    Uses task events, so it skips worker nodes with `task_events: false`. With --task, the command sends
-    sample tasks itself. Up to --number of them may still be queued when it exits; the workers still run them.
+    Needs task events, so worker nodes with `task_events: false` are skipped. With --task, the command sends
+    sample tasks. Up to --number sample tasks may remain queued after the command exits, and will still run.
 
     \b
     Examples:

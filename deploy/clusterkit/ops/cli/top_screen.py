@@ -85,7 +85,7 @@ class Section(Vertical):
             yield Static(classes="rows")
 
     def sort(self) -> None:
-        """Sort the table by the column that follows the current sort column."""
+        """Switch the table's sort order to the next column."""
         self._by = (self._by + 1) % (len(self._table.columns) + 1)
 
     def show(self, rows: Sequence[Any], longest: int) -> None:
@@ -228,7 +228,7 @@ class Top(App[None]):
         return Text("   ").join(parts)
 
     def action_sort(self) -> None:
-        """Sort the table that has the focus by its next column."""
+        """Switch the sort order of the focused table to the next column."""
         section = next((one for one in self.query(Section) if one.has_focus_within), None)
         if section:
             section.sort()
@@ -268,7 +268,7 @@ class Top(App[None]):
 
 
 def shares(wanted: Sequence[int], available: int) -> list[int]:
-    """Share ``available`` screen lines evenly among tables. ``wanted`` caps the lines of each table."""
+    """Divide ``available`` screen lines evenly among tables. Table i gets at most ``wanted[i]`` lines."""
     given = [0] * len(wanted)
     while available > 0 and given != [*wanted]:
         for number, limit in enumerate(wanted):

@@ -24,7 +24,7 @@ _MIN_TREND: Final = 9
 
 @dataclass(frozen=True)
 class Column(Generic[Row]):
-    """A table column. ``value`` returns the sort key of a row, and ``text`` its cell."""
+    """A table column. The function ``value`` gives a row's sort key; ``text`` gives the row's cell text."""
 
     title: str
     width: int

@@ -28,7 +28,7 @@ def upgrade(
 ) -> None:
     """Upgrade the hosts to the next Debian release, one at a time.
 
-    Each host is drained, stopped, upgraded and returned to service before the next, so no task is lost. An
+    Each host in turn is drained, stopped, upgraded and returned to service, so no task is lost. An
     upgrade from Debian 13 to 14 begins by stopping all brokers at once. The command shows its plan and asks
     for confirmation. If the command is interrupted, run it again to resume.
 
@@ -64,7 +64,7 @@ def move(
 
     Running tasks finish first. Then queued and delayed tasks, dead letters, results, revoked IDs and the
     schedule are moved. The clusters may run different Debian releases. Shows its plan and asks for
-    confirmation. If interrupted, run it again to resume.
+    confirmation. If the command is interrupted, run it again to resume.
 
     \b
     Examples:

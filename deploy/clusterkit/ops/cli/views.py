@@ -86,7 +86,7 @@ def _print(console: Console, label: str, text: str, style: str = "bold") -> None
 
 
 def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
-    """Return a message for each worker node that had to free stuck messages or stuck pool capacity."""
+    """Return a message for each worker node that recovered messages or pool capacity it had leaked."""
     lines = []
     for node in found:
         messages, slots = node.stuck.get("messages", 0), node.stuck.get("slots", 0)
@@ -100,7 +100,7 @@ def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
 
 
 def sizing_lines(found: Iterable[NodeStatus]) -> Iterator[str]:
-    """Yield a line for each self-resizing worker node: its concurrency, and when and why that was set."""
+    """Yield a line for each autoscaling worker node: its concurrency, and when and why it last changed."""
     for node in found:
         sizing = node.sizing
         if sizing and not node.retiring:
@@ -304,7 +304,7 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
 
 
 def show_next(cluster: Cluster, status: str, console: Console) -> None:
-    """Print suggested commands after a deployment. ``status`` is the make target that shows the status."""
+    """Print suggested commands after a deployment. ``status`` names the make target for cluster status."""
     # Check the task list, not the app name: a user's app may also be called tasks.app:app.
     tasks = ClusterFile.load(cluster.state_dir / "client.json").tasks
     sample = {"TASK": _SAMPLE, "ARGS": "[30]"} if _SAMPLE in tasks else {"LIST": "yes"}

@@ -56,13 +56,13 @@ class Child:
             pass  # the next read reports why the process exited
 
     def read_line(self, timeout: float) -> str:
-        """Return the next output line. Raise `ChildError` if the process exits or `timeout` s pass."""
+        """Return the next output line. Raise `ChildError` on process exit, or after `timeout` seconds."""
         try:
             line = self._lines.get(timeout=timeout)
         except queue.Empty:
-            raise ChildError(f"no response within {timeout:.0f} s") from None
+            raise ChildError(f"the subprocess gave no response within {timeout:.0f} s") from None
         if not line:
-            raise ChildError(f"exited without a response: {self._last_error or 'no error output'}")
+            raise ChildError(f"the subprocess exited early: {self._last_error or 'no error output'}")
         return line.strip()
 
     def request(self, line: str, timeout: float) -> dict[str, Any]:

@@ -32,7 +32,7 @@ _FIRST_TIMEOUT: Final = 600.0
 
 @dataclass(frozen=True)
 class Setting:
-    """The options that apply to every benchmarked system. `paths` are used to import the user's function."""
+    """The options shared by all benchmarked systems. `paths` is the import path for the user's function."""
 
     rounds: int
     cores: int
@@ -86,10 +86,10 @@ def compare(work: Work, variants: Sequence[Variant], setting: Setting, progress:
 
 
 def sized(work: Work, setting: Setting) -> Work:
-    """Time one call of the workload, and return a copy with enough calls for a measurement of about 1.5 s.
+    """Return a copy of the workload with enough calls to run for about 1.5 s, based on a timed trial run.
 
     Raises:
-        TaskFailedError: The call failed.
+        TaskFailedError: The workload's function failed in the trial run.
     """
     with contextlib.ExitStack() as stack:
         trial = _prepare(VARIANTS[0], work, setting, stack)

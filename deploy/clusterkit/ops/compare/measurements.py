@@ -25,10 +25,10 @@ _PACKAGES: Final = ("celery", "kombu", "gevent", "eventlet")
 class Measurement:
     """The benchmark result of one variant (such as threads or a Celery pool) on one workload.
 
-    Times are medians over the rounds, in seconds. `seconds` is the time for all calls. `processor` is the
-    variant's CPU time per call, and `servers` is the CPU time per call of the broker and result store.
-    `queued` is how long the caller waited for a free core. `memory` is the peak in bytes. `problem` describes
-    an error or wrong results, and is otherwise empty.
+    Times are in seconds, and are medians over the repeated runs. `seconds` is the time for all calls.
+    `processor` is the variant's CPU time per call. `servers` is the CPU time per call of the broker and
+    result store. `queued` is how long the caller waited for a free CPU core. `memory` is the peak in bytes.
+    `problem` describes an error or wrong results, and is otherwise empty.
     """
 
     variant: str
@@ -84,7 +84,7 @@ class Compared:
 
     @property
     def disturbed(self) -> float:
-        """The fraction of the baseline run spent waiting for a CPU core. It is high on a busy machine."""
+        """The fraction of its time that the baseline loop waited for a CPU core; high on a busy machine."""
         return self.plain.queued / self.plain.seconds if self.plain.seconds else 0.0
 
     @property
@@ -105,7 +105,7 @@ class Compared:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The results of all workloads. `started` is a Unix time; `reading` holds the summary's paragraphs."""
+    """The benchmark results of all workloads, with a Unix start time and a prose summary (`reading`)."""
 
     started: float
     cores: int
@@ -167,7 +167,7 @@ class Comparison:
 
 
 def machine(root: Path, brokers: dict[str, str]) -> dict[str, str]:
-    """Describe the benchmark machine: CPU, OS and software versions, including those given in `brokers`."""
+    """Describe the benchmark machine's CPU, OS and software versions. `brokers` adds server versions."""
     lock = (root / "requirements" / "worker.txt").read_text(encoding="utf-8")
     pinned = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
     return {

@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def plain(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001 - one at a time
-    """Yield a runner that takes a list of argument lists and calls `function` on each in a plain loop."""
+    """Yield a function that takes a list of argument lists and calls `function` with each, in a loop."""
     found = comparison.resolve(function)
     yield lambda calls: [found(*arguments) for arguments in calls]
 
 
 @contextlib.contextmanager
 def threading(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Yield a runner that makes a list of calls to `function` in a pool of `at_once` threads."""
+    """Yield a map-like function that runs `function` on many inputs in a pool of `at_once` threads."""
     from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - only what the variant needs
 
     with ThreadPoolExecutor(at_once) as pool:
@@ -42,7 +42,7 @@ def threading(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
 
 @contextlib.contextmanager
 def multiprocessing(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Yield a runner that makes a list of calls to `function` in a pool of `at_once` processes."""
+    """Yield a map-like function that runs `function` on many inputs in a pool of `at_once` processes."""
     from concurrent.futures import ProcessPoolExecutor  # noqa: PLC0415
 
     with ProcessPoolExecutor(at_once) as pool:
@@ -51,7 +51,7 @@ def multiprocessing(function: str, at_once: int, _: dict[str, Any]) -> Iterator[
 
 @contextlib.contextmanager
 def ppft(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Yield a runner that makes a list of calls to `function` in `at_once` Parallel Python (ppft) workers."""
+    """Yield a map-like function that runs `function` in `at_once` Parallel Python (ppft) workers."""
     import ppft as pp  # noqa: PLC0415
 
     server = pp.Server(ncpus=at_once, ppservers=())
@@ -75,7 +75,7 @@ def _invoke(function: str, arguments: list[object]) -> object:
 
 @contextlib.contextmanager
 def celery(function: str, at_once: int, options: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001
-    """Yield a runner that sends a list of calls to `function` as a Celery group and waits for the results."""
+    """Yield a map-like function that runs `function` on many inputs as a Celery group and awaits results."""
     from celery import group  # noqa: PLC0415
 
     from clusterkit.runtime import client  # noqa: PLC0415

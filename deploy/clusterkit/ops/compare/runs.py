@@ -92,7 +92,7 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
 def _check_cluster(cluster: Cluster) -> None:
     if cluster.celery_app != APP or cluster.service_backend != "supervisor":
         raise BadInputError(
-            f"cannot compare on cluster {cluster.name!r}: it must be a local cluster that runs {APP}",
+            f"cannot compare on cluster {cluster.name!r}: the cluster must be on this machine and run {APP}",
             next_step="omit CLUSTER to use the cluster `compare`",
         )
 

@@ -31,7 +31,7 @@ def tree(pid: int) -> list[psutil.Process]:
 
 
 def of_cluster(cluster: Cluster) -> list[tuple[psutil.Process, str]]:
-    """Return a (process, worker node name) pair for each process of a local cluster. The name may be ""."""
+    """Return a (process, service name or "") pair for each process of a cluster on this machine."""
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
@@ -78,7 +78,7 @@ def memory(processes: Iterable[psutil.Process]) -> int:
 
 @dataclass
 class Usage:
-    """Measures the CPU `seconds` and the `peak` memory in bytes of `processes` during a `with` block."""
+    """Measures the CPU time (`seconds`) and peak memory (`peak`, bytes) of processes in a `with` block."""
 
     processes: Processes
     seconds: float = 0.0

@@ -30,7 +30,7 @@ class Variant:
     celery: bool = False
 
     def at_once(self, cores: int, wanted: int | None = None) -> int:
-        """Return how many calls run at once: `wanted` if given, else a default for `cores` CPU cores."""
+        """Return this system's concurrency: `wanted` if given, else a default for `cores` CPU cores."""
         if self.kind == "one at a time":
             return 1
         return wanted or AUTO_CONCURRENCY[self.pool].on(cores)

@@ -83,7 +83,7 @@ def crawl(site: str, count: int | None) -> Work:
 
 
 def own(function: str, arguments: str, count: int | None) -> Work:
-    """Return a workload that calls the user's `function` with the JSON `arguments`, `count` times if set.
+    """Return a workload that calls the user's `function` with JSON `arguments`. `count` is the call count.
 
     Raises:
         BadInputError: The function cannot be imported, or `arguments` is not a JSON list.
@@ -121,5 +121,5 @@ def _check_importable(function: str) -> None:
     except Exception as error:
         raise BadInputError(
             f"{function} cannot be used: {type(error).__name__}: {error}",
-            next_step="it must be importable from the current directory, or from PYTHONPATH",
+            next_step="the function must be importable from the current directory, or from PYTHONPATH",
         ) from error

@@ -28,7 +28,7 @@ def foreign_policy(facts: Facts) -> Iterator[Symptom]:
     """Report RabbitMQ policies that override clusterkit's and so can lose dead-lettered or delayed tasks.
 
     RabbitMQ applies only the matching policy with the highest priority. Operator policies are reported too:
-    they apply on top of that policy, and `make cluster-up` does not remove them.
+    an operator policy applies in addition to the regular policy, and `make cluster-up` does not remove it.
     """
     kept = (*facts.cluster.queues, DEAD_LETTERS, NOTIFICATIONS)
     foreign: dict[tuple[str, str], list[str]] = {}

@@ -113,7 +113,7 @@ class Facts:
 
     @cached_property
     def nodes(self) -> tuple[Worker, ...]:
-        """The worker nodes that consume tasks. Old nodes that only finish running tasks are omitted."""
+        """The worker nodes that consume tasks, excluding old nodes that only finish their running tasks."""
         wanted = dict(self.cluster.expected_nodes())
         return tuple(
             Worker(

@@ -50,7 +50,7 @@ class Rule:
 
 
 def rule(severity: Severity, source: str) -> Callable[[Callable[[Facts], Iterator[Symptom]]], Rule]:
-    """Return a decorator that makes a function a `Rule`. Its docstring's first line becomes the summary."""
+    """Return a decorator that makes a function a `Rule`, with its first docstring line as the summary."""
 
     def decorate(check: Callable[[Facts], Iterator[Symptom]]) -> Rule:
         summary = (check.__doc__ or "").partition("\n")[0]

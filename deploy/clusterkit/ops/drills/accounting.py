@@ -30,7 +30,7 @@ RECOVERY: Final = (
 
 @dataclass(frozen=True)
 class Window:
-    """A fault's start and end as Unix times. Both are equal for an instant fault, such as a kill."""
+    """The start and end of an injected fault, as Unix times. They are equal for an instant fault (a kill)."""
 
     begin: float
     end: float
@@ -38,7 +38,7 @@ class Window:
 
 @dataclass(frozen=True)
 class Delays:
-    """The median, p95 and maximum of the seconds that ``count`` tasks waited between publish and start."""
+    """How long ``count`` tasks waited between publish and start: the median, p95 and maximum in seconds."""
 
     count: int
     p50: float
@@ -88,9 +88,9 @@ class Account:
 
     @property
     def well(self) -> bool:
-        """Whether no task was lost, left queued, run after a revoke or given a wrong result.
+        """Whether the drill passed: no task was lost, stayed queued, ran when revoked or had a wrong result.
 
-        A dead-lettered task also fails this check, unless the fault itself sent that task on purpose.
+        A dead-lettered task also fails the drill, unless the task was a bad task that the drill injected.
         """
         return not (self.lost or self.results_wrong or self.waiting or self.revoked_but_ran) and all(
             number >= SPECIAL for number in self.dead

@@ -1,4 +1,4 @@
-"""The object that a drill passes to a fault's function, and helpers that choose the fault's target."""
+"""The context passed to each fault-injection function, and helpers that choose what the fault hits."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _SHUTDOWN: Final = 60
 
 @dataclass
 class FaultContext:
-    """What a fault's function works with: the cluster, the task producer and a log of its actions."""
+    """The context of a fault-injection function: the cluster, the task producer and a log of actions."""
 
     cluster: Cluster
     drill: str
@@ -51,17 +51,17 @@ class FaultContext:
         self.report(what)
 
     def mark_start(self, run: ScriptRun | None = None) -> None:
-        """Record when the fault first began: when the script ``run`` started, or now without ``run``."""
+        """Record the fault's start time, once: the start of the script ``run`` if given, otherwise now."""
         if self.begin is None:
             self.begin = run.begin if run else time.time()
 
     def mark_end(self, run: ScriptRun | None = None) -> None:
-        """Record when the fault ended: when the script ``run`` finished, or now without ``run``."""
+        """Record the fault's end time: the end of the script ``run`` if given, otherwise now."""
         self.end = run.end if run else time.time()
 
     @cached_property
     def app(self) -> Celery:
-        """A Celery app that connects to the cluster with the operator's credentials."""
+        """A Celery app that connects to the cluster with the credentials of the `operator` account."""
         return session.operator_app(self.cluster)
 
     @cached_property
@@ -70,7 +70,7 @@ class FaultContext:
         return Lab(self.cluster.name, self.cluster.root)
 
     def node(self) -> tuple[str, WorkerNode]:
-        """Choose a random prefork worker node, and return the name of its host and the node."""
+        """Choose a random prefork worker node, and return the pair (host name, worker node)."""
         return self.chance.choice(prefork_nodes(self.cluster))
 
     def broker(self) -> str:
@@ -114,7 +114,7 @@ def prefork_queue(cluster: Cluster) -> str | None:
 
 
 def pool_queues(cluster: Cluster) -> dict[str, str]:
-    """Map each pool type in use to a queue that it consumes. Each prefork tuning profile gets an entry."""
+    """Map each worker pool type to one queue that it consumes. Prefork is listed once per tuning profile."""
     found: dict[str, str] = {}
     for node in cluster.worker_nodes:
         for queue in node.queues:

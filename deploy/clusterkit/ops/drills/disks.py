@@ -3,8 +3,8 @@
 Before the drill sends tasks, `isolated` moves the server's data directory to a tmpfs. `full` then fills that
 tmpfs, so that writes fail with ENOSPC. After the drill, the data is copied back to the disk.
 
-A fault uses this with ``Spec(..., isolates="results", obstacle=disks.obstacle)`` and an action that enters
-``disks.full(context, "results", host)``.
+To define a full-disk fault, declare ``Spec(..., isolates="results", obstacle=disks.obstacle)``. In the
+fault's function, use ``with disks.full(context, "results", host):``.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _CAP_SYS_ADMIN: Final = 21
 
 
 def obstacle(cluster: Cluster) -> str:
-    """Return why a disk cannot be filled safely on ``cluster``, or an empty string if it can."""
+    """Return the reason why a full-disk test is unsafe on ``cluster``, or an empty string if it is safe."""
     if cluster.service_backend == "supervisor":
         return "" if _may_mount() else "mounts a tmpfs on this machine: run it as root, or on a lab"
     if is_lab(cluster):
@@ -58,7 +58,7 @@ def _may_mount() -> bool:
 
 
 def hosts_of(cluster: Cluster, server: Server) -> tuple[str, ...]:
-    """Return the hosts whose data is moved to a tmpfs: the first broker, or all result store hosts."""
+    """Return the hosts used for a full-disk test of ``server``: one broker host or all result store hosts."""
     hosts = cluster.group(server)
     return hosts[:1] if server == "brokers" else hosts
 
@@ -93,7 +93,7 @@ def isolated(cluster: Cluster, server: Server, wait_for_health: Callable[[], obj
 
 @contextlib.contextmanager
 def full(context: FaultContext, server: Server, host: str) -> Iterator[None]:
-    """Leave 0 bytes free for ``server`` on ``host`` for the duration of the block.
+    """Keep the data filesystem of ``server`` (broker or result store) on ``host`` full during the block.
 
     Raises:
         DeployError: `isolated` has not moved the server's data to a tmpfs on that host. Nothing was filled.

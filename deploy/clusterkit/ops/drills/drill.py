@@ -54,7 +54,7 @@ _POLL: Final = 0.5
 
 @dataclass(frozen=True)
 class Plan:
-    """A drill's load: send ``tasks`` tasks at ``rate`` per second. ``seed`` seeds the choice of targets."""
+    """The load of a drill: ``tasks`` tasks at ``rate`` per second. ``seed`` fixes the random choices."""
 
     tasks: int
     rate: float
@@ -172,7 +172,7 @@ def _load_until(path: Path, producer: Producer, plan: Plan, report: Callable[[st
         producer.check()
         if time.monotonic() > give_up_at:
             raise DeployError(
-                f"only {count} tasks were confirmed before the fault",
+                f"cannot inject the fault: the broker confirmed only {count} tasks during the warm-up",
                 next_step="run the drill with a lower RATE",
             )
         report(f"{count} confirmed")

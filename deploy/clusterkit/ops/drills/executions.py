@@ -55,7 +55,7 @@ def collect(records: Iterable[dict[str, Any]]) -> list[Execution]:
 
 
 class Store:
-    """Reads a drill's data from the result store with the operator's credentials."""
+    """Reads a drill's data from the result store, with the credentials of the `operator` account."""
 
     def __init__(self, operator_file: Path, drill_id: str) -> None:
         self._client = store_client(ClusterFile.load(operator_file), retry_for=_TIMEOUT)
@@ -72,7 +72,7 @@ class Store:
         return collect(self._records)
 
     def results(self, tasks: list[str]) -> dict[str, dict[str, Any]]:
-        """Return the stored Celery result for each task id in ``tasks``. Ids without one are omitted."""
+        """Return the stored Celery result of each task id in ``tasks``, omitting ids that have no result."""
         found: dict[str, dict[str, Any]] = {}
         for at in range(0, len(tasks), _SLICE):
             part = tasks[at : at + _SLICE]

@@ -81,7 +81,7 @@ def _no_loss(cluster: Cluster) -> str:
 
 @dataclass(frozen=True)
 class Spec:
-    """The definition of a fault that a drill can inject. ``lasts`` is how many seconds the fault is held."""
+    """The definition of a fault that a drill can inject. ``lasts`` is the fault's duration in seconds."""
 
     name: str
     does: str

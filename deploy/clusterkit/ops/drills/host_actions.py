@@ -18,7 +18,7 @@ _TABLE: Final = "clusterkit_fault"
 
 @dataclass(frozen=True)
 class Timer:
-    """A timer on a host that undoes a fault after ``seconds``, in case the drill dies before doing so."""
+    """A timer on a host that undoes an injected fault after ``seconds``, in case the test process dies."""
 
     name: str
     seconds: int
@@ -53,7 +53,7 @@ class Hosts:
     ) -> ScriptRun:
         """Run ``scripts``, a mapping of host names to shell scripts, on all those hosts in parallel.
 
-        A host runs its script in ``undo`` when ``timer`` expires, unless `Hosts.undo` is called first.
+        ``undo`` maps hosts to cleanup scripts, which run when ``timer`` expires unless `Hosts.undo` ran.
 
         Raises:
             DeployError: a script failed, or a host cannot be reached.
@@ -152,9 +152,9 @@ for turn in $(seq {times}); do
 done"""
 
     def kill_notifier(self, times: int) -> str:
-        """Return a script that kills the dead-letter notifier process ``times`` times, as it restarts.
+        """Return a script that kills the dead-letter notifier ``times`` times, waiting for each restart.
 
-        The notifier reports dead-lettered tasks as failed. A worker node must be running to restart it.
+        The notifier reports dead-lettered tasks as failed. A running worker node restarts the notifier.
         """
         ours = quote(f"^CLUSTERKIT_CONFIG={self._cluster.home}/")
         current, before_0_3 = "clusterkit.runtime.services.deadletter_notifier", "clusterkit.runtime.notices"
@@ -206,7 +206,7 @@ echo "killed$killed"
         return f"nft delete table inet {_TABLE} 2>/dev/null || true"
 
     def alarm(self, resource: Literal["memory", "disk"], *, on: bool) -> str:
-        """Return a script that sets (``on``) or clears RabbitMQ's memory or disk alarm on a host."""
+        """Return a script that sets RabbitMQ's memory or disk alarm if ``on`` is true, or else clears it."""
         alarm = f"{{resource_limit, {resource}, node()}}"
         # With a space: Ansible would read two braces as a template.
         do = f"set_alarm({{ {alarm}, []}})" if on else f"clear_alarm({alarm})"

@@ -67,7 +67,7 @@ class Options:
 
 
 def milliseconds(options: Options, number: int) -> int:
-    """Return how many milliseconds task ``number`` sleeps: 10 for most tasks, 1000 for a few per second."""
+    """Return how long task ``number`` sleeps, in ms. Most tasks sleep 10; a few each second sleep 1000."""
     if number >= SPECIAL:
         return SHORT
     every = max(round(options.rate / _LONG_A_SECOND), 1)
@@ -77,7 +77,7 @@ def milliseconds(options: Options, number: int) -> int:
 
 
 def seconds(options: Options, number: int) -> float:
-    """Return how many seconds task ``number`` sleeps, or 0 for an extra task that a fault injected."""
+    """Return how long task ``number`` sleeps, in seconds. Tasks outside the regular load count as 0."""
     return milliseconds(options, number) / 1_000 if number < SPECIAL else 0.0
 
 
@@ -105,7 +105,7 @@ class Sender:
         """Publish a dummy task with the id of task ``number``, to test id reuse later. Return the id.
 
         Raises:
-            PublishTimeoutError: the broker did not confirm it.
+            PublishTimeoutError: the broker did not confirm the message.
         """
         call = self._call(number, queue)
         self._app.send_task(DRILL, **call | {"args": [f"{self._options.drill}-earlier", 0, 0]})
@@ -196,7 +196,7 @@ class Pipelined:
 
 
 class Load:
-    """Publishes numbered tasks from several threads at a fixed rate, with no burst after an outage."""
+    """Publishes numbered tasks from several threads at a fixed rate, without catching up after an outage."""
 
     def __init__(self, options: Options, sender: Sender | Pipelined, threads: int) -> None:
         self._options = options
@@ -209,7 +209,7 @@ class Load:
         self._stop = threading.Event()
 
     def run(self) -> None:
-        """Publish until standard input closes, or until it has sent `end` and all tasks are published."""
+        """Publish tasks. Stop at EOF on standard input, or finish the remaining tasks after reading `end`."""
         threading.Thread(target=self._listen, daemon=True).start()
         threads = [threading.Thread(target=self._work, daemon=True) for _ in range(self._count)]
         for thread in threads:

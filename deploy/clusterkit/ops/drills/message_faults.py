@@ -127,7 +127,7 @@ def task_exits(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def notifier(context: FaultContext) -> Iterator[None]:
-    """Repeatedly kill the processes that report dead-lettered tasks as failed, while dead letters arrive."""
+    """Dead-letter some tasks, and meanwhile keep killing the processes that report such tasks as failed."""
     hosts, over = context.cluster.group("workers"), threading.Event()
 
     def send() -> None:
@@ -151,7 +151,7 @@ def notifier(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def revokes(context: FaultContext) -> Iterator[None]:
-    """Revoke 100,000 task ids, including those of 20 delayed tasks, then replace all worker nodes."""
+    """Revoke 100,000 task ids, 20 of which belong to real delayed tasks. Then replace all worker nodes."""
     ids = [task_id(context.drill, number) for number in range(SPECIAL, SPECIAL + _REVOKED)]
     store = context.app.backend.client
     delayed = range(SPECIAL, SPECIAL + _DELAYED)
@@ -178,7 +178,7 @@ def revokes(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def reused_ids(context: FaultContext) -> Iterator[None]:
-    """Send tasks that reuse the ids of succeeded tasks. Each new task requeues itself once before it runs."""
+    """Send new tasks with the ids of tasks that already succeeded. Each new task is requeued once."""
     numbers = range(SPECIAL, SPECIAL + _REUSED)
     queues = dict(zip(numbers, itertools.cycle(pool_queues(context.cluster).values())))
     context.log(f"{_REUSED} tasks succeed; their ids are then reused by tasks that are redelivered")

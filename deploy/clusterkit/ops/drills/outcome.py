@@ -23,7 +23,7 @@ RESULT: Final = "run.json"
 
 @dataclass(frozen=True)
 class Timeline:
-    """The tasks confirmed, executed and refused in each second of a drill, from the Unix time ``begin``."""
+    """Per-second counts of a drill's confirmed, executed and refused tasks. ``begin`` is a Unix time."""
 
     begin: float
     confirmed: tuple[int, ...]
@@ -110,7 +110,7 @@ class Run:
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """The planned faults that did not run because the run stopped early."""
+        """The planned faults that were never injected because the series of drills stopped early."""
         known = {*self.failed, *(outcome.fault for outcome in self.outcomes)}
         return tuple(fault for fault in self.planned if fault not in known)
 
@@ -131,7 +131,7 @@ class Run:
 
 
 def read(directory: Path) -> Run:
-    """Load saved drill results from a directory or JSON file. Raise BadInputError if that fails."""
+    """Load saved drill results from a directory or JSON file. Raise BadInputError if they are unreadable."""
     path = directory if directory.suffix == ".json" else directory / RESULT
     try:
         values = json.loads(path.read_text(encoding="utf-8"))

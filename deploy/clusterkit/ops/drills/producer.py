@@ -63,7 +63,7 @@ class Producer:
             raise DeployError("\n".join(["the drill's producer exited unexpectedly", *output]))
 
     def kill_while_sending(self) -> bool:
-        """Kill the producer as it starts a publish. Return True if the kill came before the confirm.
+        """Kill the producer during a publish. Return True if it died before receiving the broker's confirm.
 
         Raises:
             DeployError: the process publishes nothing.

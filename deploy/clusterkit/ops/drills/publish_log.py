@@ -30,7 +30,7 @@ def id_prefix(drill: str) -> str:
 
 
 def task_id(drill: str, number: int) -> str:
-    """Return the Celery task id of task ``number``. The id is as long as a UUID, as bulk publishing needs."""
+    """Return the Celery task id of task ``number``. Bulk publishing requires ids of a UUID's length."""
     return f"{id_prefix(drill)}{number:012d}"
 
 
@@ -85,7 +85,7 @@ class Sent:
 
     @property
     def special(self) -> bool:
-        """Whether the task was injected by a fault, as opposed to being part of the regular load."""
+        """Whether the task is an extra one sent to cause a fault, and not part of the regular load."""
         return self.number >= SPECIAL
 
 

@@ -62,7 +62,7 @@ def chosen(name: str, seed: int, impossible: dict[Fault, str]) -> list[Fault]:
         return random.Random(seed).sample(possible, min(_SOME, len(possible)))  # noqa: S311 - to be repeated
     fault = Fault.of(name)
     if fault in impossible:
-        raise PreflightError(f"the drill {name} is not possible here: {impossible[fault]}")
+        raise PreflightError(f"the drill {name} cannot run on this cluster: {impossible[fault]}")
     return [fault]
 
 
@@ -114,7 +114,7 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
             except (KeyboardInterrupt, InterruptedByUserError):
                 raise InterruptedByUserError(
                     f"interrupted in drill {number} of {len(faults)}, {fault.title}; its fault was undone",
-                    next_step=f"{directory / report.REPORT} has the {number - 1} earlier drills",
+                    next_step=f"{directory / report.REPORT} covers the {number - 1} earlier drills",
                 ) from None
             except (ClusterkitError, *drill.AWAY) as error:  # the next drill may still work
                 unhealthy = isinstance(error, ClusterUnhealthyError)

@@ -30,7 +30,7 @@ _LEFT_AFTER: Final = 1_800
 
 @dataclass(frozen=True)
 class ScheduleCheck:
-    """Statistics of a task scheduled every second. ``longest_gap`` is the most seconds between two runs."""
+    """Statistics of a task scheduled every second. ``longest_gap`` is the longest pause, in seconds."""
 
     count: int
     longest_gap: float

@@ -111,7 +111,7 @@ def _line(console: Console, what: str, fault: str, why: str) -> None:
 
 
 def schedule(outcome: Outcome) -> str:
-    """Describe gaps and duplicates of scheduled tasks in one line; empty if the drill did not measure any."""
+    """Return one line on missed and duplicate runs of scheduled tasks, or "" if they were not measured."""
     kept = outcome.beats
     if not kept:
         return ""

@@ -69,8 +69,8 @@ def reference(function: Callable[..., Any]) -> str:
         )
     if module == "__main__":
         raise NotCallableError(
-            f"{name} is defined in the script itself, which workers do not have",
-            next_step="move it to a module of the deployed app, and import it",
+            f"{name} is defined in the main script, and workers cannot import that script",
+            next_step="move the function to a module of the deployed app, and import it from there",
         )
     if inspect.ismethod(function) and not isinstance(function.__self__, type):
         raise NotCallableError(f"{module}:{name} is the method of an object; pass a top-level function")
@@ -83,12 +83,12 @@ def _plain(function: Any) -> Any:
 
 
 def allowed(app: Celery) -> tuple[str, ...]:
-    """Return the modules whose functions may be called remotely. A package does not include submodules."""
+    """Return the modules whose functions may be called remotely. Their submodules are not included."""
     return tuple(maybe_list(app.conf.get(SETTING)) or ())
 
 
 def knows(app: Celery) -> bool:
-    """Return whether `app` can tell which functions may be called remotely. A bare client app cannot."""
+    """Return whether `app` has the settings needed to decide which functions may be called remotely."""
     return app.conf.get(SETTING) is not None or bool(app.conf.include or app.conf.imports)
 
 
@@ -119,15 +119,15 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
     """Import and return the function named `package.module:name`.
 
     Raises:
-        NotCallableError: The function may not be called remotely, or is not defined in that module.
-        ImportError: The deployed code has no such function.
+        NotCallableError: Remote calls of the function are not allowed, or the module only imports the name.
+        ImportError: The module or the name does not exist in the deployed code.
     """
     check(app, function)
     module, _, name = function.partition(":")
     # Not getattr: that would run a module's __getattr__ with a name from the message.
     found = vars(importlib.import_module(module)).get(name)
     if found is None:
-        raise ImportError(f"the worker's release has no {function}")
+        raise ImportError(f"the app release on the worker has no function {function}")
     plain = _plain(found)
     if not callable(plain) or (getattr(plain, "__module__", None), getattr(plain, "__qualname__", None)) != (
         module,
@@ -157,9 +157,9 @@ def register(app: Celery) -> None:
         """Call `function` once per item of `calls`, and publish the outcomes on the Redis pub/sub `channel`.
 
         `calls` is a list, or a list as JSON. An item is an argument list or `{"a": args, "k": kwargs}`. If
-        `flat` is true, each item is a single argument. `common` is the JSON of args and kwargs for every
+        `flat` is true, each item is a single argument. `common` is JSON with args and kwargs added to every
         call. If `stop` is true, the first failure ends the calls. If `claim` is true, the task first checks
-        that the sender has not cancelled it.
+        that the sender has not cancelled the task.
         """
         backend, request = task.backend, task.request
         deliveries = request.get("x-delivery-count") or 0

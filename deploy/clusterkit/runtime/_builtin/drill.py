@@ -1,7 +1,7 @@
 """The test task that drills (fault-injection tests) send. The task records each of its own runs.
 
 Each execution appends a `begin` and an `end` record to the list `clusterkit:executions:<drill>` in the result
-store. That distinguishes a lost result from a lost task, and an interrupted run from a duplicate.
+store. These records distinguish a lost result from a lost task, and an interrupted run from a duplicate.
 
 The task can kill its own process, so it is registered only if the inventory has `drills: true`.
 """
@@ -54,9 +54,9 @@ class ExecutionLog:
         self._client: redis.Redis | None = None
 
     def write(self, drill: str, record: dict[str, Any], *, replicated: bool) -> None:
-        """Append `record` to the drill's list, retrying on errors. If `replicated`, wait for a replica.
+        """Append `record` to the drill's Redis list, with retries. If `replicated`, wait for a replica.
 
-        A retry can append the record twice. Readers detect this by the record's `run` and `what` fields.
+        A retry can append the record twice. Such duplicates have the same `run` and `what` fields.
         """
         cluster = self._app.conf.clusterkit_cluster_file
         if self._client is None:

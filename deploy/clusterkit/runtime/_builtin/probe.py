@@ -1,4 +1,4 @@
-"""The health check task, which every worker node has regardless of the app."""
+"""The health check task. clusterkit registers this task on every worker node, whatever the app."""
 
 from __future__ import annotations
 

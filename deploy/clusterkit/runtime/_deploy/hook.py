@@ -39,7 +39,7 @@ _MAX_OUTPUT: Final = 100_000
 
 @dataclass(frozen=True)
 class HookOrder:
-    """A request to run a hook's shell commands. `secrets` names the variables to redact from the output."""
+    """A request to run a deployment hook's commands. `secrets` names variables to redact from the output."""
 
     commands: list[str]
     time_limit: int

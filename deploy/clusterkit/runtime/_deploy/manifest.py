@@ -47,9 +47,9 @@ _STDOUT, _STDERR = 1, 2
 def manifest(app: Celery) -> dict[str, Any]:
     """Import all task modules of `app`, and return a dict that describes its tasks and their queues.
 
-    `tasks` maps each task name to its queue (None for the default queue). `schedule` maps beat entries to
+    Key `tasks` maps each task name to its queue (None for the default queue). `schedule` maps beat entries to
     their queues, and `named` maps `task_routes` patterns to their queues. `urgent` lists the tasks that have
-    a priority. `memory` is this process's RSS in KiB, which approximates that of an idle worker process.
+    a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
 
     Raises:
         BadInputError: The app has no tasks, was not passed to `configure`, or has an async or generator task.
@@ -106,7 +106,7 @@ def _check_bodies_run(app: Celery) -> None:
     if found:
         raise BadInputError(
             "\n  ".join(["Celery would never run the body of these tasks:", *found]),
-            next_step="make each a plain function: call asyncio.run(...) in it, or return a list",
+            next_step="make each task a plain function: call asyncio.run(...) in it, or return a list",
         )
 
 

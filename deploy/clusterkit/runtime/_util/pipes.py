@@ -6,7 +6,7 @@ import select
 
 
 def is_read(descriptor: int) -> bool:
-    """Return whether ``descriptor`` still has a reader. It has none if it is a pipe whose reader exited."""
+    """Return False if ``descriptor`` is a pipe whose reading end is closed, and True otherwise."""
     poll = select.poll()
     poll.register(descriptor, 0)  # POLLERR is always reported
     return not poll.poll(0)

@@ -36,13 +36,13 @@ def members_down(
 ) -> dict[str, list[str]]:
     """Map each ``running`` broker node to the quorum queues whose member (replica) on that node is down.
 
-    ``queues`` are items of ``/api/queues``. A member that is starting or catching up is also down for some
-    seconds, so callers check twice.
+    ``queues`` are items of ``/api/queues``. A member that is starting or catching up briefly counts as down,
+    so callers should check again before reporting it.
 
-    A queue's `online` field includes stuck members, and goes stale when the queue has no leader. So the Raft
-    state is also queried, at one request per queue: for the queues that RabbitMQ reports as quorum-critical,
-    and for one more queue, to detect a node that has lost all its members. RabbitMQ 3.10 cannot report the
-    Raft state, so its quorum-critical queues are returned under the key `UNKNOWN`.
+    A queue's `online` field can list broken members as online, so the function also queries the Raft state.
+    Each query covers one queue, so only the quorum-critical queues and one sample queue are queried. The
+    sample reveals a node on which all members are broken. RabbitMQ 3.10 cannot report the Raft state. On that
+    version, the quorum-critical queues are returned under the key `UNKNOWN` instead of a node name.
     """
     quorum = {queue["name"]: queue for queue in queues if queue.get("members") and "online" in queue}
     down = {

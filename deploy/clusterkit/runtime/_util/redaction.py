@@ -23,7 +23,7 @@ def passwords_in(text: str) -> list[str]:
 def redacted(text: str, secrets: Iterable[str]) -> str:
     """Return ``text`` with each of ``secrets`` replaced by ``***``.
 
-    Parts of a secret are replaced too: each line of 8 or more characters, URL passwords, and escaped forms.
+    Also replaced are a secret's escaped forms, its lines of 8 or more characters, and any URL password in it.
     """
     parts = {part for secret in secrets for part in (secret, *passwords_in(secret))}
     parts |= {unquote(part) for part in parts}

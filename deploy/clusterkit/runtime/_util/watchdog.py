@@ -1,9 +1,9 @@
 """Kills a worker's main process if it hangs, so that the service manager restarts it.
 
-The main loop sends sd_notify(3) keep-alives every few seconds. Under systemd they go to systemd's watchdog.
-Under supervisor or Compose they go to a small monitor process, which runs this file and so may import only
-the standard library. Monitoring starts once tasks can arrive, so a slow start-up is safe. Legitimate long
-waits (for the broker, the result store, or running tasks at shutdown) keep sending keep-alives.
+The worker sends sd_notify(3) keep-alives every few seconds, also while it waits for the broker, the result
+store, or running tasks at shutdown. Under systemd, systemd's watchdog receives the keep-alives. Under
+supervisor or Compose, a small monitor process receives them. The monitor runs this file, so import only the
+standard library here. Monitoring begins once tasks can arrive, so a slow start-up does not count as a hang.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Watchdog:
         self._notify("\n".join(state))
 
     def stopping(self) -> None:
-        """Ask systemd, with each keep-alive from now on, for more time to finish the running tasks."""
+        """Make each later keep-alive also extend systemd's stop timeout, so that running tasks can finish."""
         if self._stop_by is None:
             self._stop_by = time.monotonic() + float(os.environ.get(STOP_VARIABLE) or 0)
             self._sent_at = 0.0
@@ -112,10 +112,10 @@ watchdog = Watchdog()
 
 
 def watch(process: int, seconds: float, keepalives: socket.socket) -> str:
-    """Wait until ``process`` exits or hangs. Return "" on exit, or a message after ``seconds`` of silence.
+    """Wait until ``process`` exits (return "") or sends no keep-alive for ``seconds`` (return a message).
 
     ``process`` is a pidfd, which unlike a pid cannot be reused. Time in which the monitor itself is suspended
-    (a sleeping laptop, a frozen container) does not count.
+    (a sleeping laptop, a frozen container) does not count towards ``seconds``.
     """
     idle = 0.0
     while True:
@@ -143,7 +143,7 @@ def kill(process: int) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Kill the parent process if its keep-alives on stdin stop. ``arguments`` are its pid and a timeout."""
+    """Kill the parent process if its keep-alives on stdin stop. ``arguments`` is [parent's pid, timeout]."""
     pid, seconds = int(arguments[0]), float(arguments[1])
     process = os.pidfd_open(pid)
     leads_group = os.getpgid(pid) == pid == os.getpgrp()

@@ -34,7 +34,7 @@ class Backlog:
 
 
 def count(using: Any) -> Backlog:
-    """Return the number of unsent tasks in the outbox of the database `using`, and the age of the oldest."""
+    """Return the number of unsent tasks in the outbox of database `using`, and the oldest task's age."""
     ((tasks, first),) = run(using, f"SELECT count(*), min(added_at) FROM {MESSAGES}")
     return Backlog(tasks, round(max(time.time() - first, 0.0), 1) if tasks else 0.0)
 
@@ -51,6 +51,6 @@ def report(cluster: ClusterFile, using: Any, stop: threading.Event) -> None:
 
 
 def read(store: Any) -> Backlog | None:
-    """Return the outbox backlog last written to the result store, or None if it is over a minute old."""
+    """Return the latest outbox backlog report from the result store, or None if it is over a minute old."""
     found = store.get(KEY)
     return Backlog(**json.loads(found)) if found else None

@@ -1,8 +1,8 @@
 """The outbox relay: publish each row of the outbox table, and delete the row when the broker confirms it.
 
 One relay is active and keeps incrementing a counter in the database. A standby takes over when the counter
-has not changed for 15 s by its own clock, so host clocks need not agree. If a relay dies between a confirm
-and the delete, the message is published again with the same task id.
+has not changed for 15 s. The standby measures this time itself, so host clocks need not agree. If a relay
+dies between the confirm and the delete, the message is published again with the same task id.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Row(NamedTuple):
     added_at: float
 
     def message(self) -> Message:
-        """Return the row as a message to publish once: a retry after a rejection would delay other rows."""
+        """Return the row as a message to publish without retries, because retries would delay other rows."""
         where = target(self.exchange, self._routing_key(), mandatory=True)
         head, body = bytes(self.head), bytes(self.body)
         return Message(self.id, self.task_id, where, head, body, self.priority, give_up_at=time.monotonic())
@@ -228,7 +228,7 @@ class Relay:
         self._confirmed.append(message.number)
 
     def refused(self, message: Message, reason: str) -> None:
-        """Handle a message that the broker rejected: keep its row, and send nothing to its queue for 10 s."""
+        """Handle a rejected message: keep its outbox row, and pause publishing to that queue for 10 s."""
         row = self._sent[message.number]
         if row.routing_key not in self._skipped_queues:
             logger.error("task %s[%s] was refused and stays in the outbox: %s", row.task, row.task_id, reason)

@@ -1,8 +1,8 @@
 """Notify the callers of a task when its message is dead-lettered. One notifier runs on each worker host.
 
 RabbitMQ copies each dead-lettered message to a notification queue. The notifier stores the task's failure,
-calls its errbacks and fails its chord, and only then acknowledges. A notification therefore survives a lost
-host but may arrive twice, so the result store records which have been handled.
+calls the task's errbacks and fails its chord. Only then does the notifier acknowledge the copy, so a host
+failure loses no notification. A copy may arrive twice, so the result store records the handled copies.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class Notification:
         return str(states.REVOKED if self.reason == "expired" else states.FAILURE)
 
     def error(self, rejection: rejections.Rejection | None) -> Exception:
-        """Return the exception to store as the task's result. `rejection` adds why a worker rejected it."""
+        """Return the exception to store as the task's result, including any `rejection` by a worker."""
         why = _REASONS.get(self.reason, self.reason or "for an unknown reason")
         if rejection:
             why = f"{why} {logical(rejection.node)}: {rejection.kind}: {rejection.detail}"
@@ -176,7 +176,7 @@ class Backend(results.Backend):
     """A result backend that records dead-lettered tasks as failed, without importing the app's code."""
 
     def call_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
-        """Delegate the errbacks of `request` to a worker, through a task sent to the failed task's queue."""
+        """Send a task that makes a worker call the errbacks of `request`. Use the failed task's queue."""
         del traceback
         fields = {name: getattr(request, name, None) for name in _ERRBACK_FIELDS}
         app.send_task(
@@ -188,7 +188,7 @@ class Backend(results.Backend):
         )
 
     def result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
-        """Add the dead-letter count to a result, so that a later replay can recognize the result."""
+        """Return Celery's result metadata, plus the number of times that the task was dead-lettered."""
         return {**super().result_meta(*args, **options), settled.MARK: _current.times}
 
     def store_failure(self, notification: Notification, error: Exception) -> bool:
@@ -224,7 +224,7 @@ _current = _Current()
 
 
 class Notifier:
-    """Reports dead-lettered tasks as failed; thread-safe. Its Celery events use `node` as the hostname."""
+    """Reports dead-lettered tasks as failed. Thread-safe. `node` is the hostname in its Celery events."""
 
     def __init__(self, node: str) -> None:
         self._node = node

@@ -1,7 +1,7 @@
 """The Prometheus metrics, and the collector that reads them from the result store and the broker.
 
 The collector is stateless, so any number of exporters report the same values. During a deployment, the old
-and the new worker get different `worker` labels. A shared counter would drop when the old worker exits.
+and the new worker get different `worker` labels, because a combined counter would drop when one exits.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ class Metrics:
         self._store, self._broker, self._names, self._certificates = store, broker, names, certificates
 
     def collect(self) -> Iterator[Any]:
-        """Yield all metric families. If the broker or result store is down, its families are empty."""
+        """Yield all metric families. Families whose source (broker or result store) is down are empty."""
         families = {name: metric.family(name) for name, metric in METRICS.items()}
         for source, values in (("results", self._of_store), ("broker", self._of_broker)):
             try:

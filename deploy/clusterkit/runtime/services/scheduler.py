@@ -1,7 +1,7 @@
 """The Celery beat scheduler: RedBeat, which keeps the schedule and a lock in Redis, with two fixes.
 
 RedBeat 2.4 uses local times, so entries stall or run continuously when daylight saving time changes. This
-module uses UTC instead. It also preserves custom schedule classes, which RedBeat reduces to their base class.
+module uses UTC instead. This module also keeps custom schedule classes, which RedBeat would discard.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _NEVER: Final = timedelta(days=36_500)
 def last_run_in_future(store: Any, now: datetime) -> list[str]:
     """Return the names of entries whose recorded last run is more than `CLOCK_TOLERANCE` after `now`.
 
-    Entries that never ran are omitted if the app created them with a future time in order to postpone them.
+    An app can postpone a new entry by giving it a future last-run time. Such entries are not returned.
 
     Raises:
         redis.exceptions.RedisError: `store` did not respond.
@@ -79,7 +79,7 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
         return entry
 
     def save(self) -> Self:
-        """Save the entry in Redis. A custom schedule, which RedBeat cannot store, gets a placeholder."""
+        """Save the entry in Redis. A placeholder replaces a custom schedule, as RedBeat cannot store it."""
         if not _is_custom(self.schedule):
             super().save()
             return self
@@ -154,14 +154,14 @@ class Scheduler(RedBeatScheduler):
         return seconds
 
     def reserve(self, entry: RedBeatSchedulerEntry) -> RedBeatSchedulerEntry:
-        """Record that `entry` runs now. Return it without `starting_deadline`, a scheduler-only option."""
+        """Record that `entry` runs now. Return the entry without the beat-only option `starting_deadline`."""
         reserved = super().reserve(entry)
         reserved.options = {name: value for name, value in entry.options.items() if name != STARTING_DEADLINE}
         return reserved
 
 
 def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
-    """Create the beat scheduler for `app`: django-celery-beat's if Django has it installed, else RedBeat."""
+    """Return a beat scheduler: django-celery-beat's if that Django app is installed, otherwise RedBeat's."""
     django = sys.modules.get("django.apps")
     if django and django.apps.ready and django.apps.is_installed("django_celery_beat"):
         from clusterkit.runtime.services.database_scheduler import DatabaseScheduler  # noqa: PLC0415 - few have Django
