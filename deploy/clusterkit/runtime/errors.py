@@ -107,13 +107,13 @@ class PublishTimeoutError(ClusterkitError, OperationalError):
 
 
 class NoClusterError(ClusterkitError):
-    """No usable cluster file was found: the name is wrong, or the cluster was never deployed from here."""
+    """No usable cluster file exists: the cluster name is wrong, or this machine never deployed it."""
 
     exit_code = 13
 
 
 class RefusedError(ClusterkitError):
-    """The broker refused a message because it is unroutable or its queue stayed full."""
+    """The broker refused a message because no queue matches the message or the queue stayed full."""
 
     exit_code = 14
 

@@ -32,7 +32,7 @@ def compare(
     cluster: OwnClusterName = "compare",
     as_json: Json = False,
 ) -> None:
-    """Benchmark a workload on nine ways to run Python tasks.
+    """Benchmark nine ways to run a workload, such as Celery's pools.
 
     The systems are plain (a loop), threading, multiprocessing, ppft, and the Celery pools prefork, threads,
     gevent, eventlet and solo. The pools run on a separate local cluster, which is stopped afterwards. Writes

@@ -7,10 +7,13 @@ from clusterkit.runtime._compat.registry import PATCHES
 _HEADER = """\
 # Patches to Celery
 
-clusterkit applies these process-wide patches to Celery and its libraries. Each process applies only the
-patches for its roles; every process that joins a cluster is a producer. A process fails at start-up if a
-library lacks a name that a patch relies on. Subclasses and settings are listed in
-[Extensions of Celery](celery-extensions.md).
+clusterkit applies these monkey patches to Celery and its libraries. If an installed library lacks a function
+or attribute that a patch relies on, the process fails at start-up. Workarounds that use subclasses or
+settings instead are listed in [Extensions of Celery](celery-extensions.md).
+
+The Roles column says which processes apply each patch. "Producer" means every process that connects to a
+cluster, including workers. "Consumer" means a worker that uses clusterkit's consumer class instead of
+Celery's. A "dead letter reader" is a process that reads dead-lettered messages.
 
 `make reference` generates this page from `deploy/clusterkit/runtime/_compat/registry.py`.
 

@@ -110,9 +110,16 @@ def _targets() -> str:
 _CLI = """\
 # Commands
 
-`make NOUN-VERB NAME=value` runs `clusterkit noun verb --name value`; `--help` explains each option and gives
-examples. Most commands also take `CLUSTER=` to select the cluster and `JSON=yes` to print JSON.
-`NAME=...` is required; the other values shown are defaults. See also [exit codes](exit-codes.md).
+These `make` targets deploy and operate a cluster. A worker node is one Celery worker, a release is one built
+version of your app, a producer is a program that submits tasks, a dead letter is a message that could not be
+processed, and a lab is a set of Docker containers that act as test hosts.
+
+`make NOUN-VERB NAME=value` runs `clusterkit noun verb --name value`. Add `--help` to the `clusterkit` command
+for an explanation of each option, with examples. Most commands also take `CLUSTER=` to select the cluster and
+`JSON=yes` to print JSON. See also [exit codes](exit-codes.md).
+
+In the table, a variable shown as `NAME=...` is required. All other variables are optional, and are shown with
+their default value if they have one.
 
 | target | purpose | variables |
 | --- | --- | --- |
@@ -144,23 +151,37 @@ _INVENTORY = """\
 A cluster is an Ansible inventory directory, `deploy/clusters/<name>/`. Its `hosts.yml` defines the groups
 `brokers`, `results`, `workers`, `schedulers` and `monitors`. Its `group_vars/all.yml` takes the keys below.
 An unknown key is an error.
+
+A worker node (or node) is one Celery worker, and a slot is its capacity for one running task. A release is
+one built version of your app. The result store is the Valkey or Redis result backend. The control machine is
+where you run `make`, and the checkout is its copy of the clusterkit repository. "Requires systemd" and
+"Requires supervisor" refer to the value of `service_backend`.
 """
 _PERMISSIONS = """\
 # Permissions
 
-Each role has its own RabbitMQ user with the minimum permissions it needs. The tables show them for the
-cluster `local`. `tests/integration/test_permissions.py` tests allowed and denied actions on a real broker.
+Each kind of process has its own user, with minimal permissions, on RabbitMQ and on the result store (the
+Valkey or Redis result backend). A worker node is one Celery worker, and a producer is a program that submits
+tasks.
 
-Each [producer](../howto/producers.md) in the inventory gets the user `producer-<name>`, with the permissions
-of `producer` or `revoker` limited to its own queues.
+Each section before [Result store](#result-store) describes one RabbitMQ user. The patterns are those of the
+default cluster, named `local`, whose queues are `default`, `cpu` and `io`.
+`tests/integration/test_permissions.py` tests allowed and denied actions on a real broker.
+
+Each [producer](../howto/producers.md) that you add to the inventory gets the user `producer-<name>`. That
+user has the permissions of `producer` (or of `revoker`, with `revoke: true`), limited to its own queues.
 """
 
 
 _EXIT_CODES = """\
 # Exit codes
 
-`clusterkit` and the scripts in `clients/` exit with 0 on success, and with 1 and a traceback on an unexpected
-error. `make` exits with 2 on any failure and prints the real code on its last line, such as `Error 7`.
+The `clusterkit` command and the scripts in `clients/` exit with 0 on success. On an unexpected error, they
+print a traceback and exit with 1. The table lists all other codes. `make` itself exits with 2 on any failure,
+and prints the command's exit code on its last line, such as `Error 7`.
+
+A release is one built version of your app. The result store is the Valkey or Redis result backend. A cluster
+file holds the addresses and credentials for connecting to a cluster.
 
 | code | exception | meaning |
 | --- | --- | --- |
@@ -189,9 +210,11 @@ def _exit_codes() -> str:
 _DOCTOR = """\
 # Doctor rules
 
-[`make cluster-doctor`](../howto/doctor.md) checks these rules. The source column gives the evidence for each.
+[`make cluster-doctor`](../howto/doctor.md) runs these checks to find risks in a cluster. The source column
+names the documentation or test that each rule is based on. A worker node is one Celery worker, a release is
+one built version of your app, and the result store is the Valkey or Redis result backend.
 
-| rule | severity | condition | source |
+| rule | severity | check | source |
 | --- | --- | --- | --- |
 """
 
@@ -209,10 +232,10 @@ def _inventory() -> str:
         "\n## Keys of each `worker_nodes` entry\n",
         _table(WorkerNode),
         "\n## Keys of a `concurrency` range\n",
-        "The node adjusts its concurrency within the range: see [scaling](../howto/scale.md).\n",
+        "If `concurrency` is a range, the worker node [scales itself](../howto/scale.md) within it.\n",
         _table(Sizes),
         "\n## Keys of each `secrets` entry\n",
-        "Set exactly one of these keys. The value is read again on every deployment.\n",
+        "Set exactly one of these keys. The secret is read again on every deployment.\n",
         _table(SecretSource),
         "\n## Keys of `hooks`\n",
         _table(Hooks),
@@ -263,14 +286,20 @@ def _one_line(text: str | None) -> str:
 _METRICS = f"""\
 # Metrics
 
-The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times are in seconds.
+The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times are in seconds. A worker node is
+a Celery worker that the inventory defines, a slot is its capacity for one running task, and a release is one
+built version of your app. The result store is the Valkey or Redis result backend.
 
-- `node` is a worker node of the inventory, such as `cpu@h4`. `worker` is its Celery node name. During a
-  release a node has two workers, and the new one counts from 0, so sum the results of `rate()`.
-- `task` is the task name. A worker tracks up to {counters.MAX_NAMES} names and counts the rest as
-  `{counters.OTHER}`. If the app's tasks fit within that limit, all their series start at 0.
-- Workers report every {counters.INTERVAL:.0f} s. A report is kept for {counters.KEPT} s, even if the
-  worker exits.
+- The `node` label names a worker node as `name@host`, such as `cpu@h4`.
+- The `worker` label names the running Celery worker. During a deployment, the old and the new worker
+  of a node run side by side, for example as `cpu@h4` and `cpu.b@h4`. The new worker's counters start at 0.
+  To get one rate per node, use `sum by (node) (rate(clusterkit_tasks_started_total[5m]))`.
+- The `task` label is the task name. A worker tracks up to {counters.MAX_NAMES} task names, and counts all
+  further tasks under `task="{counters.OTHER}"`. If the app has no more task names than that, each task's
+  counters are exported as 0 before the task first runs.
+- Each worker reports its metrics every {counters.INTERVAL:.0f} s. After a worker exits, its last counter
+  values are exported for another {counters.KEPT} s.
+- An autoscaling worker is one whose `concurrency` is a [range](inventory.md#keys-of-a-concurrency-range).
 - Histogram buckets have the upper bounds {", ".join(f"{bound:g}" for bound in counters.BOUNDS)} s.
 
 | metric | type | labels | meaning |
@@ -316,8 +345,8 @@ def _permissions() -> str:
 _RESULT_STORE = """\
 ## Result store
 
-The rules use the `ACL SETUSER` syntax of Valkey and Redis. Parentheses enclose a selector with its own keys
-and commands. The user `default` is disabled.
+The rules use the `ACL SETUSER` syntax of Valkey and Redis. Parentheses enclose a selector, whose commands are
+allowed only on the selector's own keys and channels. The user `default` is disabled.
 
 | user | purpose | server rules | Sentinel rules |
 | --- | --- | --- | --- |

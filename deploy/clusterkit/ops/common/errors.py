@@ -32,7 +32,7 @@ class PreflightError(_ProblemsError):
 
 
 class DeployError(ClusterkitError):
-    """A deployment step failed. Completed steps are kept, and the next run continues from there."""
+    """A deployment step failed. Completed steps are kept; run the command again to continue."""
 
     exit_code = 5
 
@@ -50,6 +50,6 @@ class ReleaseError(ClusterkitError):
 
 
 class ComparisonError(ClusterkitError):
-    """A compared system could not run, or its results differ from those of the plain loop."""
+    """In `make compare`, a benchmark failed or returned different results than a plain Python loop."""
 
     exit_code = 15

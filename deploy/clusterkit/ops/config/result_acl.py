@@ -71,13 +71,13 @@ class ResultAcl:
 _ROLES: Final = (
     ResultAcl(
         "operator",
-        "The operator and deployments",
+        "Full access for `make` and the `clusterkit` command",
         "~* &* +@all",
         "~* &* +@all",
     ),
     ResultAcl(
         "worker",
-        "Stores and reads results, counts chord members, records executions",
+        "Stores and reads results, counts finished chord tasks, records task executions",
         f"{_CONNECTION} {_TRANSACTION} +time +wait {_SUBSCRIBE} +publish"
         f" ~{_RESULTS} ~{_GROUPS} ~{_EXECUTIONS} ~{_REVOKED} &{_RESULTS} &{_GROUPS}"
         " +get +mget +exists +set +setex +del +expire +incrby"
@@ -130,5 +130,5 @@ def _producer(producer: Producer) -> ResultAcl:
     )
     may = ", ".join(what for granted, what, _ in permissions if granted) or "has access to no key"
     rules = " ".join([_CLIENT, *(rule for granted, _, rule in permissions if granted)])
-    purpose = f"Producer {producer.name}: {may}; cannot store a result"
+    purpose = f"The producer named `{producer.name}`: {may}; cannot store a result"
     return ResultAcl(producer.user, purpose, rules, _FIND_MASTER)

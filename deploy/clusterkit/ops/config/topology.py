@@ -96,7 +96,7 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
     return (
         Permissions(
             "operator",
-            "make and the clusterkit command: full access, which an administrator could grant itself anyway",
+            "Used by `make` and the `clusterkit` command. This user is an administrator with full access",
             ("administrator",),
             *(".*",) * 3,
         ),
@@ -104,12 +104,12 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
         *(_producer(one) for one in cluster.all_producers),
         _publisher(
             "scheduler",
-            "the scheduler: publishes tasks that are due, and those of the outbox",
+            "Used by the scheduler to publish periodic tasks and tasks from the [outbox](../howto/outbox.md)",
             cluster.queues,
         ),
         _flower(),
         # On 3.10 the HTTP API lists queues only for users with vhost permissions, even empty ones.
-        Permissions("monitor", "metrics and health checks (HTTP API); cannot read messages", ("monitoring",)),
+        Permissions("monitor", "Used for metrics and health checks; cannot read messages", ("monitoring",)),
     )
 
 
@@ -120,7 +120,7 @@ def _worker(cluster: Cluster) -> Permissions:
     control = rf"{_NODE}{SLOT_PATTERN}@{_HOST}\.{_PIDBOX}"
     return Permissions(
         "worker",
-        "worker nodes: consume tasks, publish tasks (retries, chords), send events, answer control commands",
+        "Used by worker nodes to consume and publish tasks, send events and answer control commands",
         configure=_names(EXCHANGE, queues, _DELAYED, _EVENTS, _PIDBOX, _REPLIES, control),
         # From RabbitMQ 4.3, checking that the dead-letter queue exists requires some permission on it
         # (rabbitmq-server #16272). `write` is the safest: it allows neither reading nor removing messages.
@@ -131,10 +131,10 @@ def _worker(cluster: Cluster) -> Permissions:
 
 
 def _producer(producer: Producer) -> Permissions:
-    purpose = f"producer {producer.name}: publishes tasks, now or delayed"
+    purpose = f"Used by the producer named `{producer.name}` to publish immediate and delayed tasks"
     if producer.revoke:
         return _publisher(
-            producer.user, f"{purpose}; revokes and aborts", producer.queues, re.escape(REVOKES)
+            producer.user, f"{purpose}, and to revoke and abort tasks", producer.queues, re.escape(REVOKES)
         )
     return _publisher(producer.user, purpose, producer.queues)
 
@@ -154,7 +154,7 @@ def _flower() -> Permissions:
     own_events = rf"{_EVENTS}\.{_UUID}"
     return Permissions(
         "flower",
-        "Flower and `celery inspect`: receive events, send control commands, read queue metrics; no tasks",
+        "Used by Flower and `celery inspect` for events, control commands and metrics; cannot send tasks",
         ("monitoring",),
         configure=_names(_EVENTS, own_events, _PIDBOX, _REPLIES, reply_queue),
         write=_names(own_events, _PIDBOX, reply_queue),

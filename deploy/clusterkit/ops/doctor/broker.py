@@ -25,7 +25,7 @@ _MB: Final = 10**6
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/policies")
 def foreign_policy(facts: Facts) -> Iterator[Symptom]:
-    """Report RabbitMQ policies that override clusterkit's and so can lose dead-lettered or delayed tasks.
+    """Report RabbitMQ policies that override clusterkit's. They can lose dead letters or delayed tasks.
 
     RabbitMQ applies only the matching policy with the highest priority. Operator policies are reported too:
     an operator policy applies in addition to the regular policy, and `make cluster-up` does not remove it.

@@ -77,14 +77,14 @@ def schedule_target_missing(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "docs/howto/schedule.md: the scheduler uses its host's clock")
 def schedule_overdue(facts: Facts) -> Iterator[Symptom]:
-    """Report schedule entries that are not sent: no scheduler is active, or the last run is in the future."""
+    """Report periodic tasks stalled by an inactive scheduler or by a last-run time in the future."""
     for seen, fix in facts.schedule_problems:
         yield Symptom("scheduled tasks are not sent", seen, fix)
 
 
 @rule(Severity.WARNING, "docs/howto/backup.md: restoring a cluster requires its passwords and CA")
 def no_backup(facts: Facts) -> Iterator[Symptom]:
-    """Report that the cluster's passwords and certificates were never backed up, or changed since then."""
+    """Report passwords and certificates that have no backup, or that changed after the last backup."""
     if not facts.cluster.tls or facts.cluster.drills:
         return
     changed = _date(facts.secrets_changed)

@@ -106,7 +106,7 @@ def time_limit_near(facts: Facts) -> Iterator[Symptom]:
 
 @rule(Severity.WARNING, "tested with Celery 5.7: threads and eventlet do not enforce time limits")
 def time_limit_not_enforced(facts: Facts) -> Iterator[Symptom]:
-    """Report tasks that are past their time limit in a threads or eventlet pool, which cannot kill them."""
+    """Report tasks running past their time limit because the threads or eventlet pool cannot kill them."""
     for worker in facts.nodes:
         task, seconds = _longest(facts, worker)
         if worker.wanted and worker.wanted.pool in _UNLIMITED and seconds > worker.wanted.time_limit:

@@ -20,7 +20,7 @@ class Autoscale(Model):
     machine does not exist."""
 
     max_hosts: int = Field(ge=0)
-    """Maximum number of hosts to add to those in `hosts.yml`."""
+    """Maximum number of autoscaled hosts, in addition to the hosts in `hosts.yml`."""
 
     target_wait: int = Field(default=300, ge=1)
     """Add hosts when tasks would wait longer than this many seconds. Set it above the time a new host needs
@@ -30,4 +30,4 @@ class Autoscale(Model):
     """Remove a host after it has been unneeded for this many seconds."""
 
     time_limit: int = Field(default=900, ge=1)
-    """Timeout for each command, in seconds."""
+    """Timeout for the `scale_out` and `scale_in` commands, in seconds."""

@@ -62,9 +62,9 @@ class Patch:
 PATCHES: Final = (
     Patch(
         "dead_peers:patch_dead_connections",
-        fixes="A connection that the kernel has timed out is treated as a slow one, so a gevent worker spins"
-        " forever. Closing a TLS connection blocks on a hung broker. Every reconnect starts with the same"
-        " address, even if the broker there is unresponsive.",
+        fixes="A connection that the kernel has timed out is treated as merely slow, so a gevent worker loops"
+        " forever. Closing a TLS connection blocks if the broker hangs. Every reconnect tries the same"
+        " address first, even if the broker at that address is unresponsive.",
         versions="py-amqp 5.4",
         roles=Role.PRODUCER,
         requires=(
@@ -122,8 +122,8 @@ PATCHES: Final = (
     ),
     Patch(
         "wire:patch_property_decoding",
-        fixes="A message with undecodable properties crashes every worker that receives it. Decoding headers"
-        " takes a third of the main process's time for a short task.",
+        fixes="A message with undecodable properties crashes every worker that receives it. Also, decoding"
+        " headers takes a third of the time that the worker's main process spends on a short task.",
         versions="py-amqp 5.4",
         roles=Role.WORKER | Role.DEAD_LETTER_READER,
         requires=(
@@ -137,7 +137,7 @@ PATCHES: Final = (
     Patch(
         "tracer:patch_tracer_builder",
         fixes="A task that raises `SystemExit` or another `BaseException` kills its process, thread or"
-        " greenlet. The patch lets the worker wrap the tasks that define `__call__`, too.",
+        " greenlet. The patch extends the worker's fix for this to tasks that define `__call__`.",
         versions="Celery 5.7",
         roles=Role.CONSUMER,
         requires=(
@@ -149,8 +149,8 @@ PATCHES: Final = (
     ),
     Patch(
         "task_log:patch_task_log",
-        fixes="A task's two log lines take a third of the time of a short task, omit the sender, and include"
-        " up to 1,024 characters of the result.",
+        fixes="Logging that a task was received and succeeded takes a third of a short task's time. The log"
+        " lines omit the sender and include up to 1,024 characters of the result.",
         versions="Celery 5.7",
         roles=Role.CONSUMER,
         requires=(
@@ -163,8 +163,8 @@ PATCHES: Final = (
     ),
     Patch(
         "green_pools:patch_subprocess_fork",
-        fixes="With OpenTelemetry, greenlets keep running in the child of a `subprocess` call, so tasks run"
-        " twice and the child reads the worker's messages.",
+        fixes="With OpenTelemetry, greenlets keep running in the child process of a `subprocess` call, so"
+        " tasks run twice and the child process reads the worker's messages.",
         versions="gevent 26.9, OpenTelemetry 1.46",
         roles=Role.GEVENT_WORKER,
         requires=("gevent.subprocess:fork",),

@@ -58,62 +58,73 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_source_up": Metric(
         "gauge",
         ("source",),
-        "1 if a source of metrics responded: results (the result store) or broker.",
+        "1 if the exporter could read a source, else 0. The `source` label is `results` (the result store)"
+        " or `broker`.",
     ),
     "clusterkit_node_up": Metric(
-        "gauge", ("node",), "1 if a worker node is running, 0 if it has not reported for a minute."
+        "gauge",
+        ("node",),
+        "1 if a worker node is running; 0 if it has stopped or has not reported for a minute.",
     ),
     "clusterkit_node_consuming": Metric(
         "gauge", ("node",), "1 if a worker node consumes from all of its queues."
     ),
     "clusterkit_worker_info": Metric(
-        "gauge", (*_WORKER, "pool", "release"), "Always 1; the labels give the worker's pool and release."
+        "gauge",
+        (*_WORKER, "pool", "release"),
+        "Always 1. The labels give the worker's pool type and the release that the worker runs.",
     ),
-    "clusterkit_worker_slots": Metric("gauge", _WORKER, "Tasks that a worker can run at once."),
-    "clusterkit_worker_busy_slots": Metric("gauge", _WORKER, "Tasks that a worker is running."),
+    "clusterkit_worker_slots": Metric("gauge", _WORKER, "Number of tasks that a worker can run at once."),
+    "clusterkit_worker_busy_slots": Metric("gauge", _WORKER, "Number of tasks that a worker is running."),
     "clusterkit_worker_needed_slots": Metric(
         "gauge",
         _WORKER,
-        "Slots that an autoscaling worker needs to start its tasks in time. If it has fewer, it has reached"
-        " its maximum or its host is full.",
+        "Number of slots that an autoscaling worker needs to start waiting tasks within `target_wait`"
+        " seconds. The value can exceed `clusterkit_worker_slots`, because the configured `max` and the"
+        " host's capacity limit the actual slots.",
     ),
     "clusterkit_worker_resized_timestamp_seconds": Metric(
-        "gauge", _WORKER, "When an autoscaling worker last changed its number of slots."
+        "gauge", _WORKER, "Unix time at which an autoscaling worker last changed its number of slots."
     ),
-    "clusterkit_tasks_started_total": Metric("counter", _TASK, "Tasks started."),
+    "clusterkit_tasks_started_total": Metric("counter", _TASK, "Number of tasks started."),
     "clusterkit_tasks_redelivered_total": Metric(
         "counter",
         _TASK,
-        "Tasks started after a redelivery: a process, a node or a connection was lost.",
+        "Number of tasks started from a redelivered message, for example after a worker crash.",
     ),
-    "clusterkit_tasks_succeeded_total": Metric("counter", _TASK, "Tasks that succeeded."),
-    "clusterkit_tasks_failed_total": Metric("counter", _TASK, "Tasks that raised or hit their time limit."),
-    "clusterkit_tasks_retried_total": Metric("counter", _TASK, "Tasks that requested a retry."),
+    "clusterkit_tasks_succeeded_total": Metric("counter", _TASK, "Number of tasks that succeeded."),
+    "clusterkit_tasks_failed_total": Metric(
+        "counter", _TASK, "Number of tasks that raised an exception or exceeded their time limit."
+    ),
+    "clusterkit_tasks_retried_total": Metric("counter", _TASK, "Number of tasks that requested a retry."),
     "clusterkit_task_wait_seconds": Metric(
-        "histogram", _TASK, "Time from a task's submission or ETA until its start."
+        "histogram", _TASK, "Time from a task's submission (or its ETA, if it has one) until its start."
     ),
     "clusterkit_task_run_seconds": Metric("histogram", _TASK, "Run time of successful tasks."),
     "clusterkit_queue_messages_ready": Metric(
-        "gauge", ("queue",), "Messages waiting in a queue; celery.dead is the dead-letter queue."
+        "gauge",
+        ("queue",),
+        "Number of messages waiting in a queue. The queue `celery.dead` holds the dead letters.",
     ),
     "clusterkit_queue_messages_unacknowledged": Metric(
-        "gauge", ("queue",), "Messages delivered to workers and not yet acknowledged."
+        "gauge", ("queue",), "Number of messages delivered to workers and not yet acknowledged."
     ),
     "clusterkit_queue_messages_acknowledged_total": Metric(
-        "counter", ("queue",), "Messages that workers acknowledged, as counted by the broker."
+        "counter", ("queue",), "Number of messages that workers acknowledged, as counted by the broker."
     ),
-    "clusterkit_queue_consumers": Metric("gauge", ("queue",), "Consumers of a queue."),
-    "clusterkit_broker_up": Metric("gauge", ("broker",), "1 if the cluster sees a broker as running."),
+    "clusterkit_queue_consumers": Metric("gauge", ("queue",), "Number of consumers of a queue."),
+    "clusterkit_broker_up": Metric("gauge", ("broker",), "1 if RabbitMQ reports a broker as running."),
     "clusterkit_broker_alarm": Metric(
         "gauge",
         ("broker", "resource"),
-        "1 if a broker has a memory or disk alarm, which blocks all publishers.",
+        "1 if a broker has an alarm and blocks all publishers. The `resource` label is `memory` or `disk`.",
     ),
     "clusterkit_broker_replicas_down": Metric(
         "gauge",
         ("broker",),
-        "Quorum queues whose member on a running broker is down or stuck. With RabbitMQ 3.10, the broker of a"
-        " stuck member is `unknown`.",
+        "Number of quorum queue replicas on a running broker that are down or have stopped replicating."
+        " RabbitMQ 3.10 does not report where a replica has stopped replicating, so such replicas get the"
+        ' label `broker="unknown"`.',
     ),
     "clusterkit_broker_disk_free_bytes": Metric("gauge", ("broker",), "Free disk space of a broker."),
     "clusterkit_broker_memory_bytes": Metric("gauge", ("broker",), "Memory that a broker uses."),
@@ -125,7 +136,7 @@ METRICS: Final[dict[str, Metric]] = {
         "gauge", (), "Memory use at which the result store refuses writes; 0 means no limit."
     ),
     "clusterkit_store_replicas_missing": Metric(
-        "gauge", (), "Replicas of the result store that are down or lag by 10 s or more."
+        "gauge", (), "Number of result store replicas that are down or lag by 10 s or more."
     ),
     "clusterkit_host_disk_free_bytes": Metric(
         "gauge", ("host",), "Free space on the fullest disk of a worker host."
@@ -135,15 +146,18 @@ METRICS: Final[dict[str, Metric]] = {
         "gauge", ("host",), "Available memory of a worker host."
     ),
     "clusterkit_host_memory_size_bytes": Metric("gauge", ("host",), "Total memory of a worker host."),
-    "clusterkit_host_load": Metric("gauge", ("host",), "One-minute load average per core."),
+    "clusterkit_host_load": Metric("gauge", ("host",), "One-minute load average divided by the core count."),
     "clusterkit_dead_letters_total": Metric(
-        "counter", ("queue", "reason"), "Dead-lettered messages, by source queue and RabbitMQ's reason."
+        "counter",
+        ("queue", "reason"),
+        "Number of dead-lettered messages, by original queue. The `reason` label is `rejected`,"
+        " `delivery_limit`, `expired` or `maxlen`.",
     ),
     "clusterkit_scheduler_up": Metric("gauge", (), "1 if a scheduler is active."),
     "clusterkit_certificate_expiry_timestamp_seconds": Metric(
         "gauge",
         ("host", "server"),
-        "When a server's TLS certificate expires; 0 if it is not valid now.",
+        "Unix time at which a server's TLS certificate expires; 0 if the certificate is currently invalid.",
     ),
 }
 

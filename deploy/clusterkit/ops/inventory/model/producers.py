@@ -15,7 +15,7 @@ class Producer(Model):
     """An entry of `producers`: an application that submits tasks, with its own credentials."""
 
     name: Name
-    """Producer name. `make producer-export NAME=...` writes its connection files."""
+    """Producer name. `make producer-export NAME=...` exports the producer's addresses and credentials."""
 
     queues: Names = Field(default=(), min_length=1)
     """Queues the producer may publish to. Each must be defined in the top-level `queues`. Default: all."""
@@ -27,7 +27,7 @@ class Producer(Model):
     """Allow deleting results with `forget()`, including those of other producers."""
 
     chords: bool = False
-    """Allow sending chords even with `results: false`. This grants write access to the result store."""
+    """Allow sending chords even with `results: false`. Grants write access to stored chord data."""
 
     revoke: bool = False
     """Allow revoking and aborting tasks, including those of other producers."""

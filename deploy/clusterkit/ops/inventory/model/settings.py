@@ -57,7 +57,7 @@ class Settings(Model):
 
     environment: Environment = Field(default={})
     """Environment variables for the app, as `NAME: value`. They are set for worker nodes, the scheduler and
-    the test of a new release. Values must be strings and are not templated."""
+    the import check of a new release. Values must be strings; Jinja syntax in them is not expanded."""
 
     secrets: SecretSources = Field(default={})
     """Secret environment variables for the app, as `NAME: source`, such as `TOKEN: {file: secrets.yml}`."""
@@ -81,8 +81,8 @@ class Settings(Model):
     or `compose` for containers (`make compose-up`)."""
 
     home: Path = Field(default=SYSTEM_HOME, strict=False)
-    """Directory for all of the cluster's files, relative to the checkout. Requires supervisor. Default:
-    `.cluster/NAME`, where NAME is the cluster's name."""
+    """Directory for all of the cluster's files. With systemd, it is always `/opt/clusterkit`. With
+    supervisor, you can set a path relative to the checkout; the default is `.cluster/<cluster name>`."""
 
     bind_address: IpAddress = "127.0.0.1"
     """IP address that the services listen on. Requires supervisor; with systemd, each host listens on its own
@@ -109,7 +109,7 @@ class Settings(Model):
 
     stop_timeout: int | None = Field(default=None, ge=1)
     """Seconds that a stopping worker may spend finishing its running tasks. Unfinished tasks are then
-    requeued. Default: the node's `time_limit` plus 30 with systemd, otherwise 60."""
+    requeued. Default with systemd: the node's `time_limit` plus 30 s. Default without systemd: 60 s."""
 
     result_expires: int = Field(default=86_400, ge=1)
     """Seconds to keep a task result."""
@@ -131,8 +131,8 @@ class Settings(Model):
 
     logs: CollectorUrl = ""
     """URL of an OpenTelemetry collector (OTLP over HTTP), such as `https://collector:4318`. If set, hosts
-    export the logs of all cluster services, and worker nodes and the scheduler log as with `log_format:
-    json`. Requires systemd."""
+    export the logs of all cluster services. Setting this key also implies `log_format: json`. Requires
+    systemd."""
 
     client_networks: Networks = ()
     """Networks that the firewall allows to reach the broker, the result store and Flower, such as
@@ -156,7 +156,7 @@ class Settings(Model):
 
     drills: bool = False
     """Allow `make drill` to inject faults: kill processes, stop hosts and cut the network. This also lets
-    every producer kill worker processes. Enabled in labs."""
+    every producer kill worker processes. Enabled in the test clusters that `make lab-up` creates."""
 
     celery_settings: CelerySettings = "no-loss"
     """`no-loss` applies clusterkit's settings. `stock` is for comparison only and loses tasks: it uses

@@ -39,11 +39,11 @@ class Sizes(Model):
     """Minimum number of concurrent tasks."""
 
     max: int = Field(ge=1)
-    """Maximum number of concurrent tasks. The node stays below it if the host lacks the capacity."""
+    """Maximum number of concurrent tasks. The node runs fewer if its host lacks the capacity."""
 
     target_wait: int = Field(default=5, ge=1)
-    """Target queue wait, in seconds. The node grows as soon as tasks would wait longer, and shrinks after ten
-    times this period (10 to 300 s)."""
+    """Seconds that a task should wait at most. The node adds slots as soon as tasks would wait longer. It
+    removes slots that were not needed for ten times `target_wait` (at least 10 s, at most 300 s)."""
 
     # Omitted when false, because older releases reject this key in the node file.
     dry_run: bool = Field(default=False, exclude_if=lambda value: not value)
@@ -77,7 +77,7 @@ class QueueSettings(Model):
 
     delivery_limit: int = Field(default=20, ge=1)
     """Maximum number of redeliveries (after a worker crash or a hard time limit) before a message is
-    dead-lettered. Below 6, worker nodes never prefetch more than `prefetch_multiplier`."""
+    dead-lettered. If the limit is below 6, worker nodes do not raise their prefetch automatically."""
 
     max_length: int = Field(default=1_000_000, ge=1)
     """Maximum number of messages in the queue. Publishing to a full queue raises an error."""
@@ -133,18 +133,18 @@ class WorkerNode(Model):
     """Hosts to run the node on, from the `workers` group. Default: all of them."""
 
     prefetch_multiplier: int = Field(default=1, ge=1)
-    """Messages to prefetch per slot, including the running one. Default: 1, or 60 with the `throughput`
-    profile. At 1, a prefork node raises its prefetch automatically while tasks are short, except with the
-    `long-tasks` profile."""
+    """Number of messages to prefetch per slot, including that of the running task. Default: 1, or 60 if the
+    node's queues have the `throughput` profile. If the value is 1, a prefork node raises its prefetch
+    automatically while tasks are short, except with the `long-tasks` profile."""
 
     max_wait: float | None = Field(default=None, ge=0.02, le=1)
-    """Maximum time, in seconds (0.02 to 1), that a prefetched task waits behind a long task before it moves
-    to another process or node. Each process also prefetches this many seconds of work. Lower values are
-    fairer; higher values save broker round trips. Prefork only. Default: 0.1."""
+    """Maximum time, in seconds (0.02 to 1), that a prefetched task waits behind a long task before it is
+    moved to another process or node. Each process prefetches as many tasks as it can run in this time. Lower
+    values spread tasks more evenly; higher values save broker round trips. Prefork only. Default: 0.1."""
 
     time_limit: int = Field(default=3_600, ge=1)
     """Hard time limit per task, in seconds. Only prefork and gevent enforce it. RabbitMQ's `consumer_timeout`
-    is derived from it. Default: 3600, or 60 with the `throughput` profile and 86400 with `long-tasks`."""
+    is derived from this limit. Default: 3600 (60 with the `throughput` profile, 86400 with `long-tasks`)."""
 
     soft_time_limit: int | None = Field(default=None, ge=1)
     """Seconds after which `SoftTimeLimitExceeded` is raised in a task, so that it can clean up. Must be less
@@ -158,8 +158,8 @@ class WorkerNode(Model):
     """Replace a pool process after this many tasks. Prefork only. Default: 10000."""
 
     max_memory_per_child: Size | None = None
-    """Replace a pool process after a task if its resident memory (RSS, including the app) exceeds this size,
-    such as `512M`. Prefork only."""
+    """Replace a pool process between tasks if the process's resident memory (RSS, including the app) exceeds
+    this size, such as `512M`. Prefork only."""
 
     cpu_affinity: CpuList | None = None
     """CPU cores the node may use, such as `0-3` or `0,2`. `concurrency: auto` counts only these cores.
@@ -170,8 +170,8 @@ class WorkerNode(Model):
     cores. Requires systemd."""
 
     memory_max: Size | None = None
-    """Memory limit of the whole node, such as `2G`. Above it, the kernel kills a process, whose task is then
-    redelivered. Requires systemd."""
+    """Memory limit of the whole node, such as `2G`. If the node exceeds the limit, the kernel kills one of
+    its processes, and that process's task is redelivered. Requires systemd."""
 
     environment: Environment = Field(default={})
     """Environment variables for this node only. They override the top-level `environment`."""
