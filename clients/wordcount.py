@@ -60,7 +60,7 @@ def main() -> None:
 
 
 def submit(files: list[Path]) -> GroupResult:
-    """Submit one word-count chord per MiB of text. Return a saved group of the chords' results."""
+    """Submit one word-count chord per MiB of text. Return a GroupResult, saved in the result backend."""
     sums = [chord([count_words.s(piece) for piece in bundle])(merge_counts.s()) for bundle in bundles(files)]
     result: GroupResult = app.GroupResult(uuid(), sums)
     result.save()

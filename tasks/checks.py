@@ -43,7 +43,6 @@ def checked(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def _describe(error: ValidationError) -> str:
-    """Summarize up to three validation errors on one line."""
     faults = error.errors(include_url=False)
     listed = [
         f"{'.'.join(str(part) for part in fault['loc'])}: {fault['msg']}, not {reprlib.repr(fault['input'])}"

@@ -138,9 +138,13 @@ def plan_tiles(
     if a size is invalid or there would be more than 20,000 tiles.
     """
     if not (1 <= tile <= MAX_TILE_SIDE and width >= 1 and height >= 1):
-        raise BadInputError(f"a tile is 1 to {MAX_TILE_SIDE} pixels wide, a picture at least 1 x 1")
+        raise BadInputError(
+            f"invalid size: a tile is 1 to {MAX_TILE_SIDE} pixels wide, and an image is at least 1 x 1"
+        )
     if (tiles := -(-width // tile) * -(-height // tile)) > MAX_TILES:
-        raise BadInputError(f"{tiles} tiles, at most {MAX_TILES}: choose larger ones")
+        raise BadInputError(
+            f"the image needs {tiles} tiles, but the limit is {MAX_TILES}: choose larger ones"
+        )
     if fault := _too_much_work(min(tile, width), min(tile, height), iterations):
         raise BadInputError(fault)
     real, imaginary, span = view
@@ -160,7 +164,7 @@ def plan_tiles(
 
 
 def tile_pixels(tile: dict[str, int | str]) -> array[int]:
-    """Return a tile's pixels by row: 0 inside the Mandelbrot set, else the escape time as 1 to 65,535."""
+    """Decode a `mandelbrot_tile` result into pixels, row by row: 0 inside the set, else 1 to 65,535."""
     values = array("H", zlib.decompress(base64.b64decode(str(tile["pixels"]))))
     if sys.byteorder == "little":
         values.byteswap()
@@ -168,7 +172,6 @@ def tile_pixels(tile: dict[str, int | str]) -> array[int]:
 
 
 def _too_much_work(width: int, height: int, iterations: int) -> str:
-    """Return an error message if a tile would take too long, else an empty string."""
     if (work := width * height * iterations) <= MAX_TILE_WORK:
         return ""
     return (

@@ -33,7 +33,7 @@ HTML_TYPES = ("text/html", "application/xhtml+xml")
 
 @dataclass
 class Summary:
-    """The result of a crawl. `skipped` lists up to 200 skipped URLs; `skipped_reasons` counts them all."""
+    """The result of a crawl. `skipped` lists up to 200 skipped URLs; `skipped_reasons` counts all skips."""
 
     start: str
     pages: list[dict[str, Any]] = field(default_factory=list)
@@ -96,7 +96,6 @@ class _Crawl:
         self.robots: dict[tuple[str, str, int], _Rules] = {}
 
     def run(self) -> Summary:
-        """Fetch pages until none is left or a limit is reached."""
         requests = 0
         while self.waiting:
             if requests >= self.max_pages:
@@ -111,7 +110,6 @@ class _Crawl:
         return self.summary
 
     def check_address(self, url: httpx.URL) -> None:
-        """Raise `SkipError` if `url` resolves only to private addresses."""
         try:
             self.fetcher.addresses(url.raw_host.decode("ascii"), _port(url))
         except AddressRefusedError as refusal:
@@ -230,8 +228,6 @@ class _Rules(RobotFileParser):
 
 
 class _Reader(HTMLParser):
-    """Collects a page's title, links and base URL."""
-
     def __init__(self, text: str) -> None:
         super().__init__()
         self.title, self.base, self.in_title = "", "", False

@@ -24,7 +24,7 @@ FAILURES = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolE
 
 
 class SkipError(Exception):
-    """The crawler skips a URL. The message is `reason`, a fixed category, followed by `detail`."""
+    """Raised to skip a URL. `reason` is the category shown in the crawl summary; `detail` adds specifics."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}{detail}")
@@ -79,7 +79,7 @@ class Fetcher:
         self.connections.close()
 
     def addresses(self, host: str, port: int) -> list[str]:
-        """Return the IP addresses of `host` that the crawler may connect to, cached from `resolve`."""
+        """Return the IP addresses of `host` that the crawler may connect to. The result is cached."""
         if (host, port) not in self.resolved:
             self.resolved[host, port] = resolve(host, port, allow_private=self.allow_private)
         return self.resolved[host, port]
@@ -136,7 +136,6 @@ class _CheckedNetwork(httpcore.NetworkBackend):
         local_address: str | None = None,
         socket_options: Iterable[Any] | None = None,
     ) -> httpcore.NetworkStream:
-        """Try each address in turn, and raise the last error if all fail."""
         failure: Exception = httpcore.ConnectError(f"{host} has no address")
         for address in self.addresses(host, port):
             try:
@@ -179,7 +178,7 @@ class _TimedStream(httpcore.NetworkStream):
 
 def _positive(seconds: float, error: type[httpcore.TimeoutException]) -> float:
     if seconds <= 0:
-        raise error("not there in time")
+        raise error("the request timed out")
     return seconds
 
 

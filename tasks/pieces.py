@@ -41,7 +41,7 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
 
 
 def bundles(files: Iterable[Path]) -> Iterator[list[str]]:
-    """Read `files` in order, and yield lists of up to 8 pieces of text. Each list is for one chord."""
+    """Split the text of `files` into pieces, and yield lists of up to 8 pieces: one list per Celery chord."""
     pieces = chunks(_opened(files))
     while bundle := list(itertools.islice(pieces, PIECES_PER_CHORD)):
         yield bundle
@@ -84,7 +84,6 @@ def _read(file: BinaryIO, size: int) -> bytes:
 
 
 def _last_boundary(piece: bytes) -> int:
-    """Return the index after the last byte of `piece` that is not a letter."""
     if cut := len(piece.rstrip(LETTERS)):
         return cut
     raise BadInputError(f"a word is longer than {len(piece)} bytes: it starts with {piece[:20].decode()}")

@@ -24,7 +24,7 @@ MEBIBYTE = 1024 * 1024
 def _short(value: Any) -> Any:
     size = len(json.dumps(value))
     if size > MAX_ECHO_BYTES:
-        raise ValueError(f"should be at most {MAX_ECHO_BYTES} bytes of JSON (it is {size})")
+        raise ValueError(f"the value should be at most {MAX_ECHO_BYTES} bytes of JSON (it is {size})")
     return value
 
 

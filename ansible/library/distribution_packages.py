@@ -296,7 +296,7 @@ class Apt:
         return version if status == "installed" else ""
 
     def candidate(self, name: str, *, bundle: bool) -> str:
-        """Return the version of a package that apt would install, or with `bundle` the bundled version."""
+        """Return the package version that apt would install. If `bundle` is true, the bundled version."""
         if bundle:
             # `apt-cache policy` would report the installed version if it is newer than the bundle's.
             lines = self.run(["apt-cache", "madison", name]).splitlines()
@@ -305,7 +305,7 @@ class Apt:
         return found[1] if found and found[1] != "(none)" else ""
 
     def order(self, version: str, installed: str) -> str:
-        """Compare `version` with the `installed` version, and return "newer", "same" or "older"."""
+        """Return whether `version` is "newer" than, "older" than or the "same" as `installed`."""
         if version == installed:
             return "same"
         newer = self.run_once(["dpkg", "--compare-versions", version, "gt", installed]).returncode == 0
@@ -352,13 +352,13 @@ def release_configuration(directory: Path, release: str) -> Path:
     ]
     if not lines:
         raise PackagesError(
-            f"the host has no apt source for {release_name()} to derive one for {release} from"
+            f"cannot derive an apt source for {release}: the host has no apt source for {release_name()}"
         )
     return exclusive_configuration(directory, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
 
 
 def whole_configuration(directory: Path, release: str) -> Path:
-    """Write an apt configuration with all the host's sources switched to `release` and return its path."""
+    """Write an apt configuration for upgrading the whole host to Debian `release`; return its path."""
     parts = directory / "sources.list.d"
     shutil.rmtree(parts, ignore_errors=True)
     parts.mkdir(parents=True)
@@ -370,7 +370,7 @@ def whole_configuration(directory: Path, release: str) -> Path:
 
 
 def switched_sources(release: str) -> dict[Path, str]:
-    """Return the text of each apt source file, with the host's codename replaced by `release`."""
+    """Return the text of each apt source file, with the Debian codename replaced by `release`."""
     files = [_SOURCES, *_SOURCES_PARTS.glob("*.list"), *_SOURCES_PARTS.glob("*.sources")]
     return {
         path: switch_suite(
@@ -396,8 +396,8 @@ def switch_suite(text: str, here: str, release: str, *, by_line: bool) -> str:
 def sources_of(text: str, here: str, release: str) -> list[str]:
     """Return `deb` lines for the suite `release`, derived from the entries for the suite `here` in `text`.
 
-    `text` is an apt sources file in one-line or deb822 format. Entries for updates and entries without a
-    `main` component (third parties) are skipped, because they may not exist for `release` yet.
+    `text` is an apt sources file in one-line or deb822 format. Update suites and third-party entries (those
+    without a `main` component) are skipped, because their repositories may not offer `release` yet.
     """
     found = []
     for line in text.splitlines():
@@ -432,7 +432,10 @@ def exclusive_configuration(directory: Path, sources_list: str, parts: Path = Pa
 
 
 def additional_configuration(bundle: Path, source: str) -> Path:
-    """Write an apt configuration with the host's sources plus one more: `source` (default: `bundle`)."""
+    """Write an apt configuration that adds one source to the host's sources, and return the file's path.
+
+    The added source is the apt entry `source`. If `source` is empty, it is the package directory `bundle`.
+    """
     parts = bundle / "sources.list.d"
     parts.mkdir(exist_ok=True)
     for path in _SOURCES_PARTS.glob("*"):
@@ -478,7 +481,7 @@ def architecture() -> str:
 
 
 def install(apt: Apt, wanted: list[list[str]], cache_valid_time: int) -> list[str]:
-    """Install one package from each list of alternatives and return the chosen names."""
+    """Install one package from each list of alternative names in `wanted`. Return the installed names."""
     if apt.is_fresh(cache_valid_time):
         # The cached lists may still be stale or incomplete. If so, update them and retry.
         with contextlib.suppress(PackagesError):
@@ -495,7 +498,7 @@ def install(apt: Apt, wanted: list[list[str]], cache_valid_time: int) -> list[st
 
 
 def install_from_lists(apt: Apt, wanted: list[list[str]]) -> list[str]:
-    """Install the packages with one apt-get call, without updating the package lists."""
+    """Install the `wanted` packages using apt's current package lists, without `apt-get update`."""
     chosen = [apt.choose(names) for names in wanted]
     unknown = [names for names, name in zip(wanted, chosen, strict=True) if name is None]
     if unknown:
@@ -589,7 +592,7 @@ def upgrade_host(apt: Apt, release: str) -> None:
 def block_service_starts() -> Iterator[None]:
     """Prevent packages that are installed inside the `with` block from starting their services.
 
-    The temporary policy-rc.d applies only while this process exists, so a killed run leaves no block behind.
+    A temporary policy-rc.d script denies the starts. The script has no effect once this process has died.
     """
     if _POLICY.exists() and not _POLICY_BEFORE.exists():
         _POLICY.rename(_POLICY_BEFORE)

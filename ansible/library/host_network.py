@@ -170,7 +170,7 @@ class HostNetworkError(Exception):
 
 
 class HostNetwork:
-    """Applies the /etc/hosts block, the firewall rules and their systemd units."""
+    """Writes a cluster's /etc/hosts entries, firewall rules and the related systemd units on a host."""
 
     def __init__(self, module: AnsibleModule) -> None:
         self._module = module
@@ -292,7 +292,6 @@ class HostNetwork:
         return f"{hashlib.sha256(wanted.encode()).hexdigest()}\n{listed}".encode()
 
     def _write(self, path: Path, text: str, mode: int = 0o600, check: Any = None) -> bool:
-        """Write `text` to `path` unless the file has that content. Return whether the file changed."""
         if read(path) == text.encode():
             return False
         self.changed_paths.append(str(path))

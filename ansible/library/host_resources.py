@@ -134,7 +134,6 @@ def _groups(root: Path, controller: str) -> list[Path]:
 
 
 def _quota(group: Path) -> float | None:
-    """Return a cgroup's CPU quota in cores, or None if it is unlimited."""
     quota, _, period = _text(group / "cpu.max").partition(" ")
     if not period:
         quota, period = _text(group / "cpu.cfs_quota_us"), _text(group / "cpu.cfs_period_us")
@@ -182,7 +181,6 @@ def host_cpu_seconds(root: Path) -> float:
 
 
 def _pss(path: Path) -> int:
-    """Return a process's proportional set size in KiB."""
     found = [line.split()[1] for line in _text(path).splitlines() if line.startswith("Pss:")]
     return int(found[0]) if found else 0
 
@@ -193,7 +191,7 @@ def _fields(path: Path) -> list[str]:
 
 
 def sample_usage(root: Path, seconds: float, processes: dict[str, int]) -> dict[str, Any]:
-    """Measure the host's CPU usage, and each process tree's CPU and memory usage, over `seconds`."""
+    """Measure for `seconds`: the host's CPU usage, and the CPU and memory usage of each process tree."""
     before = {name: cpu_seconds(root, process_tree(root, process)) for name, process in processes.items()}
     busy, started_at, started = host_cpu_seconds(root), time.time(), time.monotonic()
     time.sleep(seconds)

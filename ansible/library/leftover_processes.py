@@ -66,7 +66,7 @@ _KILL_TIMEOUT = 5.0
 
 
 def send_signal(processes: Iterable[Process], home: str, number: signal.Signals) -> None:
-    """Send a signal to `processes`, skipping any PID that now belongs to a process outside the cluster."""
+    """Send signal `number` to `processes`. Skip a PID that has been reused outside the cluster."""
     for process in processes:
         if belongs_to(process.pid, home):
             try:
@@ -86,7 +86,7 @@ def wait_for_exit(processes: Iterable[Process], timeout: float) -> list[Process]
 
 
 def terminate(home: str, timeout: float) -> tuple[list[Process], list[Process]]:
-    """Terminate the processes of the cluster installed in `home`. Return (all found, survivors)."""
+    """Terminate the cluster's processes. Return the processes found and the processes still running."""
     found = cluster_processes(home)
     pids = {process.pid for process in found}
     # Signal only top-level processes: a worker shuts down its own children gracefully.

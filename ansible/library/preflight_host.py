@@ -250,7 +250,7 @@ class Host:
     left: tuple[Process, ...]
 
     def set_variable(self, name: str) -> str:
-        """Return the advice "set `name` in FILE" for an error message. FILE is an inventory file."""
+        """Return advice for an error message, such as "set `name` in <the inventory's variables file>"."""
         return f"set `{name}`" + (f" in {self.variables_file}" if self.variables_file else "")
 
 
@@ -297,7 +297,10 @@ def check_ports(host: Host, ports: list[Mapping[str, Any]]) -> Iterator[Problem]
 
 
 def check_port(host: Host, entry: Mapping[str, Any], held: str) -> Iterator[Problem]:
-    """Yield a problem if the port of `entry` cannot be bound. `held` names the process using the port."""
+    """Yield a problem if a service cannot bind its port. `entry` has the service, address and port.
+
+    `held` is a phrase for the error message that describes the process already using the port.
+    """
     error = bind_error(entry["address"], entry["port"])
     if not error:
         return
@@ -314,7 +317,7 @@ def check_port(host: Host, entry: Mapping[str, Any], held: str) -> Iterator[Prob
 
 
 def bind_error(address: str, port: int) -> OSError | None:
-    """Briefly listen on the port and return the error, if any."""
+    """Try to listen on `address` and `port`. Return the error if that fails."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as server:
@@ -407,7 +410,7 @@ def check_packages(missing: list[str]) -> Iterator[Problem]:
 
 
 def check_python(wanted: str, actual: tuple[int, int]) -> Iterator[Problem]:
-    """Yield a problem when the host's Python is older than `wanted`."""
+    """Yield a problem if the host's Python version, `actual`, is older than `wanted`."""
     if actual < tuple(int(part) for part in wanted.split(".")[:2]):
         what = f"Python {actual[0]}.{actual[1]} ({sys.executable}) is older than {wanted}"
         yield Problem(what, "use a host with a newer Python (Debian 12 or later has one)")
@@ -446,7 +449,7 @@ def check_clock(ahead: float, tolerance: int) -> Iterator[Problem]:
 
 
 def check_owner(host: Host, cluster: str) -> Iterator[Problem]:
-    """Yield a problem when the host belongs to another cluster."""
+    """Yield a problem if a cluster other than `cluster` is already installed on the host."""
     try:
         owner = Path(host.home, CLUSTER_FILE).read_text(encoding="utf-8").strip()
     except OSError:
@@ -534,7 +537,7 @@ def may_write(user: str, path: str) -> bool:
 def check_sockets(directory: Path, move: str) -> Iterator[Problem]:
     """Yield a problem if `directory` does not support Unix sockets and hard links to them.
 
-    supervisord hard-links its socket, and retries forever if that fails, as it does on a shared folder.
+    supervisord hard-links its socket and retries forever if linking fails. `move` is the fix to suggest.
     """
     with tempfile.TemporaryDirectory(dir=directory, prefix=".preflight-") as place:
         here = Path.cwd()

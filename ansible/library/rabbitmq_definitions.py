@@ -137,7 +137,7 @@ def differing(wanted: Mapping[str, Any], actual: Mapping[str, Any]) -> list[str]
 
 
 class Difference:
-    """The changes that turn the broker's `actual` definitions into the `wanted` ones."""
+    """The changes needed to bring RabbitMQ's definitions (users, queues, etc.) to the wanted state."""
 
     def __init__(self, wanted: Definitions, actual: Definitions, own_name: str) -> None:
         self.missing: dict[str, list[dict[str, Any]]] = {}
@@ -191,7 +191,7 @@ class Difference:
 
 
 def names_of(section: str, definitions: Definitions) -> set[str]:
-    """Return the names of the objects in a section."""
+    """Return the names of the objects in one `section` of RabbitMQ's definitions, such as the queues."""
     return {item["name"] for item in definitions.get(section, [])}
 
 

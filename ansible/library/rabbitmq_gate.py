@@ -206,7 +206,7 @@ def _lost_metadata(options: Mapping[str, Any], api: Api) -> bool:
 
 
 def _problems_of_others(options: Mapping[str, Any]) -> list[str]:
-    """Return the problems that make a restart unsafe, querying the other nodes instead of this one."""
+    """Return the problems that make a restart unsafe, as reported by the other RabbitMQ nodes."""
     node = options["node"]
     others = [name for name in options["members"] if name != node]
 
@@ -289,15 +289,15 @@ def quorum_problems(options: Mapping[str, Any], api: Api) -> list[str]:
 
 
 def critical(api: Api) -> list[str]:
-    """Run RabbitMQ's node-is-quorum-critical check. Return a list with its error, empty if it passes."""
+    """Check whether stopping this node would cost a queue its quorum. Return [error] if so, or else []."""
     reason = api.problem("node-is-quorum-critical")
     return [f"queues would lose their quorum: {reason}"] if reason else []
 
 
 def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = "") -> list[str]:
-    """Return messages about unresponsive or lagging quorum queue members, except on the node `exclude`.
+    """Return one message per problem with quorum queue members that are unresponsive or lagging.
 
-    If `via` is given, that node is queried instead of the local node.
+    Members on the node `exclude` are ignored. The query goes to the node `via`, by default the local node.
     """
     if len(options["members"]) == 1:
         return []
@@ -375,10 +375,10 @@ def await_synced(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
 
 
 def check_removable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Check that the node in the `leaving` option can be removed. Return its membership and its queues.
+    """Check that the RabbitMQ node named by the `leaving` option can be removed from the cluster.
 
-    Raises:
-        BrokerError: Removing the node would lose a quorum or messages.
+    Return a dict that says whether the node is a cluster member and which quorum queues have a member on it.
+    Raise BrokerError if removing the node would lose a quorum or messages.
     """
     leaving = options["leaving"]
     view, queues = View.of(api), Queues(api)

@@ -145,7 +145,7 @@ _DISCOVERY_ADVICE = (
 
 @dataclass(frozen=True)
 class NodeState:
-    """The state of a RabbitMQ node, from its data directory and API. RETURN above describes the fields."""
+    """The state of a RabbitMQ node, read from the node's data directory and management API."""
 
     node: str
     data: bool = False
@@ -157,7 +157,7 @@ class NodeState:
 
     @classmethod
     def of(cls, result: Mapping[str, Any]) -> NodeState:
-        """Build an instance from the module's result for one host."""
+        """Build a NodeState from the `result` that this Ansible module returned for one host."""
         return cls(
             result["node"],
             result["data"],
@@ -210,7 +210,10 @@ def text_of(path: Path) -> str:
 
 
 def query_membership(options: Mapping[str, Any], api: Api) -> tuple[frozenset[str], bool]:
-    """Return the cluster's node names, and whether all expected nodes run and this one accepts clients."""
+    """Return the names of the RabbitMQ cluster's nodes, and whether the local node is ready.
+
+    The local node is ready if it accepts clients and all expected nodes are running.
+    """
     wanted = frozenset(options["members"])
     try:
         view = View.of(api)
@@ -242,7 +245,7 @@ class StartCheck:
         self._options = options
 
     def check(self) -> None:
-        """Raise BrokerError with the first problem found and its fix."""
+        """Run the pre-start checks. Raise BrokerError that describes the first problem and how to fix it."""
         for check in (self._check_program, self._check_files, self._check_members, self._check_own_view):
             check()
 
@@ -254,8 +257,8 @@ class StartCheck:
         if self._own.strangers:
             names = ", ".join(self._own.strangers)
             raise BrokerError(
-                f"{self._directory}/data contains the data of other nodes: {names}. Move it away if it is no "
-                "longer needed, or start that cluster with its own inventory"
+                f"{self._directory}/data contains the data of other nodes: {names}. Move the data away if it "
+                "is no longer needed, or start those nodes with their own inventory"
             )
         if self._own.cookie_differs and self._own.data and len(self._wanted) > 1:
             raise BrokerError(
@@ -269,7 +272,7 @@ class StartCheck:
         if foreign:
             raise BrokerError(
                 "the node belongs to a cluster that has members which are not in the inventory: "
-                f"{', '.join(foreign)}. If their hosts left this cluster: "
+                f"{', '.join(foreign)}. If those members' hosts were removed on purpose: "
                 f"{remedy(self._options, 'remove', foreign[0])}"
             )
 
@@ -318,7 +321,7 @@ def await_joined(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
         if foreign:
             raise BrokerError(
                 f"the cluster has members that are not in the inventory: {', '.join(foreign)}. If their "
-                f"hosts left it: {remedy(options, 'remove', foreign[0])}"
+                f"hosts were removed on purpose: {remedy(options, 'remove', foreign[0])}"
             )
         lacks: list[str] = view.lacks(wanted)
         return lacks

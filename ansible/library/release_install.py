@@ -146,7 +146,7 @@ class Release:
         self._inputs = self._path / "import.sha256"
 
     def install(self) -> list[str]:
-        """Install the app and its dependencies. If wheels are missing, only return their file names."""
+        """Install the app and its dependencies. If wheels are missing, return their file names instead."""
         wheels, own = self._options["wheels"], self._options["app_wheels"]
         shared = {name: digest for name, digest in sorted(wheels.items()) if name not in own}
         python = self.manifest.stem.removeprefix(self._options["id"])
@@ -180,7 +180,7 @@ class Release:
         return _digest([self._options[name] for name in names]).encode()
 
     def is_imported(self) -> bool:
-        """Return whether `import_app` has already succeeded with the module's current options."""
+        """Return whether the app has already passed the import check with the same module options."""
         return self.manifest.exists() and bool(read(self._inputs) == self._wanted_inputs())
 
     def import_app(self) -> None:
@@ -206,7 +206,7 @@ class Release:
         replace(self._inputs, self._wanted_inputs(), 0o600)  # the app's secrets are among the inputs
 
     def is_current(self) -> bool:
-        """Return whether the link `current` points at the release."""
+        """Return whether this is the active release, that is, the target of the `current` symlink."""
         return self._path.resolve() == (self._releases / "current").resolve()
 
     def prune(self) -> None:
@@ -241,7 +241,6 @@ def _extract(tar: tarfile.TarFile, names: list[str], folder: Path) -> None:
 
 
 def _remove_unused(directories: list[Path]) -> None:
-    """Remove the `directories` whose virtual environment no running process uses."""
     commands = []
     for path in Path("/proc").glob("[0-9]*/cmdline") if directories else ():
         with contextlib.suppress(OSError):  # the process has exited

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Ansible module: list, stop, restart or remove services, or switch to a service's new instance."""
+"""Ansible module: list, stop, restart or remove services, or switch a service to its new version."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def selected(installed: Mapping[str, Installed], options: Mapping[str, Any]) -> 
 
 
 class Run:
-    """One module run. Each value of the `state` option has a method that returns the affected services."""
+    """Performs the action that the module's `state` option requests. There is one method per action."""
 
     def __init__(self, backend: Backend, options: Mapping[str, Any], *, check_mode: bool) -> None:
         self.backend = backend
@@ -134,7 +134,7 @@ class Run:
         self.logged: list[str] = []
 
     def started(self) -> list[str]:
-        """Wait until the services have stayed up for their `start_seconds`."""
+        """Wait until each selected service has run without exiting for its `start_seconds` setting."""
         if not self.check_mode:
             names = [name for name in self.names if self.installed[name].mark != RETIRED]
             self.backend.start(names, set(), self.timeout)
@@ -167,7 +167,10 @@ class Run:
         return self.names
 
     def promoted(self) -> list[str]:
-        """Make the selected new service instances active. Stop the old instances; return their names."""
+        """Switch the selected services to their new instances, which were started next to the old ones.
+
+        Stop the old instances and return their names.
+        """
         services = {base(name) for name in self.names}
         old = [
             name
@@ -182,7 +185,7 @@ class Run:
         return old
 
     def discarded(self) -> list[str]:
-        """Stop the selected service instances that are new and not yet active. Return their names."""
+        """Cancel an update: stop the new service instances that are not active yet. Return their names."""
         new = [name for name in self.names if self.installed[name].mark == NEW]
         for name in new:
             if name in self.log_starts:

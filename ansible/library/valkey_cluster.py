@@ -157,7 +157,7 @@ class NotReadyError(Exception):
 
 
 class WrongServerError(Exception):
-    """An unexpected server is on the port, or the server rejects the password. Retrying does not help."""
+    """A permanent failure: an unexpected server is on the port, or the server rejects the password."""
 
 
 def command(*words: str) -> bytes:
@@ -178,7 +178,7 @@ def reply(stream: BinaryIO) -> Any:
     """
     line = stream.readline()
     if not line.endswith(b"\r\n"):
-        raise ConnectionError("the connection was closed")
+        raise ConnectionError("the connection was closed by the server")
     text = line[1:-2].decode(errors="replace")
     if line[:1] == b"-":
         raise ReplyError(text)
@@ -222,7 +222,9 @@ class Server:
                 try:
                     reply(stream)
                 except ReplyError as error:
-                    raise WrongServerError(f"it rejected the operator's password ({error})") from None
+                    raise WrongServerError(
+                        f"cannot log in to the server: it rejected the operator's password ({error})"
+                    ) from None
                 replies = []
                 for arguments in commands:
                     connection.sendall(command(*arguments))
@@ -231,7 +233,7 @@ class Server:
 
 
 class Cluster:
-    """This host's Valkey server and Sentinel. Each value of the `state` option has a method here."""
+    """Manages this host's Valkey server and Sentinel, with one method per value of the `state` option."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self.options = options
@@ -259,7 +261,7 @@ class Cluster:
         return context
 
     def asked(self) -> dict[str, Any]:
-        """Ask the Sentinels for the master. Also return which Valkey files and data this host has."""
+        """Handle `state=asked`: return the master that the Sentinels report, and this host's Valkey files."""
         existing = [str(path) for path in self.files if path.exists()]
         epoch, master = max(self._reported_masters(), default=(-1, ""))
         if master == self.address and str(self.files[0]) not in existing:
@@ -296,18 +298,17 @@ class Cluster:
         return [(int(epoch[1]) if epoch else 0, master[1])] if master else []
 
     def ready(self) -> dict[str, Any]:
-        """Check that the server is ready, and update its users and certificate. Return version and master.
+        """Check that the server is ready, and update its ACL users and TLS certificate.
 
-        Raises:
-            WrongServerError: A different server listens on the port.
-            NotReadyError, ReplyError, OSError: The server is not ready yet.
+        Return the server's version and the master's address. Raise WrongServerError if a different server
+        listens on the port. Raise NotReadyError, ReplyError or OSError if the server is not ready yet.
         """
         [text] = self.expired_server.execute(("INFO",))
         info = fields(text)
         configured = info.get("config_file", "")
         if os.path.realpath(configured) != os.path.realpath(self.files[0]):
             raise WrongServerError(
-                f"it was started with a different configuration file: {configured or 'none'}"
+                f"wrong server: it was started with a different configuration file: {configured or 'none'}"
             )
         if self.tls:
             self._reload_certificate()
@@ -318,8 +319,8 @@ class Cluster:
             master = self._joined(info)
         elif info["role"] != "master":
             raise WrongServerError(
-                f"it is a replica of {info.get('master_host')}, which is no longer in the cluster."
-                " Run `valkey-cli REPLICAOF NO ONE` to make it the master"
+                f"the server is a replica of {info.get('master_host')}, a host that has left the cluster."
+                " Run `valkey-cli REPLICAOF NO ONE` to make this server the master"
             )
         return {
             "version": info.get("valkey_version") or info.get("redis_version", ""),
@@ -338,29 +339,29 @@ class Cluster:
         if "failover_in_progress" in state["flags"]:
             raise NotReadyError("a failover is in progress")
         if state["ip"] != master:
-            raise NotReadyError(f"its master is {master}, and Sentinel's is {state['ip']}")
+            raise NotReadyError(f"the server says its master is {master}, and Sentinel's is {state['ip']}")
         if info["role"] != "master" and info["master_link_status"] != "up":
-            raise NotReadyError(f"it has not synchronized with its master {master} yet")
+            raise NotReadyError(f"the server has not synchronized with its master {master} yet")
         known = self._known("a Sentinel", sentinels, self.others)
         known |= self._known("a replica", replicas, set(self.options["addresses"]) - {master})
         if known - set(self.options["addresses"]):
             # Removed hosts would count towards majorities. Current hosts are rediscovered within seconds.
             self._apply(f"forgot {known}", self.sentinel, "SENTINEL", "RESET", self.name)
-            raise NotReadyError("its Sentinel was just reset to forget removed hosts")
+            raise NotReadyError("the local Sentinel was just reset to forget removed hosts")
         quorum = str(len(self.options["addresses"]) // 2 + 1)
         if state["quorum"] != quorum:
             self._apply("quorum", self.sentinel, "SENTINEL", "SET", self.name, "quorum", quorum)
         return master
 
     def _known(self, what: str, replies: Iterable[list[str]], wanted: Iterable[str]) -> set[str]:
-        """Return the addresses in Sentinel's `replies`. Raise NotReadyError unless all `wanted` are up."""
+        """Return the addresses in Sentinel's `replies`. Raise NotReadyError if a `wanted` one is down."""
         states = [pairs(response) for response in replies]
         for address in wanted:
             flags = {flag for state in states if state["ip"] == address for flag in state["flags"].split(",")}
             if not flags:
-                raise NotReadyError(f"its Sentinel does not know {what} at {address} yet")
+                raise NotReadyError(f"the local Sentinel does not know {what} at {address} yet")
             if flags & {"s_down", "o_down", "disconnected"}:
-                raise NotReadyError(f"its Sentinel cannot reach {what} at {address}")
+                raise NotReadyError(f"the local Sentinel cannot reach {what} at {address}")
         return {state["ip"] for state in states}
 
     def _apply(self, what: str, server: Server, *words: str) -> None:
@@ -395,9 +396,9 @@ class Cluster:
             self.updated.append("certificate")
 
     def renewed(self) -> dict[str, Any]:
-        """Reload the server's TLS certificate, and return whether the Sentinel's certificate has expired.
+        """Reload the server's TLS certificate, and report whether the Sentinel's certificate has expired.
 
-        Such a Sentinel is already unusable, so the caller can restart it without waiting for its turn.
+        A Sentinel with an expired certificate is already unusable, so the caller may restart it at once.
         """
         self.expired_server.execute(("PING",))
         self._reload_certificate()
@@ -434,7 +435,7 @@ class Cluster:
             except ReplyError as error:
                 if not str(error).startswith("INPROG"):
                     raise
-            raise NotReadyError("it is still the master")
+            raise NotReadyError("the failover has not finished: this server is still the master")
         master = self._master()
         [role] = self._server(master, self.options["port"]).execute(("ROLE",))
         if role[0] != "master":
@@ -449,9 +450,9 @@ class Cluster:
                 ("CLIENT", "KILL", "TYPE", "pubsub"),
                 ("CLIENT", "KILL", "TYPE", "normal"),
             )
-            raise NotReadyError("it has just become a replica")
+            raise NotReadyError("the server has just become a replica and is not synchronized yet")
         if own[3] != "connected":
-            raise NotReadyError(f"it has not synchronized with its master {master} yet")
+            raise NotReadyError(f"the server has not synchronized with its master {master} yet")
         return {"master": master}
 
     def _master(self) -> str:
@@ -471,7 +472,7 @@ def join_selectors(rules: list[str]) -> list[str]:
 
 
 def recent_log(module: AnsibleModule, name: str) -> list[str]:
-    """Return the last lines of a service's log file or journal."""
+    """Return the last log lines of the service `name`, from its log file or from the journal."""
     path = Path(module.params["log_directory"], f"{name}.log")
     if path.exists():
         lines: list[str] = last_lines(path)
@@ -485,7 +486,7 @@ def recent_log(module: AnsibleModule, name: str) -> list[str]:
 
 
 def retry(timeout: float, attempt: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Call `attempt` until it succeeds, and return its result. After `timeout` seconds, raise its error."""
+    """Retry `attempt` until it succeeds; return its result. After `timeout` s, raise the last error."""
     deadline = time.monotonic() + timeout
     while True:
         try:

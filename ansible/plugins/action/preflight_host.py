@@ -15,7 +15,10 @@ from ansible.plugins.action import ActionBase
 
 
 def clock_skew(clock: float, before: float, after: float) -> float:
-    """Return how many seconds `clock` lies after (+) or before (-) the interval `before` to `after`."""
+    """Return how many seconds the host's `clock` is ahead (positive) or behind (negative).
+
+    `before` and `after` are the local times around the reading of `clock`. Between them, the skew is 0.
+    """
     return max(clock - after, 0.0) + min(clock - before, 0.0)
 
 

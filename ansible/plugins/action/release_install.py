@@ -36,7 +36,7 @@ def describe(archive: tarfile.TarFile) -> dict[str, Any]:
 
 
 class ActionModule(ActionBase):
-    """Runs the `release_install` module. If the host lacks wheels, uploads them and runs it again."""
+    """Runs the `release_install` module, and reruns the module after uploading any missing wheels."""
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         """Install the release on the host, uploading wheels as needed, and return the module's result."""

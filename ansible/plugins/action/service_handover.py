@@ -21,10 +21,10 @@ _FIRST_CHECK_DELAY = 4.0
 
 
 class ActionModule(ActionBase):
-    """Runs the readiness command `argv`, and checks that the processes in `pids` (by service) keep running.
+    """Waits for new services to become ready, by running the command `argv` on the control machine.
 
-    The command must print the names of the services that are not ready. The result's `service` is the first
-    of those names. The arguments `backend` and `home` are passed to the `service_control` module.
+    `pids` maps each service to its process ID; the task fails early if one of those processes exits. The
+    command must print the names of the services that are not ready. The first name is returned as `service`.
     """
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:

@@ -29,6 +29,6 @@ class CallbackModule(CallbackBase):
         self._fatal |= bool(result.task.any_errors_fatal and not result.task.ignore_unreachable)
 
     def v2_playbook_on_play_start(self, _play: Any) -> None:
-        """Exit if a host was unreachable. Uses sys.exit, as Ansible only warns about other exceptions."""
+        """Call sys.exit if a host was unreachable. Ansible would only warn about an ordinary exception."""
         if self._fatal:
             sys.exit(ExitCode.HOST_UNREACHABLE)

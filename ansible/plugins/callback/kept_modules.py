@@ -94,7 +94,7 @@ def self_unpacking(package: bytes, folder: str) -> bytes:
 
 
 class CallbackModule(CallbackBase):
-    """Reuses the zipped Ansible modules of earlier runs, and makes new ones unpack on the host."""
+    """Caches zipped Ansible modules between runs, so that they are not rebuilt and recompiled each time."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"

@@ -29,7 +29,7 @@ def _fragment(options: dict[str, Any]) -> str:
 
 
 class ModuleDocFragment:
-    """Ansible resolves ``extends_documentation_fragment: clusterkit.files`` to FILES, and so on."""
+    """Option documentation shared by modules. Ansible reads the fragment `clusterkit.files` from FILES."""
 
     FILES = _fragment({"directories": _FILES["DIRECTORIES"], "files": _FILES["FILES"]})
     SERVICES = _fragment(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class ModuleDocFragment:
-    """Read by Ansible for ``extends_documentation_fragment: rabbitmq_connection``."""
+    """An Ansible documentation fragment for the RabbitMQ connection options."""
 
     DOCUMENTATION = r"""
 options:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class ModuleDocFragment:
-    """Read by Ansible for ``extends_documentation_fragment: rabbitmq_member``."""
+    """An Ansible documentation fragment for the options that identify a RabbitMQ node."""
 
     DOCUMENTATION = r"""
 options:

@@ -84,7 +84,7 @@ def replace(
     check: Any = None,
     owner: tuple[int, int] = (_UNCHANGED, _UNCHANGED),
 ) -> None:
-    """Replace a file atomically. `check`, if given, is first called with the path of the temporary file."""
+    """Replace a file atomically. If given, `check(temporary_path)` first validates the new content."""
     # A rename is atomic only within one file system. mkstemp creates the file with mode 0600.
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=".new-")
     temporary = Path(name)
@@ -187,7 +187,6 @@ class FileSet:
             self.changed.append(str(path))
 
     def _ids(self, wanted: Mapping[str, Any]) -> tuple[int, int]:
-        """Return the user and group IDs of the wanted owner."""
         name = wanted.get("owner") or self._owner
         if not name:
             return _UNCHANGED, _UNCHANGED

@@ -27,7 +27,7 @@ def table(cluster: str) -> str:
 
 
 def networks(sources: Iterable[str]) -> list[Network]:
-    """Return `sources` as sorted IP networks, omitting nested networks because nft rejects overlaps."""
+    """Return `sources` as sorted IP networks. Omit networks inside another one: nft rejects overlaps."""
     # A link-local address has a %interface suffix.
     wanted = {ipaddress.ip_network(source.partition("%")[0]) for source in sources}
     outermost = [
@@ -44,7 +44,8 @@ def networks(sources: Iterable[str]) -> list[Network]:
 def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], control_address: str = "") -> str:
     """Return an nft script that atomically replaces the cluster's nftables table, leaving other tables alone.
 
-    Each of `openings` limits a `port` to its `sources`, plus `control_address` if its `control` key is true.
+    Each of `openings` has a `port` and the `sources` that may connect to that port. If the opening's
+    `control` key is true, the Ansible control machine at `control_address` may connect too.
     """
     name = table(cluster)
     openings = list(openings)

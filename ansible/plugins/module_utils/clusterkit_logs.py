@@ -47,7 +47,7 @@ def size(path: Path | str) -> int:
 
 
 def lines_since(path: Path | str, start: int) -> list[str]:
-    """Return the lines after byte offset `start`, or all lines if the log has been rotated since."""
+    """Return the log's lines after byte offset `start`. If the log was rotated, return all its lines."""
     try:
         with Path(path).open("rb") as file:
             length = size(path)
@@ -83,7 +83,7 @@ def entries_of(word: str, lines: Iterable[str], count: int) -> list[dict[str, An
 
 
 def with_log(message: str, path: Path | str, start: int | None = None) -> str:
-    """Return `message` plus the log's lines after byte `start`, or its last lines if `start` is None."""
+    """Return `message` plus the log's text from byte `start` on. If `start` is None, add the last lines."""
     lines = last_lines(path) if start is None else lines_since(path, start)
     return with_lines(message, path, lines)
 

@@ -19,10 +19,11 @@ _LIST = ["dpkg-query", "--show", "--showformat=${db:Status-Status}\t${Package}\t
 
 
 def found(packages: list[Mapping[str, Any]]) -> dict[str, str]:
-    """Check which `packages` are installed. Return a dict keyed by the first of each package's `names`.
+    """Return a dict that shows which `packages` are installed, keyed by each package's first name.
 
-    A value is the first existing path in the package's `provides` list. For a package without that list, it
-    is the name that dpkg reports. The value is an empty string if the package is not installed.
+    Each package is a dict with `names` (alternative package names) and `provides` (file paths). The value is
+    the first of those paths that exists or, if `provides` is empty, the installed package's name in dpkg.
+    The value is an empty string if the package is not installed.
     """
     by_name = {} if all(package["provides"] for package in packages) else _installed()
     return {

@@ -62,8 +62,8 @@ def home_of(pid: int) -> str | None:
 def belongs_to(pid: int, home: str) -> bool:
     """Return whether the process `pid` belongs to the cluster installed in `home` (an absolute path).
 
-    The test is the variable CLUSTERKIT_HOME. If setproctitle has erased the process's environment, the test
-    is whether the working directory is inside `home`.
+    A process belongs if its CLUSTERKIT_HOME variable equals `home`. If setproctitle has erased the process's
+    environment, the process belongs if its working directory is inside `home`.
     """
     variables = environment(pid)
     if variables:
@@ -76,7 +76,7 @@ def belongs_to(pid: int, home: str) -> bool:
 
 
 def describe(pid: int) -> Process | None:
-    """Return the process `pid`, or None if it has exited or is a zombie."""
+    """Return a Process object for `pid`, or None if the process has exited or is a zombie."""
     status = _read(f"/proc/{pid}/stat").decode(errors="replace")
     if not status:
         return None
@@ -132,7 +132,7 @@ def listeners() -> list[Listener]:
 def overlaps(listener: Listener, address: str) -> bool:
     """Return whether the socket `listener` may prevent another socket from binding the port on `address`.
 
-    Confirm by binding: a listener on ``::`` blocks IPv4 only without IPV6_V6ONLY, which /proc does not show.
+    The answer is uncertain for a listener on ``::``, because /proc does not show whether it accepts IPv4.
     """
     wildcards = {"0.0.0.0", "::"}  # noqa: S104
     return listener.address == address or listener.address in wildcards or address in wildcards

@@ -101,8 +101,8 @@ def check_private(directory: Path) -> None:
     """Create `directory` with mode 0700 or, if it exists, check that only the current user can access it.
 
     Raises:
-        ServiceManagerError: The directory is a symlink, or another user owns it or can access it. That user
-            could control supervisord's socket, and so start programs.
+        ServiceManagerError: The directory is a symlink, or is owned by or accessible to another user.
+            Another user could then start programs through supervisord's socket in the directory.
     """
     try:
         directory.mkdir(mode=0o700)

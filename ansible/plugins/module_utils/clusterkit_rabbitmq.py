@@ -83,7 +83,7 @@ class Api:
         return json.loads(text) if text else None
 
     def query(self, path: str) -> Any:
-        """GET `path` and return the JSON body, also for status 503. Return None for other HTTP errors."""
+        """GET `path` and return the JSON body, even if the status is 503. Other HTTP errors return None."""
         try:
             return self.request("GET", path)
         except urllib.error.HTTPError as error:
@@ -125,7 +125,7 @@ class Api:
 
 @dataclass(frozen=True)
 class View:
-    """The cluster as seen by one node. The sets contain node names."""
+    """The RabbitMQ cluster's member, running and partitioned nodes, as reported by one node."""
 
     members: frozenset[str]
     running: frozenset[str]
@@ -146,7 +146,7 @@ class View:
         )
 
     def lacks(self, wanted: frozenset[str]) -> list[str]:
-        """Return a message for each `wanted` node that is missing or stopped, and each partitioned node."""
+        """Return messages about `wanted` nodes that are missing or stopped, and about partitioned nodes."""
         found = [f"{name} has not joined" for name in sorted(wanted - self.members)]
         found += [f"{name} is not running" for name in sorted((wanted & self.members) - self.running)]
         found += [f"{name} is partitioned from other nodes" for name in sorted(self.partitioned)]
@@ -215,7 +215,7 @@ def error_text(error: urllib.error.HTTPError) -> str:
 
 
 def with_node_log(message: str, log_file: str) -> str:
-    """Return `message` plus the last lines of `log_file`, or of the journal if that file is missing."""
+    """Return `message` plus the end of the node's log: `log_file` if it exists, or else the journal."""
     if not log_file:
         return message
     # If there is no journal either, report the missing file.

@@ -62,13 +62,16 @@ def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str,
 
 
 def remedy(options: Mapping[str, Any], name: str, node: str) -> str:
-    """Return the advice for an error message: entry `name` of the `remedies` option, applied to `node`."""
+    """Return advice on how to fix a problem with the RabbitMQ `node`, for use in an error message.
+
+    The text is `options["remedies"][name]`, with the placeholders {node} and {host} filled in.
+    """
     text: str = options["remedies"][name]
     return text.replace("{host}", host_of(node)).replace("{node}", node)
 
 
 def host_of(node: str) -> str:
-    """Return the inventory host name in a node name: h1 for rabbit-demo@h1.demo.internal."""
+    """Return the inventory host name of a RabbitMQ node: `h1` for `rabbit-demo@h1.demo.internal`."""
     return node.partition("@")[2].partition(".")[0]
 
 

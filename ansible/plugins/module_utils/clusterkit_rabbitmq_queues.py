@@ -46,13 +46,13 @@ class Queues:
         return [queue["name"] for queue in self.quorum if node in queue["members"]]
 
     def skewed(self, nodes: Sequence[str]) -> bool:
-        """Return whether a node leads more quorum queues than an even share (rounded down) plus two."""
+        """Return whether a node leads over two quorum queues more than the rounded-down average per node."""
         leaders = Counter(queue.get("leader") for queue in self.quorum)
         # RabbitMQ's own rebalancing accepts one more than the share, rounded down.
         return any(leaders[node] > len(self.quorum) // len(nodes) + 2 for node in nodes)
 
     def lost_with(self, leaving: str, staying: frozenset[str]) -> list[str]:
-        """Return a message for the queues that would lose quorum or messages without the node `leaving`."""
+        """Describe the queues that would lose their quorum or messages if the node `leaving` were removed."""
         without = [
             queue["name"]
             for queue in self.quorum
@@ -70,7 +70,7 @@ class Queues:
 
 
 def abbreviate(names: Sequence[str]) -> str:
-    """Join the first few names, followed by "and N more"."""
+    """Join `names` for a message. Shorten a long list to its first names and "and N more"."""
     more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
     return ", ".join(names[:_MAX_LISTED]) + more
 
@@ -86,7 +86,7 @@ def repair_advice(options: Mapping[str, Any], node: str) -> str:
 
 
 def run_cli(options: Mapping[str, Any], command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run one of the node's CLI tools and return the completed process."""
+    """Run a RabbitMQ CLI tool, such as rabbitmqctl, for this node and return the completed process."""
     return subprocess.run(
         [f"{options['commands']}/{command}", *arguments],
         stdin=subprocess.DEVNULL,

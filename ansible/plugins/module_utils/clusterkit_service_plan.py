@@ -22,7 +22,7 @@ _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]*")
 
 @dataclass
 class Changes:
-    """The services that one run starts, restarts or removes. RETURN in services.py describes the fields."""
+    """The services that one run of the `services` Ansible module starts, restarts or removes."""
 
     started: set[str] = field(default_factory=set)
     restarted: set[str] = field(default_factory=set)
@@ -48,7 +48,7 @@ class Changes:
 
 
 def check(set_name: str, services: Iterable[Mapping[str, Any]], installed: Mapping[str, Installed]) -> None:
-    """Raise ValueError if a service has an invalid name or command, or another service has its name."""
+    """Raise ValueError if a service has an invalid name, an invalid command or a duplicate name."""
     seen: set[str] = set()
     for service in services:
         name = service["name"]
@@ -70,7 +70,11 @@ def check(set_name: str, services: Iterable[Mapping[str, Any]], installed: Mappi
 def full_definition(
     service: Mapping[str, Any], options: Mapping[str, Any], home: str, suffix: str = "", mark: str = ACTIVE
 ) -> dict[str, Any]:
-    """Return a service's options merged with the module's defaults. `suffix` names the instance: ".b"."""
+    """Return the options of `service`, completed with the defaults in the Ansible module's `options`.
+
+    For a service whose old and new versions can run side by side, `suffix` (such as ".b") is added to the
+    name, and `mark` is the state of that instance: "new" or "active".
+    """
     if service["handover"]:
         service = in_slot(service, suffix)
     user = service["user"] or options["user"]
@@ -89,7 +93,6 @@ def full_definition(
 
 
 def _writable(service: Mapping[str, Any], user: str, options: Mapping[str, Any]) -> list[str]:
-    """Return the paths a service may write to: its user's directories and its `writable` option."""
     own = [
         item["path"]
         for item in options["directories"]
@@ -124,7 +127,7 @@ class Run:
         return full_definition(service, self._options, self._backend.home, suffix, mark)
 
     def _place(self, service: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a service's full definition. If old and new versions may overlap, pick the instance."""
+        """Return a service's full definition. If two versions can run side by side, choose the instance."""
         if not service["handover"]:
             return self._definition(service)
         members = [
@@ -148,7 +151,7 @@ class Run:
         )
 
     def _plan_removals(self) -> None:
-        """Plan to remove unwanted services. Instances with `handover` may finish their work first."""
+        """Plan to remove unwanted services. Those with the `handover` option may finish their work first."""
         wanted = {service["name"] for service in self.services} | set(self.changes.joining.values())
         with_slots = {service["name"] for service in self._options["services"] if service["handover"]}
         for name in self._own.keys() - wanted:

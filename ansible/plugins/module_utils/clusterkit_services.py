@@ -47,7 +47,7 @@ class State:
 
     @property
     def running(self) -> bool:
-        """Whether the service is starting or running, as opposed to waiting for a retry."""
+        """Whether the service is starting or running. False while it waits to be restarted after a crash."""
         return self.word in {"STARTING", "RUNNING"}
 
     @property
@@ -95,19 +95,20 @@ class Backend(Protocol):
         """Return the state of each named service. A service that is not installed is STOPPED."""
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
-        """Return whether the running service was started with this definition."""
+        """Return whether the running service was started with the definition given in `service`."""
 
     def write(self, services: list[dict[str, Any]]) -> bool:
-        """Write the services' files and definitions. Return whether anything besides files changed.
+        """Write the services' files and their systemd or supervisord definitions, without starting them.
 
-        No service is started. Services that are no longer listed stay installed until `forget` is called.
+        Return whether anything other than a file changed, for example because a user was created. Installed
+        services that are missing from `services` stay installed until `forget` is called.
         """
 
     def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart the services in `restart`. With `wait`, wait until all `names` are up.
+        """Start or restart the services named in `restart`, a subset of `names`.
 
-        Raises:
-            ServiceFailedError: A service did not stay up.
+        If `wait` is true, wait until all services in `names` are running. Raise ServiceFailedError if a
+        service does not keep running.
         """
 
     def stop(self, names: Iterable[str]) -> None:
@@ -120,7 +121,7 @@ class Backend(Protocol):
         """Return a service's log lines after `start`, a position from `log_end`."""
 
     def promote(self, names: Iterable[str]) -> None:
-        """Record that these new service instances are now active, in place of the old instances."""
+        """Record that the new service instances `names` have taken over from the old instances."""
 
     def retire(self, names: Iterable[str]) -> None:
         """Tell services to stop and keep them from restarting. Do not wait for them to exit."""
@@ -132,7 +133,7 @@ class Backend(Protocol):
         """Prevent stopped services from starting again automatically. Return whether anything changed."""
 
     def erase(self) -> bool:
-        """Remove the files that remain after all services are removed. Return whether any existed."""
+        """Delete the service manager's leftover files for the cluster. Return whether any existed."""
 
 
 def priority_groups(names: Iterable[str], installed: Mapping[str, Installed]) -> list[list[str]]:
@@ -145,7 +146,7 @@ def priority_groups(names: Iterable[str], installed: Mapping[str, Installed]) ->
 
 
 def attempts(service: Installed) -> int:
-    """Return the number of start attempts: 3, or 1 for a new instance that replaces a running instance."""
+    """Return how often to try starting `service`: once if it replaces a running instance, else 3 times."""
     return 1 if service.mark == NEW else _ATTEMPTS
 
 
@@ -160,7 +161,7 @@ def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.1
 
 
 def discard(backend: Backend, names: Iterable[str]) -> None:
-    """Stop new service instances that failed, and uninstall those that exit within 5 seconds."""
+    """Stop the new service instances `names`. Uninstall each instance that exits within 5 seconds."""
     names = set(names)
     if not names:
         return

@@ -1,8 +1,8 @@
-"""Slots: the instances of a service, which let a new version run next to the old version until it is ready.
+"""Tracks service instances, so that a new version can start while the old version is still running.
 
-`worker-cpu`, `worker-cpu.b` and `worker-cpu.c` are slots of one service. Each slot stores its state (`mark`),
-so that the next Ansible run can resume or clean up an interrupted replacement: `active` is serving, `new` has
-not been verified yet, and `retired` has been stopped permanently.
+Each instance is called a slot: `worker-cpu`, `worker-cpu.b` and `worker-cpu.c` are slots of one service. A
+slot's `mark` is its state: `active` (serving), `new` (not verified yet) or `retired` (stopped permanently).
+The mark is stored, so that the next Ansible run can resume or clean up an interrupted replacement.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ def slot(name: str) -> str:
 
 
 def in_slot(service: Mapping[str, Any], suffix: str) -> dict[str, Any]:
-    """Return a service's options with `suffix` added to the name and substituted for "{slot}"."""
+    """Return the options for one instance of `service`, identified by a `suffix` such as ".b".
+
+    The suffix is appended to the name, and replaces "{slot}" in the command and the environment.
+    """
     return {
         **service,
         "name": service["name"] + suffix,
@@ -59,12 +62,11 @@ class Member:
 
 
 def decide(service: str, members: Iterable[Member]) -> tuple[str, str]:
-    """Return the names of the instance that should run `service` and of the instance it replaces, or "".
+    """Choose which instance should run `service`, given the service's existing instances in `members`.
 
-    `members` are the existing instances. The caller must stop every instance that is not returned.
-
-    Raises:
-        ValueError: All instance names (worker-cpu, worker-cpu.b, ...) are in use.
+    Return two names: the chosen instance, and the running instance that it replaces ("" if there is none).
+    The caller must stop all other instances. Raise ValueError if a new instance is needed but all instance
+    names (worker-cpu, worker-cpu.b, ...) are in use.
     """
     members = list(members)
     serving = [member for member in members if member.mark == ACTIVE]

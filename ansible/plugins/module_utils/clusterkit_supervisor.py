@@ -123,7 +123,6 @@ class Supervisor:
         self._server = xmlrpc.client.ServerProxy("http://localhost/RPC2", transport=transport)
 
     def _call(self, method: str, *arguments: object, tolerated: tuple[int, ...] = ()) -> Any:
-        """Call a supervisord XML-RPC method. Return None if it fails with a fault code in `tolerated`."""
         try:
             return getattr(self._server.supervisor, method)(*arguments)
         except xmlrpc.client.Fault as fault:
@@ -161,7 +160,6 @@ class Supervisor:
         }
 
     def _known(self) -> dict[str, ProgramState]:
-        """Return the state of every program by name, or an empty dict if supervisord is not running."""
         try:
             return {info["name"]: _state(info) for info in self._call("getAllProcessInfo")}
         except (FileNotFoundError, ConnectionError):
@@ -178,7 +176,7 @@ class Supervisor:
         return self._reread()[1]
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
-        """Return whether the running service was started with this definition."""
+        """Return whether the running service was started with the definition given in `service`."""
         wanted = program(service, self._options["log_directory"])
         current = self._layout.programs(service["set"]).get(service["name"], {})
         return service["name"] not in self._pending_restart and {**current, MARK: ""} == {**wanted, MARK: ""}
@@ -202,7 +200,7 @@ class Supervisor:
         return not running
 
     def _load_set(self, path: Path, previous: bytes | None) -> None:
-        """Load the configuration file `path`. If it is invalid, restore its `previous` content and raise."""
+        """Load the configuration file `path`. If the file is invalid, restore `previous` and raise."""
         try:
             self._drop_unlisted()
         except _FaultError as fault:
@@ -235,7 +233,6 @@ class Supervisor:
         )
 
     def _start_supervisord(self) -> None:
-        """Start supervisord as a daemon and wait until it responds, or raise ServiceManagerError."""
         check_private(self._layout.socket.parent)
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
@@ -259,14 +256,13 @@ class Supervisor:
             )
 
     def _drop_unlisted(self) -> None:
-        """Stop and remove the programs that are no longer in any configuration file."""
         removed = self._reread()[2]
         self.stop(name for name, state in self.states(removed).items() if state.alive)
         for name in removed:
             self._call("removeProcessGroup", name, tolerated=(_BAD_NAME,))
 
     def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart the services in `restart`. With `wait`, wait until all `names` are up."""
+        """Start or restart the services in `restart`. If `wait`, wait until all services in `names` run."""
         if not self.pid():
             raise ServiceManagerError("supervisord is not running; start the cluster first")
         self.stop(name for name, state in self.states(restart).items() if state.alive)
@@ -281,7 +277,6 @@ class Supervisor:
                 self._wait_until_up(group, timeout)
 
     def _start_together(self, names: list[str]) -> None:
-        """Start the services that are not running, without waiting."""
         installed = self.installed()
         self._log_offsets = {name: size(installed[name].log) for name in names}
         for name, state in self.states(names).items():
@@ -313,11 +308,10 @@ class Supervisor:
                 exits[name].add(state.stopped)
             if state.word == "FATAL" or len(exits[name]) >= max_attempts[name]:
                 status = f" (exit status {state.exit_status})" if state.exit_status else ""
-                raise self._failed(name, f"does not stay up: {state.error or 'it exited'}{status}")
+                raise self._failed(name, f"does not stay up: {state.error or 'the process exited'}{status}")
         return all(state.word == "RUNNING" for state in states.values())
 
     def _failed(self, name: str, message: str) -> ServiceFailedError:
-        """Return an error that includes the service's log since it was started."""
         log = self.installed()[name].log
         return ServiceFailedError(name, with_log(f"{name} {message}", log, self._log_offsets[name]))
 
@@ -355,7 +349,7 @@ class Supervisor:
         return lines
 
     def promote(self, names: Iterable[str]) -> None:
-        """Record that these new service instances are now active, in place of the old instances."""
+        """Record that the new service instances `names` have taken over from the old instances."""
         self._mark(set(names), ACTIVE)
 
     def retire(self, names: Iterable[str]) -> None:

@@ -96,7 +96,10 @@ def _state(properties: Mapping[str, str]) -> UnitState:
 
 
 def systemctl(*arguments: str, check: bool = True) -> str:
-    """Run systemctl. With `check`, return stdout or raise ServiceManagerError; otherwise return stderr."""
+    """Run systemctl. If `check` is true, return stdout, and raise ServiceManagerError on failure.
+
+    If `check` is false, ignore the exit status and return stderr.
+    """
     done = _run(["systemctl", "--no-pager", *arguments])
     if check and done.returncode:
         output = (done.stderr or done.stdout).strip()
@@ -164,7 +167,7 @@ class Systemd:
         return found
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
-        """Return whether the service was last started with this definition."""
+        """Return whether the service was last started with the definition given in `service`."""
         try:
             record = (units.RECORDS / service["name"]).read_text(encoding="utf-8")
         except OSError:
@@ -197,7 +200,6 @@ class Systemd:
         return made or enabled
 
     def _make_users(self, wanted: set[str]) -> bool:
-        """Create the missing users and return whether there were any."""
         missing = [user for user in sorted(wanted) if not _exists(pwd.getpwnam, user)]
         for user in missing if not self._module.check_mode else ():
             group = ["--gid", user] if _exists(grp.getgrnam, user) else ["--user-group"]
@@ -209,7 +211,6 @@ class Systemd:
         return bool(missing)
 
     def _write_units(self, texts: Mapping[str, str]) -> bool:
-        """Verify and write unit files (`texts` maps name to content). Return whether any file changed."""
         changed = {name: text for name, text in texts.items() if read(units.UNITS / name) != text.encode()}
         if changed and not self._module.check_mode:
             verify(changed)
@@ -223,7 +224,6 @@ class Systemd:
         )
 
     def _enable(self, names: Iterable[str]) -> bool:
-        """Enable services at boot, without reloading systemd. Return whether any was not yet enabled."""
         disabled = sorted(name for name in names if not self._states[name].enabled)
         if disabled and not self._module.check_mode:
             systemctl("enable", "--no-reload", *map(unit_name, disabled))
@@ -231,7 +231,7 @@ class Systemd:
         return bool(disabled)
 
     def start(self, names: Iterable[str], restart: set[str], timeout: float, *, wait: bool = True) -> None:
-        """Start or restart the services in `restart`. With `wait`, wait until all `names` are up."""
+        """Start or restart the services in `restart`. If `wait`, wait until all services in `names` run."""
         installed = self.installed()
         names = list(names)
         self.states({*restart, *names} - self._states.keys())
@@ -248,7 +248,6 @@ class Systemd:
                 self._restart(restart.intersection(batch), {name: installed[name] for name in batch}, timeout)
 
     def _restart(self, restart: Iterable[str], batch: Mapping[str, Installed], timeout: float) -> None:
-        """Restart services together, and wait until each in `batch` has run for its `start_seconds`."""
         started = time.time()
         # Do not fail here: if a program exits immediately, the journal explains more than systemctl.
         output = (
@@ -273,7 +272,7 @@ class Systemd:
             time.sleep(_POLL)
 
     def stop(self, names: Iterable[str]) -> None:
-        """Stop services in descending order of priority. systemd kills each after its stop timeout."""
+        """Stop services in descending order of priority. systemd kills any that exceed the stop timeout."""
         for batch in reversed(priority_groups(names, self.installed())):
             systemctl("stop", *map(unit_name, batch))
 
@@ -286,7 +285,7 @@ class Systemd:
         return logged_since(name, start)
 
     def promote(self, names: Iterable[str]) -> None:
-        """Record that these new service instances are now active, and enable their units at boot."""
+        """Record that the new service instances `names` have taken over, and enable their units at boot."""
         names = list(names)
         _mark(names, ACTIVE)
         systemctl("enable", "--no-reload", *map(unit_name, names))  # `retire` follows, and reloads
@@ -342,7 +341,7 @@ def _exists(find: Callable[[str], object], name: str) -> bool:
 
 
 def _mark(names: Iterable[str], word: str) -> None:
-    """Write the state `word` (active or retired) to the X-ClusterkitSlot line of the services' units."""
+    """Record in each service's unit file whether the instance is "active" or "retired" (stopped for good)."""
     for path in (units.UNITS / unit_name(name) for name in names):
         lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
         at = next(n for n, line in enumerate(lines) if line.startswith("X-ClusterkitStartSeconds=")) + 1
@@ -402,7 +401,10 @@ def journal_lines(service: str) -> Iterator[str]:
 
 
 def journal_from(service: str, cursor: str, count: int) -> tuple[list[str], str]:
-    """Return up to `count` entries after `cursor` (the last entries if it is empty) and a new cursor."""
+    """Return up to `count` journal entries of `service` that follow `cursor`, and a new cursor.
+
+    If `cursor` is empty, return the last `count` entries.
+    """
     place = [f"--after-cursor={cursor}"] if cursor else []
     lines = journal(service, f"--lines={count}", "--show-cursor", *place).splitlines()
     if lines and lines[-1].startswith(_CURSOR):

@@ -54,7 +54,6 @@ def _literal(value: str) -> str:
 
 
 def _quoted(path: str) -> str:
-    """Quote a path for a space-separated list."""
     return '"' + _literal(path).replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
@@ -178,7 +177,7 @@ def text(service: Mapping[str, Any]) -> str:
 
 
 def version(service: Mapping[str, Any]) -> str:
-    """Return a hash of a service's unit, environment and `fingerprint`. A change requires a restart."""
+    """Return a hash of a service's configuration. The service needs a restart when the hash changes."""
     unit = text({**service, "mark": service["mark"] and ACTIVE})
     variables = (f"{name}={value}" for name, value in sorted(service["environment"].items()))
     return hashlib.sha256("\0".join([unit, service["fingerprint"], *variables]).encode()).hexdigest()
@@ -204,7 +203,6 @@ def environment_text(service: Mapping[str, Any]) -> str:
 
 
 def _limits(service: Mapping[str, Any]) -> str:
-    """Render the unit lines for options such as CPUQuota and MemoryMax, whose values need no conversion."""
     given = [
         (option["unit_option"], service[name])
         for name, option in SERVICE.items()
@@ -214,7 +212,7 @@ def _limits(service: Mapping[str, Any]) -> str:
 
 
 def _stop_timeout(wanted: int, watchdog: int) -> int:
-    """Return TimeoutStopSec. With a watchdog it is short, and the service extends it while tasks run."""
+    """Return TimeoutStopSec. A service with a watchdog gets a short timeout, and extends it as needed."""
     return min(wanted, watchdog + _FIRST_NOTIFY_TIMEOUT) if watchdog else wanted
 
 

@@ -66,7 +66,7 @@ class Venv:
 
     @functools.cached_property
     def intact(self) -> dict[str, list[str]]:
-        """The installed wheels whose files are all unmodified, as wheel digest -> relative file paths."""
+        """The installed wheels that are unmodified, as a dict from wheel digest to the wheel's file paths."""
         try:
             index = json.loads(self._index.read_bytes())
         except (OSError, ValueError):
@@ -87,7 +87,7 @@ class Venv:
         return [found.st_size, found.st_mtime_ns]
 
     def clear(self) -> None:
-        """Delete the virtual environment, starting with the index that marks it as complete."""
+        """Delete the virtual environment. Delete its index first, so that a partial deletion is detected."""
         self._index.unlink(missing_ok=True)
         shutil.rmtree(self.path, ignore_errors=True)
         self.intact = {}
@@ -95,7 +95,7 @@ class Venv:
     def install(self, wheels: Mapping[str, str], source: Venv, folder: Path) -> None:
         """Install `wheels` (file name -> digest), skipping those that are installed and unmodified.
 
-        A wheel is hard-linked from the environment `source` if it is there, or else unpacked from `folder`.
+        Wheels installed in the environment `source` are hard-linked. Other wheels are unpacked from `folder`.
 
         Raises:
             OSError, ValueError, zipfile.BadZipFile: A wheel cannot be installed.
@@ -137,7 +137,6 @@ class Venv:
                 shutil.copy2(old, new)
 
     def _unpack(self, wheel: Path) -> Iterator[str]:
-        """Install `wheel`, and yield the relative paths of its files."""
         with zipfile.ZipFile(wheel) as archive:
             for member in archive.infolist():
                 if member.is_dir():
@@ -207,7 +206,6 @@ def _destination(member: str, wheel: Path) -> str:
 
 
 def _commands(entry_points: str, wheel: Path) -> Iterator[tuple[str, str]]:
-    """Yield the name and code of each script in entry_points.txt. Raise ValueError if it is malformed."""
     parser = configparser.ConfigParser(delimiters=("=",), interpolation=None, strict=False)
     parser.optionxform = str  # type: ignore[assignment, method-assign]
     try:

@@ -152,7 +152,7 @@ def _after(entry: Entry) -> str:
 
 
 def ship(directory: Path, cluster: str, send: Callable[[dict[str, Any]], None]) -> None:
-    """Send the new journal entries and save the cursors in `directory`.
+    """Send new journal entries to the log collector. Save the position in each journal under `directory`.
 
     Raises:
         OSError, HTTPException: The collector did not accept a request.
@@ -190,7 +190,7 @@ def _ship(journal: str, file: Path, cluster: str, send: Callable[[dict[str, Any]
 
 
 def _send_batch(entries: list[Entry], cluster: str, send: Callable[[dict[str, Any]], None]) -> None:
-    """Send `entries`. Split the batch if it is too large; drop it if the collector rejects it for good."""
+    """Send `entries`. Split a batch that is too large, and drop a batch that is permanently rejected."""
     content = request(entries, cluster)
     if not content["resourceLogs"]:
         return
@@ -213,7 +213,7 @@ def _send_batch(entries: list[Entry], cluster: str, send: Callable[[dict[str, An
 
 
 class NoRedirects(urllib.request.HTTPRedirectHandler):
-    """Disables redirects, which could lead to a page that accepts the logs without storing them."""
+    """Disables HTTP redirects, because a redirect target might accept the logs without storing them."""
 
     def redirect_request(self, *_: Any) -> None:
         """Return None, so that urllib raises HTTPError."""

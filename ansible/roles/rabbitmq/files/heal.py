@@ -77,7 +77,7 @@ end).
 
 
 def nodes_to_rejoin(own: str, nodes: list[dict[str, Any]]) -> set[str]:
-    """Return the nodes that the node `own` cannot reach, or none unless `own` is in the minority."""
+    """If the node `own` is in a partition's minority, return the unreachable nodes; else an empty set."""
     seen = {node["name"] for node in nodes if node.get("running")}
     gone = {node["name"] for node in nodes} - seen
     if own not in seen:  # the node is stopping

@@ -118,12 +118,12 @@ class Progress:
                 self._print(name)
 
     def doing(self, what: str) -> None:
-        """Set the text that describes what the current phase is doing, without printing a line."""
+        """Show `what` as the current phase's activity in the progress table, without printing a line."""
         if self._current:
             self._current.doing = what
 
     def done(self, what: str, *, changed: bool = False) -> None:
-        """Report that the step ``what`` has finished. With ``changed``, add it to the count of changes."""
+        """Report that the step `what` has finished. If `changed` is true, count the step as a change."""
         with self._lock:
             if self._current and changed:
                 self._current.changes += 1
@@ -155,7 +155,7 @@ class Progress:
             self._reset_idle_timer()
 
     def idle(self) -> None:
-        """Record that no step is running on any host."""
+        """Record that all hosts have finished their steps, so that no step is reported as slow."""
         with self._lock:
             self._waits.clear()
 

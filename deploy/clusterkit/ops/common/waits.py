@@ -15,7 +15,7 @@ _PAUSES: Final = (3.0, 7.0, 30.0, 60.0)
 
 @dataclass(frozen=True)
 class Wait:
-    """A deployment step that has run on ``hosts`` for ``seconds``. ``hint`` says what it waits for."""
+    """A deployment step that has run on ``hosts`` for ``seconds``. ``hint`` explains the delay to users."""
 
     hosts: tuple[str, ...]
     task: str

@@ -53,7 +53,7 @@ _TAIL: Final = 20
 
 @dataclass(frozen=True)
 class Up:
-    """The outcome of ``up``. ``changes`` is the number of containers that were started."""
+    """The result of starting a Compose project. ``changes`` is the number of containers started."""
 
     changes: int
     seconds: float
@@ -67,7 +67,7 @@ def up(
 ) -> Up:
     """Build missing images, start or replace containers as needed, then run a health check.
 
-    ``debian`` is the Debian release of the images. By default, a project with data keeps its Debian release.
+    ``debian`` is the Debian release of the images. By default, existing volumes determine the release.
     ``allow_missing`` permits a new app version that lacks some tasks of the running version.
 
     Raises:
@@ -149,7 +149,7 @@ def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
 
 
 def status_of(cluster: Cluster) -> Status:
-    """Return the cluster's status. If the broker or result store is down, it has only container states.
+    """Return the cluster's status. If the broker or result store is down, report container states only.
 
     Raises:
         NoClusterError: The project has never been started.
@@ -224,7 +224,7 @@ class _Compose:
         self._progress = progress
 
     def check_no_broker_is_dropped(self) -> None:
-        """Raise PreflightError if the project omits a broker that has a volume: queues would lose quorum."""
+        """Raise PreflightError if a broker with stored data would not be started, as queues need it."""
         left_out = sorted(
             name
             for name in self._with_data()
@@ -240,8 +240,8 @@ class _Compose:
         """Return the Debian release for the images. A project that has data keeps its current release.
 
         Raises:
-            PreflightError: The project has data and ``requested`` is another release. Its servers may not be
-                able to read the data (see docs/howto/brokers.md).
+            PreflightError: The project has data and ``requested`` is another Debian release, whose RabbitMQ
+                and Valkey versions may be unable to read the data (see docs/howto/brokers.md).
         """
         file = self._project.environment_file
         if not self._with_data():
@@ -277,13 +277,11 @@ class _Compose:
                 self.up(*together)
 
     def _with_data(self) -> set[str]:
-        """Return the services that have a volume."""
         label = f"label={_PROJECT_LABEL}={self._project.name}"
         volumes = images.docker("volume", "ls", "--quiet", "--filter", label).split()
         return {volume.removeprefix(f"{self._project.name}_") for volume in volumes}
 
     def up(self, *names: str) -> None:
-        """Start the services ``names`` (default: all) and wait until they are healthy."""
         before = self._starts()
         self._progress.doing("starting containers" if not before else "comparing containers")
         self.run("up", "--detach", "--wait", f"--wait-timeout={_HEALTHY_DEADLINE}", *names)
@@ -292,7 +290,7 @@ class _Compose:
                 self._progress.done(f"{name}: started", changed=True)
 
     def remove_orphans(self) -> None:
-        """Remove containers of services that left the project. Call this after the project is up."""
+        """Remove the containers of services that are no longer defined. Call this after `up`."""
         if self._starts().keys() - set(self._project.services):
             self.run("up", "--detach", "--no-recreate", "--remove-orphans")
 
@@ -313,7 +311,6 @@ class _Compose:
         return f"check the logs, then run the command again: {self.command_line('logs')}"
 
     def command_line(self, verb: str) -> str:
-        """Return the shell command with which a user can run the Compose subcommand ``verb``."""
         return f"{' '.join(self._command)} --env-file {self._project.environment_file} {verb}"
 
     def _call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -326,7 +323,6 @@ class _Compose:
         )
 
     def _starts(self) -> dict[str, tuple[str, str]]:
-        """Return the container ID and start time of each service."""
         return {
             one["Config"]["Labels"][_SERVICE_LABEL]: (one["Id"], one["State"]["StartedAt"])
             for one in _containers(self._project)

@@ -46,7 +46,7 @@ _TAIL: Final = 25
 
 
 def target(debian: ComposeRelease) -> Target:
-    """Return the Python version and CPU architecture to build the app for, given the Debian release."""
+    """Return the Python version and CPU architecture of containers that run the given Debian release."""
     return Target(_PYTHONS[debian], images.docker("info", "--format", "{{.Architecture}}").strip())
 
 
@@ -191,7 +191,7 @@ def run_hook(network: str, image: str, release: str, order: str) -> str:
 def compose_command(root: Path, report: Report) -> list[str]:
     """Return the command that runs Docker Compose 2 or later, downloading Compose if necessary.
 
-    The download comes from Debian 13's package. It also runs on Debian 12, which ships only Compose 1.
+    Compose is downloaded from Debian 13's package. That binary also runs on Debian 12.
 
     Raises:
         PreflightError: Compose is not installed and cannot be fetched.

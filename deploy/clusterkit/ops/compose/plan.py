@@ -50,7 +50,7 @@ _UNQUOTABLE: Final = frozenset("'\\\n")
 
 @dataclass(frozen=True)
 class Project:
-    """A Compose project: its files in merge order, and the cluster settings that result from them."""
+    """A Compose project: its Compose files, in merge order, and the cluster that those files define."""
 
     cluster: Cluster
     files: tuple[Path, ...]
@@ -70,12 +70,12 @@ class Project:
 
     @property
     def mounts_file(self) -> Path:
-        """The generated Compose file that mounts the directories that worker nodes may write to."""
+        """The path of the generated Compose file that mounts the worker nodes' writable directories."""
         return self.folder / "writable.yaml"
 
     @property
     def folder(self) -> Path:
-        """The directory of the services' generated files."""
+        """The directory that holds the configuration files generated for the Compose services."""
         return self.cluster.state_dir / "files"
 
 
@@ -124,7 +124,6 @@ def _variant(folder: Path, name: str) -> Path:
 
 
 def _with_variants(cluster: Cluster, services: dict[str, dict[str, Any]]) -> Cluster:
-    """Return a copy of ``cluster`` that has the brokers and worker pools of the Compose ``services``."""
     brokers = tuple(host for host in cluster.group("brokers") if host in services)
     nodes = tuple(_node(node, services.get(f"worker-{node.name}", {})) for node in cluster.worker_nodes)
     return cluster.model_copy(
@@ -276,7 +275,6 @@ def _digest(files: dict[str, str]) -> str:
 
 
 def _variables(cluster: Cluster, secrets: Secrets, release: str) -> dict[str, Any]:
-    """Return the variables of `playbooks/up.yml`, with addresses inside the project's network."""
     return {
         "cluster": _by_name(cluster).to_ansible(),
         "cluster_files": cluster_files(cluster, secrets),
@@ -294,7 +292,7 @@ def _variables(cluster: Cluster, secrets: Secrets, release: str) -> dict[str, An
 
 
 def cluster_files(cluster: Cluster, secrets: Secrets) -> dict[str, dict[str, Any]]:
-    """Return the connection settings of each role, such as worker, using the containers' host names."""
+    """Return the settings with which each kind of client, such as a worker, connects inside Compose."""
     one_broker = _with_one_broker(_by_name(cluster))
     return {
         role: clusterfiles.to_json(clusterfiles.cluster_file(one_broker, secrets, role))
@@ -303,7 +301,6 @@ def cluster_files(cluster: Cluster, secrets: Secrets) -> dict[str, dict[str, Any
 
 
 def _by_name(cluster: Cluster) -> Cluster:
-    """Return ``cluster`` with container host names in place of addresses."""
     hosts = {
         name: host.model_copy(update={"address": cluster.internal_name(name)})
         for name, host in cluster.hosts.items()
@@ -312,7 +309,7 @@ def _by_name(cluster: Cluster) -> Cluster:
 
 
 def _with_one_broker(cluster: Cluster) -> Cluster:
-    """Return ``cluster`` with one DNS name for all brokers: a dead URL in a list would stall a worker."""
+    """Return ``cluster`` with one DNS name for all brokers. With a URL list, a dead broker stalls workers."""
     brokers = Host(name="brokers", groups=("brokers",), address=cluster.internal_name("brokers"))
     return cluster.model_copy(
         update={
@@ -373,7 +370,6 @@ def _kind(service: str) -> str:
 
 
 def _env_file(values: dict[str, str]) -> str:
-    """Format ``values`` as a Compose env file; raise BadInputError if a value cannot be quoted."""
     for name, value in values.items():
         if set(value) & _UNQUOTABLE:
             raise BadInputError(

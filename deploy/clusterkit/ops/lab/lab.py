@@ -63,7 +63,7 @@ class HostStatus:
 
 @dataclass(frozen=True)
 class Up:
-    """The result of `up`. Field names are the keys of `lab up --json`."""
+    """The result of starting a lab of test hosts. The field names are the keys of `lab up --json`."""
 
     addresses: dict[str, str]
     """IP address of every host."""
@@ -195,10 +195,11 @@ def down(lab: Lab) -> list[str]:
 
 
 def remove(lab: Lab, host: str) -> bool:
-    """Delete the container of ``host``. Return True if the host stays in the inventory for `up` to recreate.
+    """Delete the container of the test host ``host``. Return True if the host stays in the inventory.
 
-    The host leaves the inventory only if it has the highest number and its removal changes no other host's
-    inventory groups. Raises NoClusterError if the lab does not exist, or BadInputError for an unknown host.
+    The host is removed from the inventory only if it is the last host (h7 of 7) and no other host would
+    change inventory groups. Otherwise, the next `up` recreates the host.
+    Raise NoClusterError if the lab does not exist, or BadInputError if the host is unknown.
     """
     address(lab, host)
     existing = machines.containers(lab)
@@ -245,7 +246,6 @@ def _check_key_exists(lab: Lab, existing: dict[str, Container]) -> None:
 
 
 def _release(lab: Lab, existing: dict[str, Container], requested: str | None, *, adds: bool) -> str:
-    """Return the Debian release for new hosts: ``requested``, by default the last host's release."""
     installed = {each.release for each in existing.values()}
     if requested and not adds and installed != {requested}:
         raise PreflightError(
@@ -307,7 +307,6 @@ def _remove_inventory(lab: Lab) -> None:
 
 
 def _each(hosts: Iterable[str], work: Callable[[str], None], report: Callable[[str], None]) -> None:
-    """Run ``work`` for each host in parallel, and ``report`` each host when it is done."""
     with ThreadPoolExecutor(_PARALLEL) as pool:
         started = {host: pool.submit(work, host) for host in hosts}
         for host, future in started.items():

@@ -47,7 +47,7 @@ _BOOTS_SYSTEMD: Final = (
 
 @dataclass(frozen=True)
 class Lab:
-    """The name and file paths of a lab (a group of containers used as test hosts), which may not exist."""
+    """The name and file paths of a lab: a group of containers used as test hosts. It need not exist yet."""
 
     name: str
     root: Path
@@ -109,7 +109,7 @@ class Container:
 
 
 def raise_limits(report: Callable[[str], None]) -> None:
-    """Raise the kernel's inotify limit until reboot. If not permitted, ``report`` the sysctl command."""
+    """Raise the kernel's inotify limit until reboot. Without permission, tell the user how to raise it."""
     now = int(_INOTIFY_LIMIT.read_text(encoding="ascii"))
     if now >= _INOTIFY_INSTANCES:
         return
@@ -208,7 +208,6 @@ def create(lab: Lab, host: str, ip: str, image: str, release: str) -> None:
 
 
 def _nameservers() -> list[str]:
-    """Return this machine's non-loopback name servers. If there are none, Docker forwards DNS queries."""
     for file in (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf")):
         if file.exists() and (found := plan.nameservers(file.read_text(encoding="utf-8"))):
             return found
@@ -216,7 +215,7 @@ def _nameservers() -> list[str]:
 
 
 def resume(lab: Lab, container: Container, ip: str) -> None:
-    """Reconnect, unpause or start a container, as needed."""
+    """Bring an existing container back up: reconnect it to the lab's network, unpause it or start it."""
     if not container.connected:
         docker("network", "connect", "--ip", ip, lab.network, container.name)
     if container.state == "paused":

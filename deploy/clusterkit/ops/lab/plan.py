@@ -102,7 +102,7 @@ def groups_of(host: str, count: int) -> list[Group]:
 
 
 def moved(before: int, now: int) -> list[str]:
-    """Return the hosts whose inventory groups change when the host count goes from ``before`` to ``now``."""
+    """Return the hosts that change inventory groups if a lab goes from ``before`` to ``now`` hosts."""
     both = host_names(min(before, now))
     return [host for host in both if groups_of(host, before) != groups_of(host, now)]
 
@@ -181,5 +181,5 @@ def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
 
 
 def settings_file(lab: str) -> str:
-    """Return the initial text of group_vars/all.yml."""
+    """Return the initial text of group_vars/all.yml for the lab's Ansible inventory."""
     return _SETTINGS_FILE.format(lab=lab)

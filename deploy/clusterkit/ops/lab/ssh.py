@@ -67,10 +67,10 @@ def ensure_key(lab: Lab) -> None:
 
 
 def pin_host_keys(lab: Lab, addresses: Mapping[str, str]) -> None:
-    """Write known_hosts with keys read through `docker exec`, which cannot be spoofed over the network.
+    """Write the hosts' SSH keys to known_hosts. Read the keys with `docker exec` to rule out spoofing.
 
     Raises:
-        DeployError: a host has no key. The message includes its log.
+        DeployError: A host has no SSH host key. The message includes the host's log.
     """
     lines = [f"{ip} {_host_key(lab, host)}\n" for host, ip in addresses.items()]
     write_private(lab.known_hosts, "".join(lines).encode("ascii"))  # atomic: a playbook may be connecting
@@ -126,7 +126,6 @@ def _runs(lab: Lab, host: str) -> bool:
 
 
 def _failed(lab: Lab, host: str, what: str) -> DeployError:
-    """Return an error that includes the container's state, logs and failed units."""
     name = lab.container(host)
     details = []
     for query in (
