@@ -1,6 +1,6 @@
 """A Celery app without the user's tasks, for Flower and the `clusterkit` command.
 
-Because these tools use this app, they keep working when the user's app cannot be imported.
+Flower and the command therefore keep working when the user's app cannot be imported.
 """
 
 from celery import Celery

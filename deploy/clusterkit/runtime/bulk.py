@@ -164,8 +164,8 @@ def submit_many(  # noqa: PLR0913
 
     Sending is ten times slower if the app has a `before_task_publish` or `after_task_publish` receiver,
     `task_send_sent_event`, a router function or a custom `apply_async`, because Celery must then build each
-    message. Both signals fire before the broker confirms. If the app is not connected to a cluster, and is
-    eager or has a non-AMQP broker, this function simply calls `apply_async` for each item.
+    message. Both signals fire before the broker confirms. An app that is not connected to a cluster may
+    be eager or have a non-AMQP broker. In those two cases, this function calls `apply_async` for each item.
 
     Any exception during sending, including Ctrl-C, gets a `submission` attribute and a note with its counts.
 
@@ -185,8 +185,8 @@ def submit_many(  # noqa: PLR0913
     Raises:
         SubmissionTimeoutError: The broker is unreachable or blocks publishers because of an alarm.
         SubmissionRefusedError: A task was refused and `on_refused` is not set. No message is unconfirmed.
-        BadInputError: An option or an item is invalid; an item can also raise `TypeError` or kombu's
-            `EncodeError`. Earlier items were sent.
+        BadInputError: An option or an item is invalid. An invalid item can also cause `TypeError` or kombu's
+            `EncodeError`. The items before the invalid item were sent.
         NotAllowedError: This producer may not send to the queue.
         amqp.exceptions.ChannelError: The broker closed the channel, for example for a missing exchange.
     """

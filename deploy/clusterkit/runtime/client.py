@@ -111,7 +111,6 @@ def connect(
 
 
 def _check_tasks(app: Celery, file: ClusterFile) -> None:
-    """Raise `UnknownTaskError` if `app` has tasks of its own and none of them is deployed on the cluster."""
     app.loader.import_default_modules()
     own = {name for name in app.tasks if not name.startswith(("celery.", "clusterkit."))}
     if own and not own & file.tasks.keys():
@@ -128,7 +127,7 @@ def find_file(cluster: str) -> Path:
     The search covers the working directory, the script's directory, and the parents of both.
 
     Raises:
-        NoClusterError: There is no such file, or another user can write to the first one found.
+        NoClusterError: There is no such file, or another user can write to the file that was found.
     """
     starts = (Path.cwd(), Path(sys.argv[0]).resolve().parent)
     for directory in dict.fromkeys(folder for start in starts for folder in (start, *start.parents)):
@@ -157,12 +156,11 @@ def _check_trusted(file: Path) -> None:
             continue
         raise NoClusterError(
             f"the client file {file} is not trusted: {path} {reason}",
-            next_step=f"fix its owner or mode (chmod go-w), or set {CONFIG_VARIABLE} to the file",
+            next_step=f"fix that path's owner or mode (chmod go-w), or set {CONFIG_VARIABLE} to the file",
         )
 
 
 def _has_private_group(found: os.stat_result) -> bool:
-    """Return whether the file belongs to its owner's private group, which has no other members."""
     import grp  # noqa: PLC0415 - missing on Windows, where a producer may run
     import pwd  # noqa: PLC0415
 
@@ -237,7 +235,7 @@ def queue_of(app: Celery, task: str) -> str:
     hint = f"did you mean {near}? " if near else ""
     raise UnknownTaskError(
         f"the cluster's release has no task {task!r}",
-        next_step=f"{hint}{_LIST_TASKS} lists the tasks; after a release, a copied cluster file is outdated",
+        next_step=f"{hint}{_LIST_TASKS} lists the tasks; a cluster file copied before a release is outdated",
     )
 
 
@@ -249,7 +247,7 @@ def restore(app: Celery, group_id: str) -> GroupResult:
     """
     result = app.GroupResult.restore(group_id)
     if result is None:
-        raise BadInputError(f"no group {group_id}: it has expired or belongs to another cluster")
+        raise BadInputError(f"no group {group_id}: the group has expired or belongs to another cluster")
     return result
 
 
@@ -279,8 +277,8 @@ def wait(
     ignored = [one.id for one in tasks if getattr(one, "ignored", False)]
     if ignored:
         raise BadInputError(
-            f"task {ignored[0]} ignores its result: there is none to wait for",
-            next_step="send it with ignore_result=False",
+            f"task {ignored[0]} ignores its result: there is no result to wait for",
+            next_step="send the task with ignore_result=False",
         )
     command = f"python3 clients/result.py {result.id} --wait"
     later = resume or (command if IN_CHECKOUT else "call wait() again with the same result")
@@ -290,7 +288,7 @@ def wait(
         return result.get(timeout=timeout, interval=POLL_INTERVAL)
     except KeyboardInterrupt as error:
         raise InterruptedByUserError(
-            f"stopped waiting for {result.id}; it keeps running on the cluster", next_step=later
+            f"stopped waiting for {result.id}; the work keeps running on the cluster", next_step=later
         ) from error
     except Exception as error:
         # The class alone is not enough: a task can raise a Redis error or a timeout of its own.
@@ -303,7 +301,7 @@ def wait(
             ) from error
         if isinstance(error, celery.exceptions.TimeoutError) and timeout is not None:
             raise WaitTimeoutError(
-                f"{result.id} had no result within {timeout:g} s; it was not cancelled", next_step=later
+                f"{result.id} had no result within {timeout:g} s; the work was not cancelled", next_step=later
             ) from error
         if isinstance(error, redis.exceptions.RedisError) and not isinstance(error, ClusterkitError):
             raise ClusterUnreachableError(

@@ -75,8 +75,6 @@ class CallFuture(Future[T]):
 
 
 class _Batch:
-    """Unsent calls of one function."""
-
     def __init__(self, function: str, chunksize: int | None) -> None:
         self.function, self.chunksize = function, chunksize
 
@@ -84,21 +82,16 @@ class _Batch:
         raise NotImplementedError
 
     def take(self, count: int) -> Chunk | None:
-        """Remove up to `count` calls and return them as a chunk, or None if all of them were cancelled."""
         raise NotImplementedError
 
     def fail(self, error: BaseException) -> None:
-        """Set `error` as the outcome of all unsent calls."""
         raise NotImplementedError
 
     def cancel(self) -> None:
-        """Cancel all unsent calls."""
         raise NotImplementedError
 
 
 class _Submitted(_Batch):
-    """Calls made with `submit`, each with its own future."""
-
     def __init__(self, function: str) -> None:
         super().__init__(function, None)
         #: Each call as JSON, with its future.
@@ -207,8 +200,6 @@ class _Calls:
 
 
 class _Mapped(_Batch):
-    """Calls made with `map`, with one future per chunk."""
-
     def __init__(self, function: str, left: _Calls, chunksize: int | None) -> None:
         super().__init__(function, chunksize)
         self._finished = False
@@ -255,7 +246,6 @@ class _Mapped(_Batch):
         self.fail(CancelledError())
 
     def results(self, timeout: float | None) -> Iterator[Any]:
-        """Return an iterator over the results, in order. All must arrive within `timeout` seconds."""
         return self._results(None if timeout is None else time.monotonic() + timeout)
 
     def _results(self, deadline: float | None) -> Iterator[Any]:
@@ -303,12 +293,10 @@ class _Work:
 
     @property
     def idle(self) -> bool:
-        """Whether every call has been sent."""
         with self.lock:
             return not any(len(batch) for batch in self.batches)
 
     def close_if_idle(self) -> bool:
-        """If every call has been sent, stop accepting calls and return True. Otherwise return False."""
         with self.lock:
             if any(len(batch) for batch in self.batches):
                 return False
@@ -316,14 +304,12 @@ class _Work:
             return True
 
     def take_all(self) -> list[_Batch]:
-        """Remove and return all unsent batches."""
         with self.lock:
             taken = list(self.batches)
             self.batches.clear()
             return taken
 
     def measured(self, function: str, count: int, seconds: float) -> None:
-        """Record that `count` calls of `function` took `seconds` in total."""
         each = max(seconds / count, 1e-7)
         before = self._seconds.get(function)
         self._seconds[function] = each if before is None else before + (each - before) * _SMOOTHING
@@ -349,7 +335,6 @@ class _Work:
             return None
 
     def _size(self, batch: _Batch, processes: int, waited: float) -> tuple[int, int]:
-        """Return the number of calls per chunk and the maximum number of chunks in flight."""
         few, many = max(32, 8 * processes), 1_000
         seconds = self._seconds.get(batch.function)
         if batch.chunksize and batch.chunksize < LARGE_CHUNK:
@@ -457,7 +442,10 @@ class ClusterExecutor(Executor):
         return batch.results(timeout)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
-        """Stop accepting calls, optionally cancel unstarted ones, and if `wait`, wait for the rest."""
+        """Stop accepting calls. With `wait`, block until all remaining calls have finished.
+
+        With `cancel_futures`, first cancel the calls that have not started.
+        """
         with self._work.lock:
             self._work.closed = True
         if cancel_futures:

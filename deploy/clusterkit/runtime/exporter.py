@@ -1,4 +1,4 @@
-"""Runs the metrics exporter (`services.exporter`) under a module name that is the same in every version."""
+"""An entry point for the metrics exporter (`services.exporter`) that has the same name in every release."""
 
 from clusterkit.runtime.services.exporter import main
 

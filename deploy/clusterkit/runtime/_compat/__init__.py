@@ -1,1 +1,1 @@
-"""All patches to Celery and its libraries (see `registry`), and all use of their private names."""
+"""Holds clusterkit's patches to Celery and its libraries, and all code that uses their private names."""

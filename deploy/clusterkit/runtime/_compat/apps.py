@@ -34,14 +34,17 @@ def with_own(own: str | type, required: type) -> type:
 
 
 def replace(app: Celery, part: str, required: type) -> None:
-    """Make ``app.<part>``, such as ``amqp``, an instance of ``required``, even if it was already created."""
+    """Make the attribute ``part`` of ``app``, such as ``amqp``, an instance of the class ``required``.
+
+    This works even if Celery has already created the attribute.
+    """
     name = f"{part}_cls"
     setattr(app, name, with_own(getattr(app, name), required))
     vars(app).pop(part, None)
 
 
 def hold(app: Celery, **settings: Any) -> None:
-    """Apply ``settings`` to ``app`` now, and again after Celery has loaded the app's own configuration.
+    """Keep ``settings`` in force: apply them now, and again after Celery loads the app's configuration.
 
     This function reads no setting, because a read would make Celery load the configuration too early.
     """

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class BaseConsumer(celery.worker.consumer.Consumer):
-    """Celery's consumer, with public hooks in place of its private methods."""
+    """Celery's consumer, with public methods that subclasses override instead of its private methods."""
 
     flush_events = celery.worker.consumer.Consumer._flush_events
 
@@ -62,7 +62,7 @@ def intercept_jobs(worker: WorkController, pool: Any, process: Any, apply_async:
 
 
 def slot_waiters(semaphore: Any) -> deque[Any]:
-    """Return the semaphore's own deque of ``(callback, args, kwargs)`` that wait for a free pool process."""
+    """Return the deque of ``(callback, args, kwargs)`` entries that wait in ``semaphore`` for a process."""
     return getattr(semaphore, "_waiting", deque())
 
 

@@ -1,6 +1,6 @@
 """Computes crontab run times correctly across daylight saving time changes.
 
-Celery 5.7 uses local time, confuses the two occurrences of the repeated hour, and skips runs (celery #10107).
+Celery 5.7 skips runs when clocks go back, because one hour of local time occurs twice (celery #10107).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def patch_crontab_dst() -> None:
 
 
 def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
-    """Return the first UTC time after ``last`` at which ``pattern`` is due in the time zone ``zone``.
+    """Return the first UTC time after ``last`` at which the crontab ``pattern`` is due in ``zone``.
 
     When clocks go back, a repeated time is due only once, unless the pattern matches every hour or several
     minutes. When clocks go forward by an hour, a skipped time such as 02:30 is due at 03:30.

@@ -60,7 +60,6 @@ def _reset_on_timeout(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _avoid_failed(connect: Callable[..., None]) -> Callable[..., None]:
-    """Wrap ``connect`` to try recently failed addresses last."""
 
     @functools.wraps(connect)
     def call(transport: Any, host: str, port: int, timeout: float | None) -> None:
@@ -85,7 +84,6 @@ def _recent_failure_time(address: str) -> float:
 
 
 def _record_failure(collect: Callable[..., None]) -> Callable[..., None]:
-    """Wrap py-amqp's ``Connection.collect`` to record the broker's address when a connection was lost."""
 
     @functools.wraps(collect)
     def call(connection: Any) -> None:

@@ -1,8 +1,8 @@
 """Makes task delays fit the delay queues of Celery's native delayed delivery.
 
-kombu 5.7 encodes a delay as 28 bits of whole seconds. It raises an error below one second, and writes a 29th
-bit for longer delays, so that the task runs after half of its delay or less. Celery 5.7 rounds delays down,
-so a worker has to hold the task for the remaining fraction of a second.
+kombu 5.7 encodes a delay as 28 bits of whole seconds, and raises an error for a delay below one second. A
+delay that needs more than 28 bits (8.5 years) is encoded wrongly, so the task runs far too early. Celery 5.7
+rounds delays down, so a worker has to hold the task for the remaining fraction of a second.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _DELAY_EXCHANGE: Final = level_name(MAX_LEVEL)
 
 
 def patch_delay_limits() -> None:
-    """Make Celery round a delay up to one second, and reject a delay above `MAX_DELAY`."""
+    """Make Celery treat a task delay below one second as one second, and reject one above `MAX_DELAY`."""
     base.calculate_routing_key = _routing_key
 
 

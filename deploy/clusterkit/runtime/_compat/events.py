@@ -2,7 +2,8 @@
 
 In Celery 5.7 each greenlet sends its own events under a lock. If the lock's holder is killed or gets no
 reply, all other greenlets wait forever and the worker stops taking tasks. The worker's loop also reads the
-event connection, where it can steal replies and waits 0.1 s per message (ten tasks per second at most).
+event connection. The loop can then consume a reply that a greenlet is waiting for. The loop also waits 0.1 s
+per message, which limits the worker to ten tasks per second.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def without_confirms(connection: kombu.Connection) -> kombu.Connection:
 
 
 class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
-    """An event dispatcher that saves CPU time by sending up to 100 task events per message instead of 24."""
+    """An event dispatcher that saves CPU time by sending up to 100 task events per message (Celery: 24)."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, buffer_limit=_MAX_PER_MESSAGE, **kwargs)
@@ -77,7 +78,7 @@ class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
             self._start_sender()
 
     def flush(self, errors: bool = True, groups: bool = True) -> None:  # noqa: FBT001, FBT002 - Celery's signature
-        """Do nothing: the sender thread flushes continuously."""
+        """Do nothing, because the background sender already sends events as they are queued."""
 
     def extend_buffer(self, other: GreenDispatcher) -> None:
         """Take over the unsent events of the previous connection's dispatcher."""

@@ -19,7 +19,10 @@ _POLL_INTERVAL: Final = 0.05
 
 
 class Greenlets:
-    """Makes Celery's gevent ``pool`` use one greenlet per task, not two. Create before the pool starts."""
+    """Makes Celery's gevent ``pool`` use one greenlet per task instead of two.
+
+    Create this object before the pool starts.
+    """
 
     def __init__(self, pool: BasePool) -> None:
         import gevent  # noqa: PLC0415 - optional dependency
@@ -57,7 +60,7 @@ def semaphore_of(pool: BasePool) -> Any:
 
 
 def wait_for_eventlet(sender: BasePool, **_: Any) -> None:
-    """Wait until the eventlet pool ``sender`` has no running tasks. eventlet's own wait can hang."""
+    """Wait until the eventlet pool ``sender`` has no running tasks, without eventlet's hang-prone wait."""
     while sender._pool.running():
         time.sleep(_POLL_INTERVAL)
 

@@ -59,7 +59,6 @@ def _freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncR
 
 
 def _apply_and_mark(self: group, tasks: Iterable[Any], *args: Any, **options: Any) -> Iterator[AsyncResult]:
-    """Send a group's tasks, and apply the group's ``ignore_result`` to those outside a chord's header."""
     wanted = options.pop("ignore_result", None)
 
     def marked() -> Iterator[Any]:

@@ -1,8 +1,9 @@
 """A task consumer that can change its prefetch count while consuming from quorum queues.
 
 On a quorum queue, each AMQP consumer has a fixed prefetch count. To raise the total, `TaskConsumer` adds an
-AMQP consumer. To lower the total, it cancels AMQP consumers, whose unacknowledged messages still count. It
-never reuses a consumer tag: RabbitMQ 3.10 closes the connection if that tag has unacknowledged messages.
+AMQP consumer. To lower the total, `TaskConsumer` cancels AMQP consumers. Their unacknowledged messages still
+count towards the total. `TaskConsumer` never reuses a consumer tag: RabbitMQ 3.10 closes the connection if
+that tag has unacknowledged messages.
 
 RabbitMQ 4.3 cancels a consumer that exceeds the consumer timeout, and requeues only the overdue message.
 `TaskConsumer` then starts a replacement consumer. Celery 5.7 would reconnect and rerun all running tasks.
@@ -62,7 +63,7 @@ class TaskConsumer(kombu.Consumer):
         getattr(self.channel, "cancel_callbacks", {})[tag] = self._stopped
 
     def _stopped(self, tag: str) -> None:
-        """Handle the broker's cancellation of the consumer ``tag``. The next `fit` starts a replacement.
+        """Handle the broker's cancellation of the AMQP consumer ``tag``. `fit` later starts a new consumer.
 
         The cancelled consumer keeps its other messages, so the broker may cancel it again. If the queue was
         deleted, starting the replacement fails and the worker reconnects.
@@ -80,7 +81,7 @@ class TaskConsumer(kombu.Consumer):
         self.on_stopped(tag)
 
     def _resumed(self, tag: str, message: Message) -> None:
-        """Process a message for a consumer that the broker had stopped, and cancel that consumer for good."""
+        """Process a late message for the consumer ``tag`` that the broker cancelled, then cancel ``tag``."""
         self.channel.callbacks[tag] = self._receive_callback
         self.channel.basic_cancel(tag, nowait=True)
         self._receive_callback(message)
@@ -97,7 +98,7 @@ class TaskConsumer(kombu.Consumer):
         self.first_prefetch, self._fitted = prefetch, True
 
     def consumers_of(self, queue: str, held: Mapping[str, int]) -> int:
-        """Return the most consumers of ``queue`` that the broker may be counting for this worker.
+        """Return an upper bound on this worker's part of the broker's consumer count for ``queue``.
 
         RabbitMQ (3.10 and 4.2) counts a cancelled consumer as long as it has unacknowledged messages.
         ``held`` is the number of unacknowledged messages per consumer tag.
@@ -106,7 +107,6 @@ class TaskConsumer(kombu.Consumer):
         return live + len(self._prune(queue, held)) + len(self._drained[queue])
 
     def _prune(self, queue: str, held: Mapping[str, int]) -> set[str]:
-        """Forget the cancelled consumers of ``queue`` that are finished, and return the remaining tags."""
         before, now = self._cancelled.get(queue, set()), time.monotonic()
         cancelled = self._cancelled[queue] = {
             tag for tag in before if held.get(tag) or tag in self.channel.callbacks

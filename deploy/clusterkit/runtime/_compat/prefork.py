@@ -1,8 +1,9 @@
-"""Fixes for Celery's prefork pool, and access to the private state of billiard's pool beneath it.
+"""Fixes for Celery's prefork pool, and access to the private state of the underlying billiard pool.
 
-billiard 4 processes exit by themselves at ``max_tasks_per_child`` or ``max_memory_per_child``. They log no
-reason, compare peak memory rather than current memory, and may be sent another task first, which then waits
-for the replacement (celery #9588). With this module, the worker's main process replaces them instead.
+In billiard 4, a pool process exits by itself at ``max_tasks_per_child`` or ``max_memory_per_child``. The
+process logs no reason, and checks its peak memory rather than its current memory. A task that is sent to the
+exiting process has to wait for the replacement process (celery #9588). With this module, the worker's main
+process checks the limits and replaces the pool processes.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Pool(AsynPool):
         return super().apply_async(func, args, *more, **options)
 
     def on_job_ready(self, job: Any, i: Any, obj: Any, inqW_fd: int) -> None:  # noqa: N803 - billiard's names
-        """Handle a finished job, and replace its process if that has reached its task or memory limit."""
+        """Handle a finished job. Replace the job's process if it has reached its task or memory limit."""
         super().on_job_ready(job, i, obj, inqW_fd)
         conclude = getattr(self._cache.get(job), "conclude", None)
         tasks = conclude() if conclude else 1
@@ -135,15 +136,15 @@ def jobs(pool: BasePool) -> dict[int, Any]:
 def track_job(job: Any, conclude: Callable[[], int]) -> int:
     """Return the id of ``job``, and register ``conclude`` to be called as soon as the job finishes.
 
-    ``conclude`` must return the number of tasks that the job ran. Unlike the job's own callback, it runs
-    before the process gets its next job, so it can put unstarted tasks back in their original order.
+    ``conclude`` must return the number of tasks that the job ran. ``conclude`` runs before the pool process
+    gets its next job, so ``conclude`` can put unstarted tasks back in their original order.
     """
     job.conclude = conclude
     return int(job._job)
 
 
 def discard_unsent_jobs(pool: BasePool) -> dict[int, Any]:
-    """Discard the jobs that have not been written to a process, and return the others by id."""
+    """Discard the jobs that ``pool`` has not yet sent to a process. Return the remaining jobs by id."""
     pool._pool.outbound_buffer.clear()
     for job in jobs(pool).values():
         if not job._write_to:
@@ -154,8 +155,9 @@ def discard_unsent_jobs(pool: BasePool) -> dict[int, Any]:
 def harden(pool: BasePool, propagated: tuple[type[BaseException], ...]) -> None:
     """Fix two defects of a prefork ``pool`` that has just registered with the event loop.
 
-    First, an error in handling a process's result is logged instead of stopping the loop, unless its class is
-    in ``propagated``. Second, a hard time limit below the soft limit is enforced on time.
+    First, an error in handling a process's result no longer stops the event loop, but is logged. Errors of
+    the classes in ``propagated`` are still raised. Second, a hard time limit is enforced on time even if it
+    is shorter than the soft time limit.
     """
     processes = inner(pool)
     if hasattr(processes, "on_timeout_set"):
@@ -227,7 +229,6 @@ def _idle(pool: AsynPool) -> list[Any]:
 
 
 def _retire(pool: AsynPool, process: Any) -> None:
-    """Stop sending tasks to an idle process, and make it exit as it would at shutdown."""
     pool._all_inqueues.discard(process.inqW_fd)
     process._controlled_termination = True  # suppresses the error in the log
     process.inq.put(None)

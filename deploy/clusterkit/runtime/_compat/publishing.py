@@ -50,7 +50,7 @@ class BaseAMQP(celery.app.amqp.AMQP):
         self._rtable = [*self._rtable, route]
 
     def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
-        """Return Celery's function ``send`` for task messages. Subclasses override this to wrap it."""
+        """Return ``send``, Celery's function that sends a task message. Subclasses return a wrapper."""
         return send
 
     def _create_task_sender(self) -> Callable[..., Any]:

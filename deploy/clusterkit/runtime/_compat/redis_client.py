@@ -23,7 +23,8 @@ def short_message(error: Exception) -> str:
 class _FollowsMaster:
     """Mixin that queries Sentinel for the master at every reconnect.
 
-    redis-py 8.1 asks only when a connection is taken from the pool, so its retries go to the failed master.
+    redis-py 8.1 queries Sentinel only when a connection is taken from the pool, so its retries go to the
+    failed master.
     """
 
     def send_packed_command(self, command: Any, check_health: bool = True) -> None:  # noqa: FBT001, FBT002

@@ -21,7 +21,7 @@ was_revoked: Final = attrgetter("_already_revoked")
 
 
 class BaseRequest(celery.worker.request.Request):
-    """Celery's request, with the fixes for lost processes and reused task ids."""
+    """Celery's task request, with fixes for pool processes that die and for reused task ids."""
 
     #: The exception that `on_failure` is handling.
     current_failure: BaseException | None = None
@@ -34,8 +34,8 @@ class BaseRequest(celery.worker.request.Request):
     ) -> Any:
         """Handle a failed task.
 
-        If a process dies after the worker sent it a signal, Celery 5.7 acknowledges its task as revoked, even
-        if the signal was for an earlier task. This method reports a lost worker instead, so the task reruns.
+        If a pool process dies after the worker sent it a signal, Celery 5.7 acknowledges the task as revoked,
+        even if the signal was for an earlier task. This method reports a lost worker, so the task reruns.
         """
         intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
         if isinstance(exception_of(exc_info), Terminated) and not intended:
@@ -47,7 +47,7 @@ class BaseRequest(celery.worker.request.Request):
             self.current_failure = None
 
     def _success_was_stored(self) -> Any:
-        """Return the stored success of a task whose process died, which tells Celery not to rerun it.
+        """Return the stored SUCCESS of a task whose process died. Celery does not rerun such a task.
 
         Ignore a success of another message with the same task id. Also ignore the success of a chord's header
         task: the chord may not have counted it yet, so the message must be redelivered.

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class BaseBackend(SentinelBackend):
-    """Celery's Sentinel backend. Each private method below delegates to a public one."""
+    """Celery's Sentinel result backend, with public methods to override instead of its private methods."""
 
     create_client: Callable[..., Any]
     write_state: Callable[..., Any]

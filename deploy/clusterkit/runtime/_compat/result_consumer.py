@@ -29,7 +29,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
         self._polled_at = time.monotonic()
 
     def start(self, initial_task_id: str, **_: Any) -> None:
-        """Subscribe to the first result."""
+        """Open the pub/sub connection, and subscribe to the result of the task ``initial_task_id``."""
         with self._locked():
             self._pubsub = self._new_pubsub()
             self._consume_from(initial_task_id)
@@ -83,7 +83,6 @@ class ResultConsumer(celery_redis.ResultConsumer):
             self._pubsub = None
 
     def _resubscribe(self) -> bool:
-        """Try once to resubscribe and fetch missed results. Return whether that succeeded."""
         with self._locked():
             if self._lost_since is None:  # another thread has resubscribed
                 return True

@@ -1,7 +1,8 @@
-"""Changes Celery's "received" and "succeeded" log lines: adds the sender, shortens the result, saves time.
+"""Makes Celery's "received" and "succeeded" log lines faster, adds the task's sender and shortens its result.
 
-The two lines take a third of the time of a short task. To save that time, this module lets ``logging`` format
-only one line per second and reuses it as a template, unless the log format is customized.
+Writing the two lines takes a third of a worker's time for a short task. To save that time, this module lets
+``logging`` format only one line per second, and uses that line as a template for the other lines. A
+customized log format turns this shortcut off.
 """
 
 from __future__ import annotations
@@ -34,8 +35,6 @@ _Template = tuple["logging.StreamHandler[Any]", str, str]
 
 
 class _LineWriter:
-    """Replaces ``logger._log``, and intercepts the records whose format string is ``line``."""
-
     def __init__(self, logger: logging.Logger, line: str) -> None:
         self.logger, self._line = logger, line
         self._second_and_pid = (0, 0)
@@ -134,7 +133,6 @@ def _template(logger: logging.Logger, second: int) -> _Template | None:
 
 
 def _is_instrumented(logger_class: type[logging.Logger]) -> bool:
-    """Return whether a library such as Sentry has patched ``logging``."""
     methods = [getattr(logger_class, name) for name in ("makeRecord", "handle", "callHandlers")]
     original = all(type(each) is FunctionType and each.__globals__ is vars(logging) for each in methods)
     return not original or logging.getLogRecordFactory() is not logging.LogRecord

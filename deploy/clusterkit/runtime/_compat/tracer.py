@@ -25,7 +25,7 @@ _built: Final[dict[Any, Callable[..., Any]]] = {}
 
 
 def patch_tracer_builder() -> None:
-    """Patch Celery so that the tracers built by `replace` call ``task.run`` even if ``__call__`` exists."""
+    """Patch Celery's ``build_tracer`` so that `replace` can wrap a task that defines ``__call__``."""
 
     def task_has_custom(task: Any, attr: str) -> Any:
         return not (attr == "__call__" and task in _building) and _task_has_custom(task, attr)
@@ -38,8 +38,8 @@ def replace(  # noqa: PLR0913
 ) -> None:
     """Rebuild the tracer (Celery's function that executes ``task``) with three wrappers applied.
 
-    ``body`` wraps the task's function and ``before_start``. ``handlers`` wraps its other handlers, such as
-    ``on_success``. ``whole`` wraps the tracer itself.
+    ``body`` wraps the task's function and its ``before_start`` handler. ``handlers`` wraps the task's other
+    handlers, such as ``on_success``. ``whole`` wraps the tracer itself.
 
     Raises:
         BadInputError: something has replaced Celery's tracer, so the wrappers might not be called.
@@ -48,7 +48,7 @@ def replace(  # noqa: PLR0913
     if original.__module__ != trace.__name__:
         raise BadInputError(
             f"task {task.name} is not run by Celery but by {original.__module__}:{original.__qualname__},"
-            " so its exceptions could crash the worker",
+            " so the task's exceptions could crash the worker",
             next_step="remove the code that replaces celery.app.trace.build_tracer",
         )
     # Celery rebuilds tracers after a reconnect, when a running thread could see the wrappers. So build once.

@@ -53,7 +53,6 @@ def patch_property_decoding() -> None:
 
 
 def _loads(kinds: str, buffer: bytes, offset: int) -> tuple[list[Any], int]:
-    """Decode AMQP values like py-amqp's ``loads``, but use a faster decoder for valid field tables."""
     if kinds == "F":
         try:
             table, end = _table(buffer, offset)
@@ -65,7 +64,6 @@ def _loads(kinds: str, buffer: bytes, offset: int) -> tuple[list[Any], int]:
 
 
 def _table(buffer: bytes, offset: int) -> tuple[dict[str, Any], int]:
-    """Decode the AMQP field table at ``offset``. Return it as a dict, with the offset of its end."""
     (length,) = _LENGTH.unpack_from(buffer, offset)
     offset += 4
     end = offset + length
@@ -164,7 +162,6 @@ def _has_frame(transport: Any) -> bool:
 
 
 def _drain_events(connection: Any, timeout: float | None = None) -> None:
-    """Wait for a message and dispatch it, then dispatch any other messages that are already buffered."""
     connection.drain_events(timeout)
     deadline = time.monotonic() + _MAX_DRAIN_TIME
     while connection.connected and _has_frame(connection.transport) and time.monotonic() < deadline:
@@ -206,7 +203,7 @@ class Acks:
         self._last = tag
 
     def add(self, message: Message) -> bool:
-        """Schedule an ack. Return False if ``message`` is already acked, rejected or from an old channel."""
+        """Schedule an ack. Return False if ``message`` was acked or rejected, or came on an old channel."""
         if message.channel is not self._channel or message.acknowledged:
             return False
         # Order matters: `_frames` reads the state first.
@@ -262,7 +259,7 @@ class Acks:
 
 
 def _write_lock(connection: Any) -> Any:
-    """Return a lock that py-amqp holds while writing to ``connection``; a greenlet can yield mid-write."""
+    """Return the lock that keeps two greenlets from writing to ``connection`` at the same time."""
     write = connection.frame_writer
     if not hasattr(write, "lock"):
         lock = threading.Lock()

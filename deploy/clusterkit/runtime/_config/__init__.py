@@ -1,1 +1,1 @@
-"""The cluster file, Celery settings, queue definitions and broker capabilities."""
+"""Configuration: the file of connection settings, Celery settings, queues and RabbitMQ's features."""

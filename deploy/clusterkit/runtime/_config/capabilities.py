@@ -1,7 +1,8 @@
-"""The features of each RabbitMQ version. Other modules ask here instead of comparing versions.
+"""The features of each RabbitMQ version. Other modules use this module instead of comparing versions.
 
-Take the version from the broker node, not from the inventory: they differ during an upgrade. Ansible modules
-import this file through the link ``module_utils/clusterkit_capabilities``, so it must not import clusterkit.
+Callers should pass the version that the broker node reports, because the inventory's version can differ
+during an upgrade. This file must not import clusterkit, because Ansible modules import the file through the
+link ``module_utils/clusterkit_capabilities``.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ _VERSION = re.compile(r"(?:\d+:)?(\d+)\.(\d+)(?:\.(\d+))?")
 
 @dataclass(frozen=True)
 class Capabilities:
-    """The features and quirks of one RabbitMQ version, where the supported versions differ."""
+    """How one RabbitMQ version behaves in the areas where the supported versions differ."""
 
     khepri: bool = False
     """Whether the metadata store is always Khepri instead of Mnesia.
@@ -70,13 +71,13 @@ TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
 
 
 def of(version: str) -> Capabilities:
-    """Return the capabilities of a RabbitMQ server or package version. Raise ValueError if it is invalid."""
+    """Return the capabilities of a RabbitMQ ``version``. Raise ValueError if the version cannot be parsed."""
     numbers = parts(version)
     return next(found for since, found in TABLE if numbers >= since)
 
 
 def fitted(definitions: dict[str, Any], version: str) -> dict[str, Any]:
-    """Return a definitions document without the policy keys that this RabbitMQ version rejects."""
+    """Return RabbitMQ ``definitions`` without the policy keys that RabbitMQ ``version`` would reject."""
     refused = TABLE[0][1].policy_keys - of(version).policy_keys
     policies = [
         {

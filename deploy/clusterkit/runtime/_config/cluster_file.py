@@ -3,9 +3,9 @@
 A deployment writes one file per role (worker, scheduler, flower, producer) with mode 0600. A process finds
 its file through ``$CLUSTERKIT_CONFIG``.
 
-Other clusterkit versions read the file too: after a rollback, during an upgrade, and in clients. Versions up
-to 0.2.0 reject unknown keys, so the top-level keys are frozen (``_TOP_LEVEL``). Any other field is written to
-the fragment of ``result_url``, which those versions ignore: ``redis://host/0#log_format=%22json%22``.
+Older clusterkit versions must be able to read the file too, for example after a rollback. clusterkit 0.2.0
+and earlier reject unknown keys, so no top-level key may be added (``_TOP_LEVEL``). Newer fields are stored in
+the URL fragment of ``result_url``, where old versions ignore them: ``redis://host/0#log_format=%22json%22``.
 """
 
 from __future__ import annotations
@@ -47,8 +47,9 @@ class ClusterFile:
     if it is empty, TLS is off. ``broker_name`` is the name in the brokers' certificates; the result store's
     certificates must match its addresses. ``tasks`` maps task names to queues (None: the default queue).
     ``result_expires`` is in seconds, ``log_format`` is ``text`` or ``json``, and ``traces`` is the URL of the
-    trace collector. ``stock`` selects Celery's default settings, which can lose tasks, for comparison tests.
-    ``drills`` registers the task that failure drills use.
+    trace collector. If ``stock`` is true, the app keeps Celery's default settings (for comparison tests only:
+    tasks can be lost). If ``drills`` is true, the app registers the task that clusterkit's fault injection
+    tests send.
     """
 
     cluster: str
@@ -70,7 +71,7 @@ class ClusterFile:
 
     @classmethod
     def load(cls, path: str | Path) -> ClusterFile:
-        """Read the file at ``path``, ignoring unknown keys. ``ca_file`` is resolved against its directory.
+        """Read the cluster file at ``path``, ignoring unknown keys. ``ca_file`` is relative to that file.
 
         Raises:
             NoClusterError: the file does not exist.
@@ -88,12 +89,12 @@ class ClusterFile:
         except FileNotFoundError as error:
             raise NoClusterError(
                 f"cluster file {path} does not exist",
-                next_step="check the path, or run make cluster-up to write it",
+                next_step="check the path, or run make cluster-up to write the file",
             ) from error
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise BadInputError(
                 f"{path} is not a valid cluster file: {type(error).__name__}: {error}",
-                next_step="run make cluster-up to rewrite it",
+                next_step="run make cluster-up to rewrite the file",
             ) from error
 
     def to_json(self) -> dict[str, Any]:
@@ -115,7 +116,7 @@ class ClusterFile:
 
     @property
     def producer(self) -> str:
-        """The inventory name of the producer that this file is for, or "" for any other role."""
+        """The name of the producer that uses this cluster file, or "" if the file is not a producer's."""
         own = {user: name for name, user in OWN_PRODUCERS.items()}
         return own.get(self.role) or self.role.partition(PRODUCER)[2]
 
@@ -133,7 +134,7 @@ class ClusterFile:
 
     @property
     def may_wait_for_broker(self) -> bool:
-        """Whether this role retries forever instead of failing after a deadline.
+        """Whether this process waits for an unavailable broker forever, instead of failing at a deadline.
 
         A worker or scheduler that gave up would lose a chord's body, a retry or a periodic task.
         """

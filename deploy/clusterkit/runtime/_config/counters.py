@@ -1,7 +1,7 @@
 """Task metrics of a worker node, and their format in the result store (docs/reference/metrics.md).
 
-The main process counts tasks and writes a report every 10 s, which expires after a minute. So workers need
-no listening port, and metrics keep working while a broker alarm blocks publishers.
+The worker's main process counts tasks and stores a report every 10 s. A report expires after a minute.
+Workers therefore need no listening port, and metrics keep working while a broker alarm blocks publishers.
 """
 
 from __future__ import annotations
@@ -44,7 +44,6 @@ OTHER: Final = "other"
 
 
 def _known(kind: type[Any], data: dict[str, Any]) -> dict[str, Any]:
-    """Return ``data`` without the keys that the dataclass ``kind`` lacks, which newer workers may write."""
     return {one.name: data[one.name] for one in fields(kind) if one.name in data}
 
 
@@ -91,7 +90,7 @@ class Counters:
         self._lock = threading.Lock()
 
     def expect(self, tasks: Iterable[str]) -> None:
-        """Create counters at 0 for the task names in ``tasks``, unless there are more than `MAX_NAMES`.
+        """Create a zero counter for each task name in ``tasks``, unless there are over `MAX_NAMES` names.
 
         Prometheus misses the first increase of a counter that it has not seen at 0.
         """
@@ -110,7 +109,7 @@ class Counters:
         return counts
 
     def started(self, task: str, waited: float | None, *, redelivered: bool) -> None:
-        """Count a task that starts ``waited`` seconds (None: unknown) after it was sent."""
+        """Count a task start. ``waited`` is the seconds since the task was sent, or None if unknown."""
         with self._lock:
             counts = self._of(task)
             counts.started += 1

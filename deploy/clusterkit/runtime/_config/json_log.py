@@ -64,7 +64,6 @@ class JsonLines(logging.Formatter):
 
 
 def _task(record: logging.LogRecord) -> dict[str, str | None]:
-    """Return the fields of the running task, or else of the task that Celery's message is about."""
     task = current_task
     if task and task.request.id:
         return {"task": task.name, "task_id": task.request.id, "root_id": task.request.root_id}

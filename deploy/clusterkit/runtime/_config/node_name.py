@@ -1,7 +1,8 @@
-"""Converts Celery's node and pool names to the inventory's.
+"""Converts Celery node names and Celery pool classes to the short names that the inventory uses.
 
-During a release, the old and the new worker run side by side, so their Celery node names differ by a suffix:
-`cpu@h4`, `cpu.b@h4`, `cpu.c@h4`. The inventory calls all of them `cpu@h4`; its node names have no dot.
+While a release is deployed, the old and the new worker run side by side. Their Celery node names therefore
+differ by a suffix, as in `cpu@h4` and `cpu.b@h4`. The inventory calls both workers `cpu@h4`. The inventory
+also names a pool class by one word, such as `prefork`.
 """
 
 from __future__ import annotations

@@ -37,7 +37,10 @@ def non_default(app: Celery) -> dict[str, str]:
 
 
 def replaced(own: dict[str, str], app: Celery) -> dict[str, tuple[str, str]]:
-    """Return name -> (user's value, effective value) for the ``own`` settings that the cluster overrides."""
+    """Return the settings that the cluster overrides in ``app``, as name -> (user's value, effective value).
+
+    ``own`` holds the user's settings, as returned by `non_default`.
+    """
     now = {name: _text(app.conf.get(name)) for name in own}
     return {
         name: (value, _INSTEAD.get(name, now[name]))

@@ -47,7 +47,7 @@ class Profile:
 
 
 def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
-    """Return whether this worker may requeue prefetched messages, which a fixed prefetch setting forbids."""
+    """Return whether prefetched messages may be requeued: the multiplier is 1 and prefetch is not fixed."""
     return prefetch_multiplier == 1 and FIXED_VARIABLE not in os.environ
 
 
@@ -75,14 +75,15 @@ def current() -> Profile:
 
 
 def max_wait() -> float:
-    """Return `max_wait`: the most seconds that a prefetched task should wait behind other tasks."""
+    """Return the `max_wait` setting: the most seconds that a prefetched task should wait for other tasks."""
     return float(os.environ.get(WAIT_VARIABLE, DEFAULT_MAX_WAIT))
 
 
 def apply(profile: Profile, app: Celery) -> None:
-    """Turn off task events and per-task log lines as configured. Call this before the pool forks.
+    """Turn off task log lines if ``profile`` says so, and task events if the environment says so.
 
-    Events are turned off per task, not per worker, because Flower can turn a worker's events back on.
+    Call this before the pool forks. Events are turned off on each task rather than on the worker, because
+    Flower can turn a worker's events back on.
     """
     if NO_EVENTS_VARIABLE in os.environ:
         for task in app.tasks.values():

@@ -1,8 +1,8 @@
 """Tells apart messages that were sent with the same task id.
 
 Callers may reuse a task id, so a stored success does not prove that a given message has run. Every message
-from a kit producer carries its publish time (``SENT``), and the worker copies that into the result. Messages
-from other producers have no such header, so nothing can be proven about them.
+that clusterkit sends has its publish time in a header (``SENT``), and the worker copies that time into the
+result. Messages from other producers lack the header, so they cannot be matched to a result.
 
 The functions take a request (``Context`` or message headers) and a stored result: anything with ``get``.
 """
@@ -21,7 +21,7 @@ FIRST_SENT: Final = "clusterkit-first-sent"
 
 
 def marks(request: Any) -> dict[str, float]:
-    """Return the publish-time headers of ``request``. Stored in a result, they identify its message."""
+    """Return the publish-time headers of ``request``. A result stores them to identify the task's message."""
     return {name: value for name in (SENT, FIRST_SENT) if (value := request.get(name)) is not None}
 
 
@@ -32,7 +32,10 @@ def called_at(request: Any) -> float | None:
 
 
 def succeeded(request: Any, result: Any) -> bool:
-    """Return whether ``result`` is a success of this same message, not of another with the same task id."""
+    """Return whether ``result`` is a SUCCESS that came from the message of ``request``.
+
+    A SUCCESS from another message with the same task id does not count.
+    """
     sent = request.get(SENT)
     return sent is not None and result.get(SENT) == sent and result.get("status") == states.SUCCESS
 

@@ -18,10 +18,10 @@ CLOCK_TOLERANCE: Final = timedelta(seconds=60)
 
 
 class ClockCheck:
-    """Decides when a scheduler checks for last-run times that a fast clock has left in the future.
+    """Decides when the scheduler should look for periodic tasks whose last-run time is in the future.
 
-    A check is due at the first tick and after the clock was set back. It is also due every minute, because
-    another scheduler may have written such times.
+    A clock that ran ahead leaves such times behind. A check is due at the first tick, and after the clock was
+    set back. A check is also due every minute, because another scheduler's clock may be wrong.
     """
 
     def __init__(self) -> None:

@@ -48,7 +48,10 @@ def shortened(text: str) -> str:
 
 
 def short_arguments(arguments: Iterable[Any]) -> list[Any]:
-    """Truncate long strings in an exception's ``arguments``. If over 1 MiB remains, stringify and cut all."""
+    """Return an exception's ``arguments`` with long strings truncated.
+
+    If the arguments still exceed 1 MiB as JSON, convert every argument to a string and truncate it.
+    """
     short = [shortened(one) if isinstance(one, str) else one for one in arguments]
     if len(json.dumps(short)) <= _MAX_ARGUMENTS_JSON:
         return short

@@ -29,7 +29,7 @@ def last_death(headers: dict[str, Any]) -> dict[str, Any]:
 
 
 def times(headers: dict[str, Any]) -> int:
-    """Return how often the message was dead-lettered, including before replays."""
+    """Return how often a message was dead-lettered in total, even if it was resent in between."""
     return _number(last_death(headers).get("count"), 1) + _number(headers.get(DEATHS), 0)
 
 

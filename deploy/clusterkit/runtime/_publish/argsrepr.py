@@ -9,9 +9,10 @@ _PLAIN: Final = frozenset({int, float, bool, str, type(None)})
 
 
 def plain(arguments: Any, longest: int) -> str | None:
-    """Return the same text as Celery's `saferepr` at a tenth of the cost, or None if it might differ.
+    """Format task ``arguments`` like Celery's `saferepr`, but ten times as fast.
 
-    The text might differ if it has nested values, escaped characters, or at least ``longest`` characters.
+    Return None if the text might differ from Celery's. That is the case if the arguments have nested values
+    or characters that need escaping, or if the text has at least ``longest`` characters.
     """
     kind = type(arguments)
     values = (*arguments, *arguments.values()) if kind is dict else arguments

@@ -22,7 +22,8 @@ _MIN_TIMEOUT = 0.01
 def connect(connection: kombu.Connection, seconds: float | None) -> None:
     """Connect to the first reachable broker node, within ``seconds`` in total.
 
-    Raise the last node's original error, so that the caller can tell an outage from a rejected login.
+    If every node fails, raise the last node's original error, so that the caller can tell an outage from a
+    rejected login.
     """
     give_up_at = None if seconds is None else time.monotonic() + seconds
     usual = connection.connect_timeout
@@ -49,7 +50,7 @@ def until(
     """Make every wait on ``connection`` inside the block time out at the monotonic time ``give_up_at``.
 
     Waits also time out ``node_timeout`` seconds from now, so that the caller can try another broker node.
-    That shorter limit is lifted during a resource alarm, which blocks publishers on every node.
+    ``node_timeout`` does not apply during a resource alarm, because an alarm blocks publishers on all nodes.
     """
     amqp: Any = connection.connection
     transport: Any = getattr(amqp, "transport", None)

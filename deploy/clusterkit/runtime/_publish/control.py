@@ -45,7 +45,7 @@ class Mailbox(kombu.pidbox.Mailbox):
 
     @property
     def node_cls(self) -> Any:
-        """The class that handles control commands in a worker. Its import overrides Celery's revokes."""
+        """The class that handles control commands in a worker, with clusterkit's revoke commands."""
         return symbol_by_name("clusterkit.runtime._worker.control:Node")
 
     def get_queue(self, hostname: str) -> Queue:
@@ -159,7 +159,7 @@ class Control(celery.app.control.Control):
         return True
 
     def _longest_delay(self) -> int:
-        """Return the most seconds that any delayed task may still wait, or 0 if that is under 6 days.
+        """Return an upper bound, in seconds, on the remaining delay of all delayed tasks; 0 if under 6 days.
 
         Celery's delay queue of level n holds a task for 2^n s and then passes the task to the lower levels.
         """

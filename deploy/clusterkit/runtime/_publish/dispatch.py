@@ -68,10 +68,10 @@ class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
 
 @dataclass(eq=False)
 class Chunk:
-    """``count`` calls that are sent in one message, with their arguments as JSON in ``calls``.
+    """A group of ``count`` function calls that are sent in one message. ``calls`` has their JSON arguments.
 
     The callback ``settle(values, errors)`` receives the outcomes, with errors keyed by call index. A chunk of
-    one call has a ``future``. If ``claim`` is true, that future can be cancelled until a worker starts it.
+    one call has a ``future``. If ``claim`` is true, the future can be cancelled until the call starts.
     """
 
     function: str
@@ -95,7 +95,7 @@ class Chunk:
 
 
 class Work(Protocol):
-    """The source of the chunks that a `Dispatcher` sends."""
+    """The queue of an executor's unsent calls. A `Dispatcher` takes them in chunks, one per message."""
 
     closed: bool
 
@@ -107,10 +107,10 @@ class Work(Protocol):
         """If every call has been sent, stop accepting calls and return True. Otherwise return False."""
 
     def take_all(self) -> list[Any]:
-        """Remove and return all waiting batches, each of which has a ``fail`` method."""
+        """Remove and return all batches of unsent calls. Each batch has a ``fail`` method."""
 
     def next_chunk(self, in_flight: int, processes: int, waited: float, /) -> Chunk | None:
-        """Return the next chunk to send, or None. The oldest unfinished chunk is ``waited`` seconds old."""
+        """Return the next calls to send, or None. ``waited`` is the oldest sent chunk's age in seconds."""
 
     def measured(self, function: str, count: int, seconds: float) -> None:
         """Record that ``count`` calls of ``function`` took ``seconds``."""
@@ -173,7 +173,7 @@ class Dispatcher:
             self._thread.join()
 
     def cancel_sent(self) -> None:
-        """Cancel the sent calls that no worker has started. Stop if the result store is unreachable."""
+        """Cancel the sent calls that no worker has started. Give up if the result store is unreachable."""
         for chunk in list(self._sent.values()):
             if chunk.future is not None and not chunk.future.cancel() and self._store_failed:
                 break  # each further call would wait for the same timeout
@@ -354,7 +354,6 @@ class Dispatcher:
                 self._take(message["data"])
 
     def _poll(self) -> None:
-        """Fetch all outstanding results, and delete the received ones from the store."""
         self._polled_at = now = time.monotonic()
         self._processes = {name: at for name, at in self._processes.items() if now - at < _PROCESS_EXPIRY}
         outstanding = list(self._sent)
@@ -441,7 +440,6 @@ class Dispatcher:
 
 
 def _decode(data: bytes) -> dict[str, Any]:
-    """Decode a result message. If its value cannot be decoded, use the decoding error as the result."""
     try:
         meta: dict[str, Any] = kombu_json.loads(data)
     except Exception as error:  # noqa: BLE001 - decoders of an app's own types may raise anything
@@ -450,5 +448,4 @@ def _decode(data: bytes) -> dict[str, Any]:
 
 
 def _cancelled(result: Any) -> bool:
-    """Return whether a worker's ``result`` says that the chunk of calls was cancelled and did not run."""
     return isinstance(result, dict) and "cancelled" in result

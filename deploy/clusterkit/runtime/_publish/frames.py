@@ -232,8 +232,6 @@ def _can_use_template(app: Celery, task: celery.Task | str) -> bool:
 
 
 class _Template:
-    """An encoded task message that is reused for other calls by replacing its id and arguments."""
-
     def __init__(self, app: Celery, captured: Captured, options: Mapping[str, Any]) -> None:
         content = captured.content
         headers = dict(content.properties["application_headers"])

@@ -1,8 +1,8 @@
 """Publishes with confirms, without waiting for each confirm before sending the next message.
 
-py-amqp waits for each confirm, and so reaches 1,500 messages/s where the broker can take 23,000. A pipeline
-allows a limited number of unconfirmed messages. After a lost connection, the pipeline resends them with the
-same ids, so a task may run twice but is never lost.
+py-amqp waits for each confirm, so it sends only 1,500 messages/s to a broker that can accept 23,000. A
+pipeline allows a limited number of unconfirmed messages. After a lost connection, the pipeline resends them
+with the same ids, so a task may run twice but is never lost.
 """
 
 from __future__ import annotations
@@ -71,10 +71,10 @@ class Message:
 
 
 class Outcomes(Protocol):
-    """The callbacks of a `Pipeline`. Each message causes exactly one call, whose exceptions propagate."""
+    """The callbacks of a `Pipeline`, which calls exactly one per message and does not catch exceptions."""
 
     def confirmed(self, message: Message) -> None:
-        """Handle a message that is on disk on a majority of the queue's members."""
+        """Handle a confirmed message: a majority of the queue's replicas have written it to disk."""
 
     def refused(self, message: Message, reason: str) -> None:
         """Handle a message that the broker has refused and that will not be resent."""
@@ -108,8 +108,8 @@ def frames(message: Message, channel: int, frame_max: int) -> bytes:
 class Pipeline:
     """Publishes on its own connection, with up to ``window`` messages unconfirmed. Not thread-safe.
 
-    ``timeout`` is the longest wait for any confirm, in seconds (None: unlimited). It bounds the wait during
-    an alarm or an outage, and for a full queue.
+    ``timeout`` is the longest wait for any confirm, in seconds (None: unlimited). The timeout also applies
+    during a broker alarm, during an outage, and while a queue is full.
     """
 
     def __init__(self, app: Celery, outcomes: Outcomes, *, window: int, timeout: float | None) -> None:
@@ -177,7 +177,7 @@ class Pipeline:
     def poll(self, seconds: float = _POLL_TIMEOUT) -> None:
         """Process the confirms that arrive within ``seconds``. Raises the same errors as `send`.
 
-        The time since the previous call counts towards the pipeline's timeout, whereas `send` excludes it.
+        Unlike in `send`, the time that the caller spent between calls counts towards the pipeline's timeout.
         """
         if self._pending or self._resend:
             self._step(seconds)
@@ -189,12 +189,11 @@ class Pipeline:
         self._settle(0, 0)
 
     def close(self) -> None:
-        """Drop the connection. A clean close would block during an alarm."""
+        """Drop the connection without AMQP's closing handshake, which would block during a broker alarm."""
         self._connection.collect()
         self._channel = None
 
     def _resume_clock(self) -> None:
-        """Exclude the time spent in the caller's code from the timeout."""
         now = time.monotonic()
         awaited = self._pending or self._resend
         self._progress_at = self._progress_at + now - self._left_at if awaited else now
@@ -227,7 +226,6 @@ class Pipeline:
             raise TimeoutError("the broker node has stopped confirming messages")
 
     def _is_unresponsive(self) -> bool:
-        """Return whether the broker node has stopped confirming without an alarm, and another node exists."""
         since = max(self._progress_at, self._connected_at)
         return self._has_other_nodes() and not self._blocked and time.monotonic() - since > self._node_timeout
 
@@ -278,7 +276,6 @@ class Pipeline:
                 self._report()
 
     def _report(self) -> None:
-        """Run all pending callbacks, then raise the first error that one of them raised."""
         problem: BaseException | None = None
         while self._unreported:
             message, reason = self._unreported.popleft()

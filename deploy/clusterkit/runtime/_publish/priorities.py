@@ -12,10 +12,10 @@ from clusterkit.runtime._config.queues import DELAY
 
 
 def fitted(priority: int | None, connection: Any, routing_key: str) -> int | None:
-    """Return the priority to publish with on the py-amqp ``connection``.
+    """Return the message priority to use, given the RabbitMQ version behind the py-amqp ``connection``.
 
-    Return None for a delayed message if, on this RabbitMQ version, a priority would hold up other delayed
-    messages. Warn once per process if the broker ignores priorities.
+    The result is normally ``priority``. For a delayed message, the result is None on RabbitMQ versions where
+    a priority would hold up other delayed messages. Warn once per process if the broker ignores priorities.
     """
     version = getattr(connection, "server_properties", {}).get("version", "")
     if not priority or not version:

@@ -139,7 +139,7 @@ def _describe(problem: Exception, seconds: float | None, *, of_task: bool) -> st
 
 
 class CapturableAMQP(celery.app.amqp.AMQP):
-    """The ``app.amqp`` class outside a cluster: like Celery's, but messages can be captured, not sent."""
+    """The class of ``app.amqp`` when no cluster is used. `frames.captured` can intercept its messages."""
 
     @property
     def producer_pool(self) -> Any:
@@ -183,7 +183,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         return super().as_task_v2(task_id, name, args, kwargs, *more, **options)
 
     def flush_routes(self) -> None:
-        """Reload the app's routes. A task without a route goes to its queue in the deployed release."""
+        """Reload the app's routes, and add the deployed release's task-to-queue mapping as a fallback."""
         super().flush_routes()
         cluster: ClusterFile | None = self.app.conf.get("clusterkit_cluster_file")
         if cluster:

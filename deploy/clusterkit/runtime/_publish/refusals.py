@@ -1,4 +1,4 @@
-"""Translates the broker's ACCESS_REFUSED errors into advice about the inventory."""
+"""Rewrites the broker's ACCESS_REFUSED errors to say which inventory setting grants the permission."""
 
 from __future__ import annotations
 

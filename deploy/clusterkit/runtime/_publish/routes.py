@@ -1,8 +1,9 @@
 """Routes tasks by queue name, whether a route gives a queue, a routing key or an exchange.
 
-Celery's routing guide gives each queue its own exchange and routing key, but a cluster has one exchange, and
-each queue's routing key is its name. Celery 5.7 also forgets the queue of a task that retries with a delay.
-A producer's list of queues may be outdated, so it sends to unknown queues and lets the broker refuse them.
+Celery's routing guide gives each queue its own exchange and routing key. A clusterkit cluster has only one
+exchange, and each queue's routing key is the queue's name. This module also restores the queue of a task that
+retries with a delay, because Celery 5.7 forgets that queue. A producer's list of queues may be outdated, so a
+producer may send to any queue name. The broker refuses the message if the queue is missing.
 """
 
 from __future__ import annotations
@@ -57,5 +58,5 @@ class Router(celery.app.routes.Router):
             raise UnknownQueueError(
                 f"queue {queue!r} is not in the cluster file of this process, which has "
                 + ", ".join(self._cluster.queues),
-                next_step="add it to `queues` in the inventory, then run make cluster-up",
+                next_step="add the queue to `queues` in the inventory, then run make cluster-up",
             ) from error

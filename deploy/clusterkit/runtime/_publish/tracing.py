@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 def sending(task: str, task_id: str, headers: dict[str, Any]) -> Iterator[None]:
     """Open a producer span and inject its context into ``headers``, if the app has set up OpenTelemetry.
 
-    The app must have set a tracer provider. Checking for the import is not enough, because redis-py 8.1
-    imports OpenTelemetry if it is installed, and an unused span makes sending a message a sixth slower.
+    The app counts as set up only if it has set a tracer provider. An import of OpenTelemetry is no evidence,
+    because redis-py 8.1 imports it too. A needless span would add a sixth to the time to send a message.
     """
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):

@@ -92,7 +92,7 @@ class Backend(ChordBackend):
         return self.fail_fast_client.mget(keys)
 
     def store_result(self, task_id: Any, result: Any, state: str, *args: Any, **options: Any) -> Any:
-        """Store a task's state. If the soft time limit interrupts the write of an outcome, write it again.
+        """Store a task's state. Repeat a SUCCESS, FAILURE or RETRY write that the soft time limit interrupts.
 
         Raises:
             Reject: the soft time limit expired before the task could start. The message is requeued.
@@ -102,16 +102,16 @@ class Backend(ChordBackend):
         except SoftTimeLimitExceeded as error:
             # The tracer's own write for `task_track_started`; a running task may report STARTED too.
             if state == states.STARTED and isinstance(result, dict) and result.keys() == {"pid", "hostname"}:
-                raise Reject("the result store used up the soft time limit", requeue=True) from error
+                raise Reject("the soft time limit expired while storing STARTED", requeue=True) from error
             if state not in {states.SUCCESS, states.FAILURE, states.RETRY}:  # a progress update
                 raise
             return super().store_result(task_id, result, state, *args, **options)  # the limit fires only once
 
     def write_state(self, task_id: Any, result: Any, state: str, traceback: Any, request: Any) -> Any:
-        """Store a task's state. A stored SUCCESS is overwritten only by a SUCCESS or by a newer call.
+        """Store a task's state, protecting a stored SUCCESS from being overwritten by mistake.
 
-        A newer call is a task that was sent later with the same id. Unlike Celery, this method does not read
-        the old state before it stores SUCCESS, which saves a round trip per task.
+        Only another SUCCESS, or a task that was sent later with the same id, overwrites a SUCCESS. Unlike
+        Celery, this method stores SUCCESS without reading the old state first. That saves a round trip.
 
         Raises:
             ResultTooLargeError: the result exceeds the limit. Celery stores this as the task's failure.
@@ -136,7 +136,6 @@ class Backend(ChordBackend):
         return result
 
     def _set_unless_succeeded(self, key: Any, value: Any, request: Any) -> None:
-        """Store ``value`` unless the task has succeeded. Compare-and-set guards against a late success."""
         while True:
             found = self.client.get(key)
             before = self.decode(found) if found else {"status": states.PENDING}
@@ -176,7 +175,7 @@ class Backend(ChordBackend):
         return super().exception_to_python(with_current_module(exc))
 
     def read_state(self, task_id: str) -> dict[str, Any]:
-        """Return a task's stored state, replaced by REVOKED or ABORTED if the store records either."""
+        """Return a task's stored state, or REVOKED or ABORTED if the task was revoked or aborted."""
         task_id = bytes_to_str(task_id)
         with self.client.pipeline(transaction=False) as pipe:
             pipe.get(self.get_key_for_task(task_id))
@@ -189,7 +188,10 @@ class Backend(ChordBackend):
         return {**meta, **revokes.outcome(task_id, meta["status"], times)}
 
     def revoked_of(self, unfinished: dict[str, str]) -> Iterator[dict[str, Any]]:
-        """Yield a REVOKED result for each task in ``unfinished`` (id -> state) revoked before it ran."""
+        """Yield a REVOKED result for each task that was revoked before it started.
+
+        ``unfinished`` maps the ids of the tasks to check to their stored states.
+        """
         store, ids = self.fail_fast_client, list(unfinished)
         if not ids or not store.exists(revokes.KEY):
             return

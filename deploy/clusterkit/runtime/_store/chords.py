@@ -23,7 +23,6 @@ _COUNTER_SUFFIXES: Final = (".j", ".t", ".s", ".d", ".c")
 
 
 def _final_tasks(signature: Any) -> Iterator[Any]:
-    """Yield the last tasks of ``signature``, which are the ones that an enclosing chord counts."""
     if isinstance(signature, group):
         for task in signature.tasks:
             yield from _final_tasks(maybe_signature(task))
@@ -39,13 +38,13 @@ class ChordBackend(ReplicatedBackend):
     """The part of the result backend that counts the header tasks of chords."""
 
     def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
-        """Start a chord, first resetting its counters: a frozen chord that is sent again has the same ids.
+        """Start a chord. Reset its counters first, because a frozen chord that is resent reuses its ids.
 
-        Celery resets the counters only just before it sends the last header task, which loses the count of
-        tasks that have already finished. After a failure, Celery keeps them, so the next run fails too.
+        Celery resets the counters only just before it sends the last header task, and so loses the count of
+        tasks that have already finished. Celery also keeps a failed chord's counters, so a rerun fails too.
 
-        Also remove the error callbacks that Celery copies from an enclosing chord to the inner chord. They
-        would run twice, because `chord_error_from_stack` fails the enclosing chord too.
+        For a nested chord, also remove the error callbacks that Celery copies from the enclosing chord. Those
+        callbacks would run twice, because `chord_error_from_stack` fails the enclosing chord too.
         """
         for part in _final_tasks(body):
             outer = maybe_signature(part.options.get("chord"))
@@ -72,11 +71,11 @@ class ChordBackend(ReplicatedBackend):
         self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
 
     def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
-        """Count a finished header task. Return a list that ends in 1 if the caller must send the body.
+        """Count a chord's finished header task. The last item returned is 1 if the caller must send the body.
 
-        Celery's Lua script gives one process the claim to send the chord's body. If the Redis master dies
-        before replying, the retry recognizes this process's own claim. If another process holds the claim,
-        wait until that process has sent the body or the claim has expired (6 to 21 s in Celery 5.7).
+        Celery's Lua script lets only one process claim the job of sending the chord's body. If the Redis
+        master dies before replying, this method retries and recognizes its own claim. If another process has
+        the claim, this method waits until the body is sent or the claim expires (6 to 21 s in Celery 5.7).
         """
 
         def count(pipe: Any) -> None:

@@ -119,7 +119,7 @@ def describe_store(cluster: ClusterFile) -> str:
 
 
 class RetryPolicy(Retry):
-    """A redis-py retry policy that is limited by ``seconds`` (None: unlimited), not by attempts.
+    """A redis-py retry policy that retries for ``seconds`` (None: forever), however many attempts that takes.
 
     If ``cluster`` is given, permission errors name the user and the inventory key that grants the permission.
     """
@@ -164,7 +164,6 @@ def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAll
 
 
 def _translated(do: Callable[[], Any], cluster: ClusterFile | None) -> Any:
-    """Call ``do``. Convert temporary error replies to connection errors, so that redis-py reconnects."""
     try:
         return do()
     except (redis.exceptions.AuthenticationError, redis.exceptions.NoPermissionError) as error:

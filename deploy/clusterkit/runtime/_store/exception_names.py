@@ -29,7 +29,10 @@ def stored_module(module: str, name: str) -> str:
 
 
 def with_current_module(stored: Any) -> Any:
-    """Return a serialized exception with its old module name replaced by the current one, if imported."""
+    """Return the serialized exception ``stored``, with its old module name replaced by the current name.
+
+    Return ``stored`` unchanged if this process has not imported the exception's class.
+    """
     name = str(stored.get("exc_type")) if isinstance(stored, dict) else ""
     if name in STORED_MODULES and stored.get("exc_module") == STORED_MODULES[name]:
         for module_name, module in sys.modules.copy().items():

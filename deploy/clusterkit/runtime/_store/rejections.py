@@ -94,7 +94,7 @@ class Recorder:
         self._written = 0
 
     def write(self, message: Message, error: BaseException, *, ran: bool = False) -> None:
-        """Record that ``error`` caused ``message`` to be rejected. Set ``ran`` if the task raised it."""
+        """Record that ``message`` was rejected because of ``error``. ``ran``: the task raised the error."""
         if self._cluster is None or not self._may_write(time.monotonic()):
             return
         rejection = Rejection(type(error).__name__, str(error)[:LONGEST_REASON], self._node, ran)
@@ -102,7 +102,7 @@ class Recorder:
         self.flush()
 
     def flush(self) -> None:
-        """Write the buffered records to the store, unless the backoff after a failed write is running."""
+        """Write the buffered rejection records to the store. Do nothing if a write has failed recently."""
         if not self._waiting or not self._backoff.is_over():
             return
         try:

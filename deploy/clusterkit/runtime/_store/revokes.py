@@ -1,4 +1,4 @@
-"""Revoked and aborted tasks in the result store: a sorted set of task ids and stamps, scored by time."""
+"""Records revoked and aborted tasks in the result store, as a sorted set of task ids and stamped headers."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
 
 
 def add(scores: dict[str, float], store: Any) -> None:
-    """Add ``scores`` (from `entries`) to the set of revokes, never shortening an existing entry's life."""
+    """Add revokes (``scores``, from `entries`) to the store. An existing revoke never expires sooner."""
     store.zadd(KEY, scores, gt=True)
 
 
@@ -71,14 +71,15 @@ def has(store: Any, wanted: list[str]) -> bool:
 
 
 def members_of(task_id: str) -> list[str]:
-    """Return the sorted-set members that can record a revoke or an abort of the task, for `outcome`."""
+    """Return the four sorted-set members that say whether the task ``task_id`` is revoked or aborted."""
     return [prefix + task_id for prefix in ("", _LONG, RUNS, ABORT)]
 
 
 def outcome(task_id: str, status: str, times: list[float | None]) -> dict[str, Any]:
     """Return the result fields that report a task as REVOKED or ABORTED, or {} if neither applies.
 
-    ``times`` holds the scores of `members_of`. A running task is not reported as REVOKED; its worker does so.
+    ``times`` holds the sorted-set scores of the task's `members_of`. This function never reports a running
+    task as REVOKED, because the worker that runs the task stores that state itself.
     """
     score, kept_longer, runs, aborted = times
     is_certain = kept_longer is not None if score is None else score < time.time() - _REPORT_WINDOW

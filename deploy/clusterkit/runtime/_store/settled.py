@@ -1,7 +1,8 @@
-"""Tracks which dead-letterings are settled, meaning reported to the caller or undone by a replay.
+"""Tracks which dead-lettered messages have been handled ("settled"), so that no failure is reported twice.
 
-A message can be dead-lettered again after a replay, and a notification can arrive late or twice. The result
-store therefore has a record per dead-lettering, checked whenever the task's result changes (decision 0010).
+A dead-lettered message is settled once its failure is stored for the caller, or once the message is resent
+(replayed). A replayed message can be dead-lettered again, and a notification can arrive late or twice. The
+result store therefore keeps one record for each time that a message is dead-lettered (docs/decisions/0010).
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Death(NamedTuple):
 
 
 def is_settled(store: redis.Redis, death: Death) -> bool:
-    """Return whether the dead-lettering ``death`` was reported to the task's caller or undone by a replay."""
+    """Return whether a dead-lettered message was handled: its failure was stored, or it was resent."""
     return int(store.get(PREFIX + death.identity) or 0) >= death.number
 
 
@@ -63,7 +64,7 @@ def settle(store: redis.Redis, death: Death) -> None:
 
 
 def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
-    """Store ``value`` as a dead-lettered task's result. Return False if the task has another outcome."""
+    """Store ``value`` as a dead-lettered task's result. Return False if the task has a different outcome."""
     key, number = _key(death.task_id), death.number
     while True:
         found: Any = store.get(key) or b""
@@ -85,7 +86,8 @@ def result(store: redis.Redis, task_id: str) -> bytes | None:
 def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
     """Record that a dead-lettered message was resent, and delete its failure so that the task is PENDING.
 
-    ``before`` is the result read before resending. If it is an exception and still stored, it is deleted too.
+    ``before`` is the result that the caller read before it resent the message. If ``before`` is an exception
+    and is still the stored result, this function deletes that result too.
     """
     found = result(store, death.task_id) or b""
     is_stale = _death_number(found) or (
@@ -110,7 +112,6 @@ def _meta(value: bytes) -> dict[str, Any]:
 
 
 def _is_final(value: bytes, number: int) -> bool:
-    """Return whether ``value`` is a final result that dead-lettering number ``number`` must not replace."""
     return _meta(value).get("status") in states.READY_STATES and not 0 < _death_number(value) < number
 
 

@@ -1,1 +1,1 @@
-"""The worker. Start with `lifecycle`, which follows a message from delivery to acknowledgement."""
+"""clusterkit's extensions to the Celery worker. Read `lifecycle` first: it handles each task message."""

@@ -123,7 +123,6 @@ class AdaptivePrefetch:
         self._queried.discard(queue)
 
     def _requeue(self, queue: str | None = None) -> None:
-        """Lower the prefetch and requeue the waiting tasks of ``queue``, or of all queues."""
 
         def leaving() -> set[Any]:
             requests = filter(may_requeue, self._consumer.waiting)

@@ -1,13 +1,13 @@
-"""Chooses a worker's concurrency from its load. `workload` measures it, and `resize` applies the result.
+"""Chooses a worker's concurrency from its load. `workload` measures the load, and `resize` resizes the pool.
 
-The size is counted in slots: one slot runs one task at a time. Tasks should start within ``target_wait``
+A slot is one unit of concurrency: a process, thread or greenlet. Tasks should start within ``target_wait``
 seconds. The backlog and the run time together predict the wait: 1,000 tasks of 1 ms need no extra slot, but 5
 tasks of a minute each need 5 slots.
 
     slots needed = busy slots + run time x (backlog growth per second + backlog / target_wait)
 
-As in Kubernetes' Horizontal Pod Autoscaler, each step up at most doubles the size or adds 4 slots, and a step
-down goes to the highest need within a stabilization window.
+As in Kubernetes' Horizontal Pod Autoscaler, one increase is limited to doubling the pool or adding 4 slots,
+whichever is more. The pool shrinks only to the highest concurrency that was needed recently.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Sizer:
         self._needs = deque([size] * seconds, maxlen=seconds)
 
     def size(self, size: int, load: Load, capacity: float = math.inf) -> int:
-        """Return the next concurrency, given the current ``size`` and the most that the host can run."""
+        """Return the next concurrency. ``size`` is the current one, and ``capacity`` is the host's limit."""
         self._loads.append(load)
         self._run_time = usual_run_time(self._loads, self._run_time)
         # Running tasks count too, or long tasks would be noticed only when the first one finishes.
@@ -101,7 +101,7 @@ class Sizer:
 def usual_run_time(loads: Sequence[Load], before: float) -> float:
     """Return the typical task duration in seconds, or ``before`` if no task has succeeded in ``loads``.
 
-    The result is the median of the mean durations between measurements, so one long task cannot distort it.
+    Each measurement interval has a mean duration. The median of those means is robust against one long task.
     """
     took = [
         (later.ran - load.ran) / (later.succeeded - load.succeeded)
@@ -124,7 +124,11 @@ def need(loads: Sequence[Load], run_time: float, target_wait: float) -> int:
 
 
 def step(bounds: Bounds, size: int, needed: int, recent_peak: int, capacity: float) -> int:
-    """Return the next concurrency: grow from ``size`` towards ``needed``, or shrink to ``recent_peak``."""
+    """Return the next concurrency, starting from the current ``size`` and staying within ``bounds``.
+
+    If ``needed`` exceeds ``size``, grow towards ``needed``, but not beyond the host's ``capacity``. Otherwise
+    shrink to ``recent_peak``, the highest concurrency that was needed recently.
+    """
     if needed > size:
         size = min(needed, size + max(size, _MORE), max(int(min(capacity, bounds.max)), size))
     elif recent_peak < size:

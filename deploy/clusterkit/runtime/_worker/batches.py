@@ -1,15 +1,15 @@
 """Run several short tasks in one job of the prefork pool.
 
-Celery sends a pool process one task at a time and waits for two replies, which is most of the cost of a short
-task. This module sends tasks that queue up while all processes are busy as one batch, which is sized to run
-for about 50 ms. A task that finds an idle process is sent at once.
+Celery sends a pool process one task at a time and waits for two replies, and that overhead dominates a short
+task. While all processes are busy, this module collects the waiting tasks into batches. A batch is sized to
+run for about 50 ms. A task that finds an idle process is sent at once.
 
 The main process can stop a batch at any time, so that users do not notice batching. Before a pool process
-starts the next task, it records the previous outcome in shared memory (`Progress`) and takes a token. To stop
-a batch, the main process takes the remaining tokens, reports the finished tasks, marks the running task as
-active and queues the rest again. The job is then an ordinary Celery job with one task. A batch is stopped
-when a task runs long, before every control command, and when the job finishes, its process dies, the
-connection is lost or the worker shuts down.
+starts the next task, it records the previous outcome in shared memory (`Progress`) and takes a token from a
+semaphore. To stop a batch, the main process takes the remaining tokens, reports the finished tasks, marks the
+running task as active and queues the rest again. The job is then an ordinary Celery job with one task. A
+batch is stopped when a task runs long, before every control command, and when the job finishes, its process
+dies, the connection is lost or the worker shuts down.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Progress:
         return self._tokens.acquire(block=False)
 
     def stop(self) -> list[Record]:
-        """Keep further tasks from starting. Return the records of the tasks before the last started task."""
+        """Keep the batch from starting more tasks. Return the outcome of each started task but the last."""
         finished = self._issued - self._take_tokens()
         self._journal.seek(0)
         return [pickle.load(self._journal) for _ in range(finished)]  # noqa: S301 - from our own pool process
@@ -325,7 +325,6 @@ class Batches:
         return batch
 
     def _needs_own_job(self, request: Any) -> bool:
-        """Return whether ``request`` cannot be batched, for example because it has a soft time limit."""
         return bool(
             getattr(request, "is_republished", False)
             or any(request.time_limits)
@@ -398,7 +397,6 @@ class Batches:
             batch.slot = None
 
     def _cut(self, batch: Batch) -> list[Any]:
-        """Keep ``batch`` from starting more tasks, and return the tasks that have not started."""
         if batch.slot is None or len(batch.requests) == 1:
             return []
         # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
@@ -410,7 +408,6 @@ class Batches:
         return requests[count + 1 :]
 
     def _stop(self, batch: Batch) -> list[Any]:
-        """Stop ``batch``, report the outcomes of its finished tasks, and return its unstarted tasks."""
         unstarted = self._cut(batch)
         finished, batch.finished = batch.finished, []
         for request, (pid, started, _, outcome) in finished:
@@ -436,14 +433,12 @@ class Batches:
             self._notify(request, request.on_success if returned else request.on_failure, value)
 
     def _notify(self, request: Any, callback: Callable[..., Any], *args: Any) -> None:
-        """Call one of Celery's callbacks for ``request``; an error does not affect the rest of its batch."""
         try:
             self._consumer.settle(request, callback, *args)
         except self._consumer.boundary.connection_errors as error:  # the read loop sees it too
             logger.warning("cannot settle task %s[%s]: %r", request.name, request.id, error)
 
     def _put_back(self, requests: list[Any]) -> None:
-        """Put ``requests``, which were sent to a process but not started, back at the head of the queue."""
         if self._consumer.blueprint.state != bootsteps.RUN:
             requeue.requeue(self._consumer, requests)
         elif requests:
@@ -452,7 +447,6 @@ class Batches:
             self._watch_soon()
 
     def _record_duration(self, names: list[str], seconds: float) -> None:
-        """Update the expected durations with a batch of tasks that took ``seconds`` in total."""
         if self._sample:
             self._sample.add(len(names), seconds)
         mean = seconds / len(names)

@@ -46,7 +46,7 @@ class LivenessStep(bootsteps.StartStopStep):
 
 
 class Pinger:
-    """Checks that data arrives on the task connection of ``consumer``."""
+    """Pings the broker on the connection of ``consumer``, to detect a broker that has stopped responding."""
 
     def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer

@@ -106,7 +106,6 @@ for _name, _advice in REFUSED.items():
 
 
 def _unknown(what: str, name: Any, known: Iterable[str]) -> Reply | None:
-    """Return an error reply with a suggestion if ``name`` is not in ``known``, otherwise None."""
     known = sorted(known)
     if name in known:
         return None

@@ -169,7 +169,7 @@ class Consumer(Lifecycle):
             drop_cancelled_timers(self.timer)
 
     def _beat(self) -> None:
-        """Tell the watchdog that the worker is alive, except when a gevent or eventlet loop must do so."""
+        """Tell the watchdog that the worker is alive. On gevent and eventlet, the loop usually does so."""
         self._last_timer_tick = time.monotonic()
         if is_stopping():  # a blocked loop may not see the signal for a long time
             watchdog.stopping()
@@ -224,7 +224,7 @@ class Consumer(Lifecycle):
         prefork.harden(self.pool, self.boundary.connection_errors)
 
     def loop_args(self) -> tuple[Any, ...]:
-        """Return the arguments of the event loop, and remember the connection that it starts with."""
+        """Return the arguments for Celery's event loop, and remember the current broker connection."""
         self._loop_connection = self.connection.connection
         return tuple(super().loop_args())
 
@@ -277,26 +277,30 @@ class Consumer(Lifecycle):
                 cancel_task(request, self.pool)
 
     def synchronize(self) -> None:
-        """Cut the running task batches short, so that Celery's worker state shows the active tasks."""
+        """Stop the batches of short tasks, so that Celery's worker state shows which tasks are running."""
         if self.batches:
             self.batches.synchronize()
 
     def withdraw(self) -> list[Any]:
-        """Keep all waiting requests from starting. Return those that were not waiting for a prefork pool."""
+        """Keep all prefetched requests from starting, and return them.
+
+        Requests that were waiting for a process of a prefork pool are dropped, but not returned.
+        """
         if self.batches:
             self.batches.withdraw()
         too_late, self._too_late = self._too_late, []
         return [*(self.slots.withdraw() if self.slots else self.boundary.withdraw()), *too_late]
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
-        """Handle a lost connection. Drop waiting requests first, so that none starts in a freed process."""
+        """Handle a lost broker connection. First drop the prefetched requests, so that none can start."""
         self.withdraw()
         super().on_connection_error_after_connected(exc)
 
     def on_close(self) -> None:
         """Drop the requests that arrived on a lost connection, unless the worker is shutting down.
 
-        During shutdown, Celery would also drop a task just sent to a process, so the task would run twice.
+        During shutdown, Celery would also drop a task that a pool process has just received. That task would
+        then run twice.
         """
         self._flush_scheduled = False  # the hub drops its pending calls after a connection error
         if not self._drain:

@@ -28,13 +28,16 @@ class Node(kombu.pidbox.Node):
     """The worker's end of the control mailbox."""
 
     def listen(self, channel: Any = None, callback: Any = None) -> Any:
-        """Start consuming commands, and load the revokes that were sent earlier."""
+        """Start consuming control commands, and load the ids of revoked tasks from the result store."""
         consumer = super().listen(channel, callback)
         revokes.load(self.state.app, self.state.consumer)
         return consumer
 
     def handle_message(self, body: dict[str, Any], message: Any = None) -> Any:
-        """Execute a control command. From the task exchange, which producers use, accept only revokes."""
+        """Execute a control command. Refuse any command but a revoke if it came through the task exchange.
+
+        Producers can publish to the task exchange, and must not be able to control workers.
+        """
         if message and message.delivery_info.get("exchange") == EXCHANGE:
             if body["method"] not in revokes.COMMANDS:
                 logger.warning("control command %r refused: its sender may only revoke", body["method"])
@@ -87,9 +90,9 @@ class ControlStep(celery.worker.consumer.control.Control):
 def _discard_stale_commands(connection: kombu.Connection, node: Node) -> None:
     """Remove the commands that would reconfigure ``node`` and were sent before it started.
 
-    Unlike Celery's control queue, clusterkit's outlives its worker, so it may hold commands that were meant
-    for the previous process. Revokes and queries are left unacknowledged: closing the channel requeues them,
-    and the node then handles them as usual.
+    Unlike Celery's control queue, clusterkit's control queue outlives its worker. The queue may hold commands
+    that were meant for the previous process. Revokes and queries are left unacknowledged: closing the channel
+    requeues them, and the node then handles them as usual.
     """
     discarded: Counter[str] = Counter()
     with connection.channel() as channel:
@@ -104,7 +107,6 @@ def _discard_stale_commands(connection: kombu.Connection, node: Node) -> None:
 
 
 def _reconfiguring_command(message: kombu.Message) -> str | None:
-    """Return the name of the command in ``message`` if it reconfigures a worker, otherwise None."""
     try:
         command: str = message.payload["method"]
         changes = Panel.meta[command].type == "control"

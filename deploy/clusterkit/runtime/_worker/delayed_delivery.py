@@ -1,9 +1,9 @@
 """Binds a worker's queues to the delay exchange when it connects.
 
-Celery's own step also declares the 28 delay queues with their exchanges and bindings, and does all of that
-once for each broker URL. With three brokers that takes a second at every start and reconnect, and several
-more while one broker is down. The URLs are nodes of one RabbitMQ cluster, and the deployment has declared
-the delay queues.
+This module replaces Celery's bootstep, which also declares the 28 delay queues once for each broker URL. With
+three brokers, Celery's bootstep takes a second at every start and reconnect, and several seconds while one
+broker is down. That work is unnecessary here: all URLs point to the same RabbitMQ cluster, and the deployment
+has already declared the delay queues.
 """
 
 from __future__ import annotations

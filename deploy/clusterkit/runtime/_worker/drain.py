@@ -1,8 +1,8 @@
-"""Warm shutdown: requeues the tasks that have not started, and keeps running tasks from running twice.
+"""Handles a warm shutdown: requeues unstarted tasks, and prevents a second run of the tasks in progress.
 
-A stopping Celery 5.7 worker holds its prefetched messages until its last task finishes. It does not notice a
-lost connection, after which the broker gives the running tasks to another worker. With the ``threads`` pool
-it also stops sending heartbeats, which loses the connection after a minute.
+A stopping Celery 5.7 worker holds its prefetched messages until its last task finishes. If the connection is
+lost meanwhile, the worker does not notice, and the broker redelivers the tasks in progress to another worker.
+With the ``threads`` pool, the worker also stops its heartbeats and is disconnected after a minute.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class _Consumer(Batching, Protocol):
 
 
 class Drain:
-    """Handles a warm shutdown: requeues unstarted tasks, and watches the connection while others finish."""
+    """Requeues unstarted tasks at a warm shutdown, and watches the connection until running tasks finish."""
 
     def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer
@@ -93,7 +93,7 @@ class Drain:
             return
         try:
             if not self._connection.connected:
-                raise RecoverableConnectionError("the connection is closed")
+                raise RecoverableConnectionError("the broker connection is closed")
             self._connection.drain_events(timeout=_READ_TIMEOUT)
         except TimeoutError:
             return

@@ -44,7 +44,6 @@ def skip(task: Any, task_id: str, request: Mapping[str, Any]) -> bool:
 
 
 def _finish_from_store(backend: Any, request: Context) -> bool:
-    """Return whether the store has a success for ``request``. If so, count the task in its chord."""
     if not isinstance(backend, results.Backend):
         return False
     stored = backend.get_task_meta(request.id, cache=False)

@@ -1,4 +1,4 @@
-"""Passes single requests to the pool, so that an unexpected error affects only the message that caused it.
+"""Passes task requests to the pool, and confines an unexpected error to the message that caused it.
 
 In Celery 5.7, such an error in the main process crashes the worker. In a pool callback, the error leaves the
 message unacknowledged forever. In a thread or greenlet, it also silently reduces the concurrency.
@@ -101,7 +101,6 @@ class ErrorBoundary:
             logger.exception("callback %r failed; the task continues", callback)
 
     def _finisher(self, request: Any, run: Run, callbacks: dict[str, Any]) -> Callable[..., Any]:
-        """Return the callback that reports the outcome of a task that ran in a thread or greenlet."""
         succeeded, timed_out = callbacks["callback"], callbacks["timeout_callback"]
         failed = functools.partial(self._consumer.settle, request, request.on_failure)
 
@@ -126,7 +125,7 @@ class ErrorBoundary:
         return [request for request, run in list(self._runs.items()) if run.is_waiting]
 
     def withdraw(self, only: Container[Any] | None = None) -> list[Any]:
-        """Cancel and return the requests that wait for a free thread: all, or those in ``only``."""
+        """Cancel and return the requests that wait for a free thread. ``only`` limits which are cancelled."""
         runs = list(self._runs.items())
         return [request for request, run in runs if (only is None or request in only) and run.cancel()]
 
@@ -197,7 +196,7 @@ class Run:
 
 
 def capture_errors(target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call ``target`` and return its result. If it raises, return the error instead, as prefork does."""
+    """Call ``target`` and return its result. If ``target`` raises, return the error instead of raising."""
     if green_pools.is_terminated():
         return None
     try:
@@ -209,7 +208,6 @@ def capture_errors(target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
 
 
 def _call_with_limit(seconds: float | None, target: Callable[..., Any], *args: Any) -> Any:
-    """Call ``target`` in a greenlet, and raise `HardTimeLimit` in it after ``seconds``."""
     import gevent  # noqa: PLC0415 - optional dependency
 
     with gevent.Timeout(seconds, seconds and HardTimeLimit(seconds)):

@@ -80,7 +80,7 @@ def log_errors(handler: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
-    """Return the outcome of a task after ``error`` was raised outside its body, as in a signal receiver.
+    """Return the outcome of a task when ``error`` was raised around it, for example in a signal receiver.
 
     The outcome is a failure, unless the task's success is already stored.
     """
@@ -100,7 +100,7 @@ def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
 
 
 def without_memory_error(outcome: Any) -> Any:
-    """Return a tracer's unsuccessful ``outcome``, with `TaskMemoryError` in place of a ``MemoryError``."""
+    """Return a failed task's ``outcome``, with `TaskMemoryError` in place of a ``MemoryError``."""
     exception = exception_of(outcome.retval)
     if not isinstance(exception, MemoryError):
         return outcome

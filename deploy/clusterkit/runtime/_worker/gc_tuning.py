@@ -1,12 +1,12 @@
-"""Reduces garbage collection in a worker's main process, where it took 12 % of a gevent worker's CPU time.
+"""Reduces garbage collection in a worker's main process. Untuned, it took 12 % of a gevent worker's CPU time.
 
-Python checks for cycles after every 700 new objects (2,000 from Python 3.13), which is a few tasks. A full
-collection scans all imported modules and blocks the worker for 90 ms, and Celery runs one for each new pool
-process (decision 15).
+Python checks for reference cycles after every 700 new objects (2,000 from Python 3.13), that is, every few
+tasks. A full collection scans all imported modules and blocks the worker for 90 ms. Celery runs a full
+collection for each new pool process (docs/decisions/0015).
 
-The collector counts objects, not bytes. With the threads, gevent, eventlet and solo pools, tasks run in the
-main process, and a few large objects in reference cycles would pile up; `Growth` collects them when memory
-use rises.
+Collecting less often has a risk, because the collector counts objects, not bytes. In every pool except
+prefork, tasks run in the main process, where large objects in reference cycles could pile up. `Growth`
+therefore runs a collection when memory use rises.
 """
 
 from __future__ import annotations

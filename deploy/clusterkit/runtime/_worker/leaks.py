@@ -1,7 +1,7 @@
 """Finds and releases leaks in a worker: forgotten messages, and pool capacity that no task is using.
 
-An unacknowledged message occupies part of the prefetch count until the connection closes, which can take
-months. `error_boundary` should acknowledge or reject every message; this module is the safety net.
+An unacknowledged message counts against the prefetch limit until the connection closes, possibly for months.
+`error_boundary` should acknowledge or reject every message; this module is the safety net.
 """
 
 from __future__ import annotations

@@ -128,7 +128,7 @@ class Lifecycle(BaseConsumer):
         self._limiter.submit(request, bucket)
 
     def admit(self, request: Request) -> None:
-        """Pass ``request`` to the pool. After SIGTERM, keep it to be requeued instead.
+        """Pass ``request`` to the pool. After SIGTERM, hold the request back so that it can be requeued.
 
         Celery 5.7 would still start the tasks that arrive just after the signal. A task that was already
         requeued three times is started anyway, because each requeue counts towards its delivery limit.
@@ -202,7 +202,6 @@ class Lifecycle(BaseConsumer):
 
     @staticmethod
     def _wrap_body(body: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a task's function so that ``SystemExit`` and the like become ordinary task failures."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
             try:
@@ -223,7 +222,7 @@ class Lifecycle(BaseConsumer):
     # 5. Settle. Back in the main process, the outcome decides what happens to the message.
 
     def settle(self, request: Request, callback: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call a pool ``callback`` of ``request``, such as ``on_success``. On error, reject the message."""
+        """Call a pool ``callback`` of ``request`` (e.g. ``on_success``). If it raises, reject the message."""
         try:
             if args and isinstance(outcome := args[0], tuple):  # (failed, result, seconds)
                 if outcome[0] and revokes.is_outcome(outcome):
@@ -255,7 +254,6 @@ class Lifecycle(BaseConsumer):
         self.flush_events()
 
     def _abandon(self, message: Message, error: Exception) -> None:
-        """Reject a ``message`` that raised ``error`` before it reached the pool."""
         if message.acknowledged:
             logger.critical("error after the message was acknowledged or rejected", exc_info=error)
         elif self.boundary.should_requeue(error):
@@ -303,7 +301,7 @@ class Request(BaseRequest):
             super().acknowledge()
 
     def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 - Celery's signature
-        """Requeue or dead-letter the message. If a task failure dead-letters it, record the exception."""
+        """Requeue or dead-letter the message. When dead-lettering a failed task, record its exception."""
         if not requeue and not self.acknowledged and self.current_failure:
             rejections.recorder(self.app, self.hostname).write(self.message, self.current_failure, ran=True)
         super().reject(requeue)

@@ -1,8 +1,9 @@
 """Keeps one dead-letter notifier (`clusterkit.runtime.services.deadletter_notifier`) running on each host.
 
-The notifier stores a failure for each dead-lettered task. Each worker runs this file as a separate process,
-which exits with the worker. The process that gets the host's lock becomes the notifier, and the others wait.
-A separate process keeps the notifier's blocking calls and errors away from the worker.
+The notifier stores a failure result for each dead-lettered task. Each worker starts this module as a child
+process that exits with the worker. The child that gets a host-wide lock becomes the notifier, and the other
+children wait for the lock. A separate process keeps the notifier's blocking calls and errors away from the
+worker.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Notifier:
         self._started_at = -_RESTART_DELAY
 
     def start(self) -> None:
-        """Start the process, unless it is running, was started recently, or the app is not on a cluster."""
+        """Start the notifier process. Do nothing if it is running or just started, or without a cluster."""
         if (
             not os.environ.get(_CONFIG)
             or self._is_running()

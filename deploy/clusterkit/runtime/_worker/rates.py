@@ -4,8 +4,8 @@ Celery 5.7 holds such tasks in the worker, where they fill the prefetch count an
 module republishes the message with a countdown, and acknowledges the original once the copy is confirmed.
 
 Each delayed task reserves a future start time, called its turn, so it is republished only a few times. When
-the task returns, the rate is checked again against the latest actual starts. If many tasks return at once
-after an outage, they therefore get new turns instead of exceeding the rate.
+the task is delivered again, the worker rechecks the rate against the latest actual starts. If many tasks
+arrive at once after an outage, they therefore get new turns instead of exceeding the rate.
 """
 
 from __future__ import annotations
@@ -89,9 +89,10 @@ class Schedule:
     def reserve(
         self, now: float, per_second: float, *, turn: float | None, hold: float, until: float
     ) -> tuple[bool, float]:
-        """Reserve a start time for a task. Return whether it is within ``hold`` seconds, and the time.
+        """Reserve a start time for a rate-limited task, and return ``(may_start, start_time)``.
 
-        ``turn`` is the time that the task reserved earlier, if any. ``until`` is the task's expiry time.
+        ``may_start`` is True if the task can start within ``hold`` seconds. ``turn`` is the start time that
+        the task reserved earlier, or None. ``until`` is the task's expiry time.
         """
         burst = min(max(int(per_second), 1), _MAX_BURST)
         latest = now + max(hold, HOLD)
@@ -123,21 +124,21 @@ class Rate:
         self.held.clear()
 
     def reserve(self, **task: Any) -> tuple[float, bool, float]:
-        """Reserve a start time. Return (now, whether the task may start in this worker, start time)."""
+        """Reserve a task's start time. Return (current time, True if no delay is needed, start time)."""
         now = time.time()
         return now, *self.schedule.reserve(now, self.per_second, **task)
 
 
 @dataclass(eq=False)
 class ClusterRate(Rate):
-    """A rate limit shared by all workers. It applies per worker while the result store is down."""
+    """A rate limit shared by all workers. While the result store is down, each worker counts on its own."""
 
     name: str = ""
     store: Any = None
     _skip_store_until: float = 0.0
 
     def reserve(self, **task: Any) -> tuple[float, bool, float]:
-        """Reserve a start time in the result store. Return (the store's time, may start, start time)."""
+        """Reserve a task's start time in the result store. Return the same tuple as `Rate.reserve`."""
         if time.monotonic() >= self._skip_store_until:
             try:
                 return self._reserve_in_store(**task)
@@ -177,7 +178,6 @@ class Limiter:
 
     @functools.cached_property
     def _can_delay(self) -> bool:
-        """Whether the broker supports native delayed delivery."""
         app = self._consumer.app
         return bool(detect_quorum_queues(app, app.connection_for_write().transport.driver_type)[0])
 
@@ -200,8 +200,8 @@ class Limiter:
     def _hold(self, rate: Rate, *, has_turn: bool) -> float:
         """Return the seconds that a rate-limited task may wait in this worker instead of in the broker.
 
-        Waiting tasks may fill only half of the prefetch count that exceeds the concurrency. A task that was
-        delayed before is exempt from that limit if the rate is at most one per second.
+        Waiting tasks may use at most half of the spare prefetch (prefetch count minus concurrency). A task
+        that was delayed before is exempt from that limit if the rate is at most one task per second.
         """
         if not self._can_delay:
             return math.inf
@@ -228,7 +228,6 @@ class Limiter:
         self._consumer.on_task_request(request)
 
     def _delay(self, request: Any, rate: Rate, turn: float, seconds: float) -> None:
-        """Make the pool republish ``request`` with a delay of about ``seconds``, instead of running it."""
         headers = request.message.headers
         deliveries = (headers.get(DELIVERIES) or 0) + (headers.get("x-delivery-count") or 0)
         if deliveries > _MAX_DELIVERIES:
@@ -246,7 +245,6 @@ class Limiter:
         self._to_pool(request)
 
     def _publish(self, request: Any, headers: dict[str, Any], due: float, pool: Any, **_: Any) -> None:
-        """Republish ``request`` with a delay, through ``pool``. Raise `TaskRevokedError` if it is revoked."""
         if request.revoked():
             raise TaskRevokedError(request.id)
         message = request.message
@@ -279,7 +277,7 @@ class Limiter:
             task_ready(request)
 
     def _failed(self, request: Any, problem: Any, *_: Any) -> None:
-        """Requeue the original message. If the broker also has the copy, the task runs twice."""
+        """Requeue a rate-limited task's message after its delayed copy could not be published."""
         if not request.acknowledged:
             error = OperationalError(f"cannot republish the rate-limited task: {problem}")
             self._consumer.boundary.abandon(request, error)

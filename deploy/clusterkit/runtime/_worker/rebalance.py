@@ -2,7 +2,7 @@
 
 On quorum queues the prefetch count applies to each queue. A worker that is busy with long tasks from one
 queue still prefetches from the others, and those tasks would wait while another worker is idle. The worker
-requeues them, and pauses their queue until a running task finishes (docs/decisions/0014).
+requeues them, and stops consuming from their queue until a running task finishes (docs/decisions/0014).
 """
 
 from __future__ import annotations
@@ -71,7 +71,6 @@ class Rebalancer:
         self._resume(tasks, queue, running)
 
     def _resume(self, tasks: Any, queue: str, running: set[Any]) -> None:
-        """Consume from ``queue`` again once the pool has room or one of the ``running`` requests ends."""
         if tasks is not self._consumer.task_consumer or not self._is_consuming():
             return  # a new connection starts with all queues
         size, busy = slot_usage(self._consumer)

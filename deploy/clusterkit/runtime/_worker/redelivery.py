@@ -78,8 +78,8 @@ def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
 def has_uncounted_delivery(message: Message) -> bool:
     """Return whether a redelivered ``message`` must be requeued once more to raise its delivery count.
 
-    From RabbitMQ 4.3 a consumer timeout does not count towards the delivery limit, so a task that never
-    finishes would be redelivered forever. A rejection does count.
+    From RabbitMQ 4.3, a redelivery after a consumer timeout does not count towards the delivery limit. A task
+    that never finishes would be redelivered forever. Rejecting the message with requeue does raise the count.
     """
     delivered, counted = (message.headers.get(name) or 0 for name in ("x-acquired-count", "x-delivery-count"))
     return bool(delivered > 2 * counted)  # each uncounted delivery is followed by one rejection

@@ -60,7 +60,7 @@ class Reporter:
             self.report()
 
     def report(self, *, final: bool = False) -> None:
-        """Write the metrics, unless that was done just now. ``final`` marks the last write at shutdown."""
+        """Write the worker's metrics, unless they were just written. ``final`` marks the last write."""
         now = time.monotonic()
         if self._cluster is None or (not final and now - self._reported_at < counts.INTERVAL / 2):
             return

@@ -31,7 +31,7 @@ _MAX_DELIVERIES: Final = 3
 
 
 class Backlog(Prefetching, PoolOwner, Protocol):
-    """A consumer's prefetched requests, and the means to requeue them."""
+    """A consumer, as seen by the functions that list and requeue its prefetched requests."""
 
     waiting: deque[Any]
     boundary: ErrorBoundary
@@ -41,7 +41,7 @@ class Backlog(Prefetching, PoolOwner, Protocol):
 
 @control_command()  # type: ignore[untyped-decorator]
 def give_back(state: ControlState[Backlog]) -> dict[str, int]:
-    """Requeue all messages that are waiting for a pool slot, and return their number."""
+    """Requeue all prefetched messages whose tasks have not started, and return their number."""
     count = requeue_waiting(state.consumer, set(waiting(state.consumer)))
     if count:
         logger.info("requeued %d messages that were waiting for a slot", count)

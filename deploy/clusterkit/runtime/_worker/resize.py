@@ -1,9 +1,9 @@
 """Resizes a running worker's pool and prefetch count to match the JSON file ``$CLUSTERKIT_NODE_FILE``.
 
-The deployment writes ``{"concurrency": N}``, or bounds for `autosize`, and the worker reads it every second.
-Celery 5.7.0's ``pool_grow`` and ``pool_shrink`` are not usable: shrinking can kill a process that was just
-sent a task, a busy pool refuses to shrink, ``inspect stats`` keeps the old size, and on quorum queues the new
-prefetch count never reaches the broker.
+The deployment writes ``{"concurrency": N}``, or autoscaling bounds, to the file. The worker reads the file
+every second. Celery 5.7.0's ``pool_grow`` and ``pool_shrink`` are not usable: shrinking can kill a process
+that was just sent a task, a busy pool refuses to shrink, ``inspect stats`` keeps the old size, and on quorum
+queues the new prefetch count never reaches the broker.
 """
 
 from __future__ import annotations
@@ -70,7 +70,9 @@ def read(path: Path) -> int | Bounds:
     try:
         concurrency = json.loads(path.read_text(encoding="utf-8"))["concurrency"]
     except (OSError, ValueError, TypeError, KeyError) as error:
-        raise BadInputError(f"{path}: cannot be read: {error!r}", next_step=next_step) from error
+        raise BadInputError(
+            f"{path}: the concurrency cannot be read: {error!r}", next_step=next_step
+        ) from error
     if isinstance(concurrency, dict):
         return Bounds(**concurrency)
     if isinstance(concurrency, bool) or not isinstance(concurrency, int) or concurrency < 1:
@@ -152,7 +154,6 @@ class ResizeStep(bootsteps.StartStopStep):
         return {STATS: asdict(self._sizer.bounds) | state}
 
     def _read(self) -> int | Bounds:
-        """Return the size in the file, or the last valid size while the file is invalid."""
         try:
             self._configured, problem = read(self._path), ""
         except BadInputError as error:

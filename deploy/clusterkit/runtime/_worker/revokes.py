@@ -1,12 +1,13 @@
-"""Keeps revoked tasks from running. The result store holds all revoked ids; a worker holds only hashes.
+"""Prevents revoked tasks from starting. The result store has the revoked ids; a worker has only their hashes.
 
 In Celery 5.7 each worker keeps the last 50,000 ids for three hours, and its main process queries the result
-store for each id: revoking 100,000 tasks blocked all workers for minutes. It also reports a task as revoked
-while another worker is still running it.
+store for each id: revoking 100,000 tasks blocked all workers for minutes. Celery also reports a task as
+revoked while another worker is still running it.
 
 In clusterkit, the sender records the ids in the result store, then notifies the workers. A worker queries the
-store only for a task that was delayed or whose id is in its 4 MB table of hashes. A worker also records which
-revoked tasks it has already received; callers see all others as REVOKED (`_store.revokes`).
+store only for a task that was delayed or whose id is in its 4 MB table of hashes. A worker also records in
+the store which of the revoked tasks it has already received. Callers see every other revoked task as REVOKED
+(`_store.revokes`).
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def is_outcome(result: Any) -> bool:
 
 
 def invalidate() -> object:
-    """Flag the worker's table of revoked ids as incomplete, so that each task is checked in the store."""
+    """Mark the worker's table of revoked ids as incomplete, so that the store is queried for each task."""
     marks[COMPLETE] = 0
     token = object()
     _current_load.append(token)

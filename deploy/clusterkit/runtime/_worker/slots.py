@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Slots:
-    """Passes the waiting requests of ``consumer`` to its gevent or eventlet pool whenever it has room."""
+    """Passes the waiting requests of ``consumer`` to its gevent or eventlet pool when a greenlet is free."""
 
     def __init__(self, consumer: Backlog) -> None:
         self._pool, self._boundary, self._waiting = consumer.pool, consumer.boundary, consumer.waiting

@@ -59,7 +59,7 @@ def attach(collector: str, pool: Any) -> None:
 def start_exporting(collector: str) -> None:
     """Export the spans of this process to ``collector``, unless the app has set its own tracer provider.
 
-    A thread exports them every few seconds. They are dropped while the collector is unreachable.
+    A thread exports the spans every few seconds. Spans are dropped while the collector is unreachable.
     """
     if not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
         return
@@ -117,7 +117,6 @@ def traced(task: Any, tracer: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _record_outcome(span: trace.Span, outcome: Any) -> None:
-    """Record the state and exception of an unsuccessful task in ``span``."""
     state, error = outcome.info.state, outcome.info.retval
     span.set_attribute("celery.state", state)
     if state == states.FAILURE:

@@ -1,7 +1,7 @@
 """Validates a task message before Celery sees it: every field that the worker or the result backend reads.
 
-Celery 5.7 checks little on arrival. A wrong type later crashes the main process, and then the next worker's,
-or silently kills a greenlet and leaves its message unacknowledged forever.
+Celery 5.7 checks little on arrival. A field of the wrong type can crash each worker that receives the
+message. It can also silently kill a greenlet and leave the message unacknowledged forever.
 
 Every message that Celery can run is accepted: fields may be missing or null, unknown headers belong to the
 app, and clients in other languages may send ``[]`` for an empty object. Harmless type errors are corrected.
@@ -65,7 +65,6 @@ def _none_or(rule: _Rule) -> _Rule:
 
 
 def _empty_or(rule: _Rule) -> _Rule:
-    """Skip ``rule`` for falsy values, for a field that Celery reads only if it is truthy."""
     return lambda value: rule(value) if value else ""
 
 
@@ -159,7 +158,6 @@ def _list_of(rule: _Rule) -> _Rule:
 
 
 def _signature(value: Any, depth: int = 0) -> str:
-    """Check a signature, including the signatures nested in a chain, group or chord."""
     problem = _object(value)
     if problem:
         return problem
@@ -315,21 +313,24 @@ def check(message: Message) -> None:
     payload = message.payload
     if "task" in headers:
         if "id" not in headers:
-            raise MalformedTaskError("header id is missing")
+            raise MalformedTaskError("header id is missing from the task message")
         if isinstance(payload, dict):  # a hybrid of protocols 1 and 2
             if "args" not in payload:
-                raise MalformedTaskError("the body is an object without args")
+                raise MalformedTaskError("the message body is an object without args")
             _check_protocol_1(payload)
         else:
             _check_protocol_2(payload)
     elif isinstance(payload, dict) and "task" in payload:
         if "id" not in payload:
-            raise MalformedTaskError("id is missing in the body")
+            raise MalformedTaskError("the task id is missing in the body")
         _check_protocol_1(payload)
 
 
 def explain(message: Message, error: Exception) -> Exception:
-    """Return an error that names the invalid header of an undecodable ``message``; otherwise ``error``."""
+    """Return an error that explains why ``message`` cannot be decoded.
+
+    If a header is invalid, the returned error names that header. Otherwise return the original ``error``.
+    """
     headers = message.headers or {}
     problem = _first_problem(_HEADERS, headers)
     if problem:
@@ -362,7 +363,6 @@ def _convert(fields: dict[str, Any]) -> None:
 
 
 def _simplify(fields: dict[str, Any]) -> None:
-    """Normalize valid fields for Celery: 1.0 becomes 1, and an expiry in the year 9999 becomes None."""
     for name in _WHOLE:
         if isinstance(fields.get(name), float):
             fields[name] = int(fields[name])
@@ -381,7 +381,6 @@ def _check_protocol_2(body: Any) -> None:
 
 
 def _first_problem(rules: Mapping[str, _Rule], values: Mapping[Any, Any]) -> str:
-    """Check ``values`` against ``rules``. Return the first invalid field's name and problem, or ""."""
     for name, value in values.items():
         rule = rules.get(name)
         if rule is None:

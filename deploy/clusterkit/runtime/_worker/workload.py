@@ -1,6 +1,7 @@
 """Measures a worker's load and its host's capacity for `autosize`, without blocking.
 
-`queue_depth` supplies the queue lengths, and `reporter` the other workers that share those queues.
+The module `queue_depth` supplies the queue lengths. The module `reporter` lists the other workers that
+consume from the same queues.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class Process:
         self._previous = (time.process_time(), time.monotonic())
 
     def capacity(self, size: int) -> float:
-        """Return the concurrency limit: ``size`` if this process is using a full core, else infinity."""
+        """Return the concurrency limit: the current ``size`` if the process uses a full core, or infinity."""
         before, self._previous = self._previous, (time.process_time(), time.monotonic())
         busy, seconds = (now - then for now, then in zip(self._previous, before, strict=True))
         return size if busy >= FULL * seconds else math.inf
@@ -101,7 +102,10 @@ class Host:
         self._share = 1.0
 
     def capacity(self, size: int, pids: list[int], busy: int) -> float:
-        """Return the most processes that the host can run. The pool has ``size``, of which ``busy`` work."""
+        """Return the most pool processes that the host's CPU cores and memory can support.
+
+        ``size`` is the current number of pool processes, and ``busy`` is how many of them are running a task.
+        """
         cores = len(os.sched_getaffinity(0))
         self._update_share({pid: _cpu_demand(pid) for pid in pids}, busy)
         largest = max(map(memory.resident, pids), default=0)
