@@ -51,7 +51,7 @@ class App:
 
 
 def make(source: AppSource, name: str, target: Path) -> App:
-    """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the `celery_app` value."""
+    """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path."""
     if source.kind == "wheel":
         return App(Path(source.location), source.extras)
     folder = Path(source.location)
@@ -71,7 +71,6 @@ def make(source: AppSource, name: str, target: Path) -> App:
 
 
 def _check_module(module: str, folder: Path, wheel: Path) -> None:
-    """Raise `ReleaseError` if the app's module is in ``folder`` but was not packed into ``wheel``."""
     with zipfile.ZipFile(wheel) as archive:
         packed = {PurePosixPath(name).parts[0] for name in archive.namelist()}
     if (folder / f"{module}.py").exists() and not packed & {module, f"{module}.py"}:
@@ -82,7 +81,7 @@ def _check_module(module: str, folder: Path, wheel: Path) -> None:
 
 
 def _check_passwords(wheel: Path) -> None:
-    """Reject a wheel with a password in a package URL, which every user on a host could read."""
+    """Reject a wheel that has a password in a package URL: every user on a host can read the wheel."""
     with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if _BUILD_FILES.fullmatch(name)]
         found = [name for name in names if _PASSWORD.search(_read_build_file(archive, name))]

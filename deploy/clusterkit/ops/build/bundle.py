@@ -66,7 +66,7 @@ tar --create --numeric-owner --owner=0 --group=0 --mode=u=rwX,go=rX bundle.json 
 
 @dataclass(frozen=True)
 class Bundle:
-    """An archive of Debian packages for offline hosts. ``packages`` omits the included dependencies."""
+    """An archive of Debian packages for offline hosts. ``packages`` names only those that were requested."""
 
     path: Path
     release: str

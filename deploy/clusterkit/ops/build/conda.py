@@ -1,7 +1,7 @@
 """Install pinned conda-forge packages into a per-user cache.
 
 `python -m clusterkit.ops.build.conda SPECS LOCK` resolves the match specs in SPECS and writes the lock file.
-An installation reads only the lock: it downloads no index and solves nothing.
+Installing reads only the lock file, so it needs neither a package index nor a dependency solver.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class UnavailableError(Exception):
 
 
 def pinned(lock: Path) -> dict[str, str]:
-    """Return the packages that ``lock`` pins for this platform, as a map of channel path to SHA-256.
+    """Return the packages that ``lock`` pins for this platform. Keys are URL paths; values are hashes.
 
     Raises:
         UnavailableError: the lock has no packages for this processor or C library.
@@ -58,7 +58,7 @@ def pinned(lock: Path) -> dict[str, str]:
     if not packages:
         raise UnavailableError(f"no packages are pinned for {machine}")
     if library != "glibc" or _numbers(version) < _numbers(_GLIBC):
-        raise UnavailableError(f"its packages need glibc {_GLIBC} or later")
+        raise UnavailableError(f"the conda-forge packages need glibc {_GLIBC} or later")
     return packages
 
 
@@ -83,7 +83,7 @@ def is_installed(prefix: Path) -> bool:
 def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], None]) -> None:
     """Install ``packages`` into ``prefix`` unless already installed. ``report`` gets progress messages.
 
-    Concurrent calls wait for the first call. An interrupted installation is removed and repeated.
+    Concurrent calls wait for the first call. An interrupted installation is deleted and started again.
 
     Raises:
         UnavailableError: a download failed, or the cache is not writable.
@@ -199,7 +199,6 @@ async def _solve(specs: list[str], subdir: str) -> dict[str, str]:
 
 
 def _pin(specs_file: Path, lock: Path) -> None:
-    """Resolve the package specs in ``specs_file`` for each platform, and write the result to ``lock``."""
     from rattler.exceptions import SolverError  # noqa: PLC0415 - as above
 
     lines = (line.partition("#")[0].strip() for line in specs_file.read_text(encoding="utf-8").splitlines())

@@ -47,7 +47,6 @@ def advice(message: str, target: Target, app: App, pins: Iterable[str]) -> str:
 
 
 def _requirement_lines(folder: Path, names: set[str]) -> Iterator[str]:
-    """Yield ``file:line: text`` for each line in the project that requires one of the packages ``names``."""
     files = [path for path in (folder / "requirements.txt", folder / "pyproject.toml") if path.exists()]
     for path in files:  # included files are appended during the loop
         for number, line in enumerate(path.read_text(errors="replace").splitlines(), 1):

@@ -59,7 +59,7 @@ def engine_problem() -> str:
 
 
 def ensure_engine(log: Path, report: Report) -> None:
-    """Check that the Docker engine responds. As root, install and start it if necessary.
+    """Check that the Docker engine responds. When run as root, install or start the engine if needed.
 
     Without systemd, the engine is started in the background and logs to ``log``.
 
@@ -122,7 +122,9 @@ def ensure_image(root: Path, name: str, release: str, report: Report) -> str:
 
 
 def ensure_base(release: str, report: Report) -> str:
-    """Return the tag of Debian's slim image for ``release``. Pull a missing image, or else debootstrap it.
+    """Return the tag of Debian's slim image for ``release``. Pull the image if it is missing.
+
+    If the pull fails, create the image with debootstrap.
 
     Raises:
         PreflightError: the image can be neither pulled nor created with debootstrap.
@@ -139,7 +141,7 @@ def ensure_base(release: str, report: Report) -> str:
                 f"cannot pull the image {tag}, and only root can create it with debootstrap",
                 [error],
                 next_step="give Docker a registry it can reach (registry-mirrors in /etc/docker/daemon.json),"
-                " or run this once as root",
+                " or run this command once as root",
             ) from error
         _debootstrap(release, tag, report)
     return tag

@@ -101,7 +101,7 @@ def ignored(folder: Path) -> frozenset[Path]:
 
 
 def left_out(folder: Path) -> list[str]:
-    """Return the git-ignored paths and `.env` files in ``folder``, which are left out of the app's wheel."""
+    """Return the paths in ``folder`` that the app's wheel omits: git-ignored paths and `.env` files."""
     paths = {*ignored(folder), *folder.glob(".env"), *folder.glob("*/.env")}
     return sorted(
         f"{path.relative_to(folder)}{'/' * path.is_dir()}"

@@ -20,7 +20,7 @@ _IMPORT: Final = re.compile(r"^[ \t]*(?:from|import)[ \t]+(\w+)", re.MULTILINE)
 
 
 def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
-    """Return the ``names`` in ``folder`` that are not source files. Set ``top`` for the project's root.
+    """Return the ``names`` in ``folder`` that are not source files. ``top`` is true in the project root.
 
     ``.env`` files do not count as source: they hold local settings and passwords, which must not be deployed.
     """

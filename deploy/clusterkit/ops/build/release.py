@@ -138,7 +138,7 @@ def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
 def _same_siblings(resolved: Path, app: App) -> bool:
     """Return whether the dependency resolution cached in the file ``resolved`` can apply to ``app``.
 
-    It cannot if it includes other local projects and was made for an app in a different folder.
+    A resolution that includes other local projects applies only to an app in the same folder as before.
     """
     recorded = json.loads(resolved.read_text()) if resolved.exists() else {}
     return not recorded.get("beside") or recorded.get("app") == str(app.folder)

@@ -35,8 +35,8 @@ _RETRY: Final = f"check the network, or set {conda.MIRROR} to a mirror of conda-
 def prefetched(cluster: Cluster) -> Iterator[None]:
     """Download RabbitMQ and Valkey in the background while the block runs, to speed up `provide`.
 
-    Only a new cluster under supervisord needs the download. It runs in a separate process, so that an error
-    or Ctrl-C does not wait for it. Failures are ignored: `provide` retries the download and reports them.
+    Only a new cluster under supervisord needs the download. A separate process downloads, so that an error
+    or Ctrl-C can end the command at once. A failed download is ignored here, because `provide` retries it.
     """
     packages: dict[str, str] = {}
     if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
@@ -54,20 +54,20 @@ def prefetched(cluster: Cluster) -> Iterator[None]:
 
 
 def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
-    """Install RabbitMQ and Valkey if the cluster runs under supervisord. Return warnings for the operator.
+    """Install RabbitMQ and Valkey if the cluster runs under supervisord. Return warnings to show the user.
 
-    A new cluster gets pinned packages from conda-forge. If that fails, it uses the operating system's
-    packages. A cluster that already has data keeps the servers that wrote the data. Call this function before
-    computing the playbooks' variables, which contain the servers' paths.
+    A new cluster gets pinned packages from conda-forge. If the download fails, the cluster uses the
+    operating system's packages. A cluster that already has data keeps its current server versions. Call this
+    function before computing the playbooks' variables, because those contain the servers' paths.
 
     Raises:
-        PreflightError: no servers are available, or a download has the wrong hash.
+        PreflightError: RabbitMQ or Valkey cannot be installed, or a download has the wrong hash.
     """
     if cluster.service_backend != "supervisor":
         return ()
     if servers.has_data(cluster):
         if not _restore(cluster, report):
-            _check_system("this cluster runs the machine's own servers", "")
+            _check_system("this cluster runs the system-wide RabbitMQ and Valkey", "")
         return ()
     try:
         cached(conda.pinned(cluster.root / LOCK), report).save(cluster)
@@ -104,8 +104,8 @@ def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
             installed = cached(installed.packages, report)
         except conda.UnavailableError as error:
             raise PreflightError(
-                f"the cluster's servers are missing from {installed.prefix}, and cannot be reinstalled from"
-                f" conda-forge ({error}); other versions may not read their data",
+                f"RabbitMQ and Valkey are missing from {installed.prefix}, and cannot be reinstalled from"
+                f" conda-forge ({error}); other versions may not read the cluster's data",
                 next_step=_RETRY,
             ) from error
         installed.save(cluster)

@@ -54,7 +54,7 @@ _INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S
 
 @dataclass(frozen=True)
 class Resolved:
-    """Where the app's dependencies came from."""
+    """Describes the sources of an app's resolved dependencies: local projects, a package index or URLs."""
 
     siblings: frozenset[Path]
     """Folders of other local projects that the app depends on, as in a monorepo."""
@@ -63,7 +63,7 @@ class Resolved:
 
 
 def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> Resolved:
-    """Write ``archive``: a tar of all wheels for ``target``, ``requirements.txt`` and ``app.txt``.
+    """Write a tar ``archive`` of ``requirements.txt``, ``app.txt`` and all wheels for ``target``.
 
     ``runtime`` is the wheel of clusterkit's runtime library; the folder ``kit`` has its pinned dependencies.
 

@@ -64,7 +64,8 @@ class Target:
     def markers(self) -> dict[str, str]:
         """The environment for evaluating requirement markers (PEP 508).
 
-        The patch level is 0, because a requirement for an early patch release is harmless on a later one.
+        The Python version is given as X.Y.0. That may add a dependency that only early patch releases need,
+        but such a dependency is harmless.
         """
         return {
             "implementation_name": "cpython",
@@ -96,7 +97,7 @@ def own_target() -> Target:
 
 
 def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
-    """Return a folder in ``cache`` with the wheels that ``lock`` pins for ``target``; download if missing.
+    """Download the wheels that ``lock`` pins for ``target`` unless ``cache`` has them. Return the folder.
 
     Raises:
         ReleaseError: the download failed.
@@ -203,7 +204,7 @@ def fetch(wanted: list[str], folder: Path, target: Target, source: Path | None) 
             f"cannot download or build a wheel for Python {target.python} on {target.machine}:"
             f" {', '.join(lacking)}",
             next_step="choose versions that publish a wheel,"
-            f" or use a control machine with Python {target.python}, which can build them",
+            f" or build the wheels on a control machine with Python {target.python}",
         )
 
 

@@ -1,4 +1,4 @@
-"""Resolve host addresses and list the names for host certificates."""
+"""Resolve host addresses, and list the names that each host's TLS certificate must cover."""
 
 from __future__ import annotations
 

@@ -189,7 +189,7 @@ def _node_alerts(cluster: Cluster) -> Iterator[Alert]:
 def _unconsumed(queues: str, workers: str) -> str:
     """Return PromQL for queues that have messages but no consumers.
 
-    It does not match while ``workers`` are fully busy, since a worker full of long tasks pauses consuming.
+    The expression does not match while ``workers`` are fully busy, because a busy worker may pause consuming.
     """
     return (
         f"clusterkit_queue_messages_ready{queues} > 0 and clusterkit_queue_consumers{queues} == 0"

@@ -27,7 +27,7 @@ CA_FILE: Final = "ca.pem"
 def cluster_file(
     cluster: Cluster, secrets: Secrets, role: str, tasks: dict[str, str | None] | None = None
 ) -> ClusterFile:
-    """Return the connection settings of ``role``: a service such as `worker`, or a producer's user name."""
+    """Return the connection settings for ``role``. A role is a service (`worker`) or a producer's user."""
     return ClusterFile(
         cluster=cluster.name,
         role=role,
@@ -61,7 +61,7 @@ def _broker_addresses(cluster: Cluster, role: str) -> list[str]:
 
     Services on hosts get one DNS name that resolves to all brokers: py-amqp tries each address within
     milliseconds, whereas a Celery worker given a list of URLs stalls on a dead broker. The control machine
-    cannot resolve that name and runs no workers, so its users get a list of addresses.
+    cannot resolve that name and runs no workers, so clients on that machine get a list of addresses.
     """
     if cluster.tls and role in ROLES_ON_HOSTS:
         return [cluster.internal_name("brokers")]
@@ -94,7 +94,7 @@ def path_of(cluster: Cluster, producer: str) -> Path:
 
 
 def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None]) -> None:
-    """Write each producer's and the operator's connection file on this machine; delete obsolete files."""
+    """Write a connection file for each producer and for the `operator` user. Delete obsolete files."""
     files = {path_of(cluster, one.name): one.user for one in cluster.all_producers}
     (cluster.state_dir / _PRODUCERS).mkdir(mode=0o700, exist_ok=True)
     for old in (cluster.state_dir / _PRODUCERS).iterdir():

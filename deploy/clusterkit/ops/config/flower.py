@@ -1,4 +1,4 @@
-"""Configure Flower: one instance without TLS, or a read-only and an admin instance behind a TLS proxy."""
+"""Configure Flower. A TLS cluster gets a read-only and an admin instance; others get a single instance."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def to_ansible(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
 
 
 def services(cluster: Cluster) -> list[str]:
-    """Return the service names of the metrics exporter and Flower on a host in the `monitors` group."""
+    """Return the names of the Flower and metrics exporter services that run on each `monitors` host."""
     return ["metrics", "flower", "flower-admin"] if cluster.tls else ["metrics", "flower"]
 
 

@@ -63,10 +63,10 @@ def command(cluster: Cluster) -> str:
 def manual_changes(
     before: Iterable[str], now: Iterable[str], commands: Sequence[tuple[float, float]]
 ) -> list[str]:
-    """Return the changes between two file listings of a host that were not made by clusterkit.
+    """Compare two file listings of a host, and return the changes that clusterkit did not make.
 
     ``commands`` holds the (start, end) Unix times of clusterkit's own commands; changes at those times are
-    ignored. Deletions and new directories have no timestamp, so are reported only if ``commands`` is empty.
+    ignored. Deletions and new directories have no timestamp. They are reported only if ``commands`` is empty.
     """
     old, new = (dict(line.rpartition(": ")[::2] for line in lines) for lines in (before, now))
     found = []

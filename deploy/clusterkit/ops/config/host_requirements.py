@@ -50,12 +50,12 @@ class HostFacts:
         return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return the facts as a dict, without ``running``, whose value a deployment changes."""
+        """Return the facts as a dict. Omit the ``running`` field, because a deployment changes its value."""
         return {name: value for name, value in asdict(self).items() if name != "running"}
 
 
 def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
-    """Return the ports that must be free on each host, with the inventory key that sets each."""
+    """Return the ports that must be free on each host, each with the inventory key that configures it."""
     numbers = cluster.ports.model_dump()
     return {
         name: [
@@ -77,7 +77,7 @@ def packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
 
 
 def preflight_packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
-    """Return the apt packages to check on each host. Under supervisord, omit RabbitMQ and Valkey."""
+    """Return the apt packages to check on each host. Omit RabbitMQ and Valkey on a supervisord cluster."""
     if cluster.service_backend != "supervisor":
         return packages(cluster)
     return {name: list(_others(cluster, host)) for name, host in cluster.hosts.items()}

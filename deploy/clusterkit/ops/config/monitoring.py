@@ -36,7 +36,7 @@ def job_name(cluster: Cluster) -> str:
 
 
 def job(cluster: Cluster, url: str, password: dict[str, str]) -> dict[str, Any]:
-    """Return the scrape config for ``url``. ``password`` has the key `password` or `password_file`."""
+    """Return Prometheus' scrape config for ``url``. ``password`` is merged into its `basic_auth` section."""
     place = urlsplit(url)
     return {
         "job_name": job_name(cluster),
@@ -54,7 +54,7 @@ def to_yaml(content: dict[str, Any]) -> str:
 
 
 def to_ansible(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) -> dict[str, str]:
-    """Return the files for the `prometheus` role by name, or nothing if Prometheus is disabled.
+    """Map file names to contents for the `prometheus` role. The result is empty if Prometheus is disabled.
 
     ``alert_secrets`` holds the values of the secrets in `alerts`. The contents are base64-encoded so that
     Ansible does not expand the `{{ }}` in alert templates.

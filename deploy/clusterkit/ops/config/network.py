@@ -19,7 +19,7 @@ Source = Group | Literal["clients", "control"]
 
 @dataclass(frozen=True)
 class Port:
-    """A port's service, the group that runs it, and the remote sources allowed to connect."""
+    """A TCP port: the listening service, that service's host group, and the sources allowed to connect."""
 
     group: Group
     service: str
@@ -145,7 +145,7 @@ def firewall(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 def names(cluster: Cluster) -> dict[str, list[dict[str, str]]]:
     """Return each host's /etc/hosts entries, as mappings with ``address`` and ``name``.
 
-    Worker hosts are not listed on other hosts, so adding one does not change any other host's file.
+    A worker host is not listed in the other hosts' files, so adding a worker host changes none of them.
     """
     if not cluster.tls:
         return {name: [] for name in cluster.hosts}

@@ -52,7 +52,7 @@ _REVOKER: Final = f"(~{_REVOKED} +zadd)"
 
 @dataclass(frozen=True)
 class ResultAcl:
-    """One user's ACL: ``rules`` on the Redis servers, ``sentinel`` on the Sentinels ("" for no access)."""
+    """One user's ACL rules: ``rules`` for Redis, and ``sentinel`` for Sentinel (empty means no access)."""
 
     role: str
     """User name: a service role or a producer."""
@@ -61,7 +61,7 @@ class ResultAcl:
     sentinel: str = ""
 
     def to_ansible(self) -> dict[str, str]:
-        """Return an item of the role's variable ``valkey_users``."""
+        """Return this ACL as an item of the Ansible variable ``valkey_users``."""
         return {"name": self.role, "rules": self.rules, "sentinel_rules": self.sentinel}
 
 

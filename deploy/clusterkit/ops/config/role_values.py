@@ -1,8 +1,8 @@
 """Evaluate an Ansible role's container definition locally, without running a playbook.
 
-Each role defines ``ROLE_container`` (`services` and `files`) in ``vars/container.yml``. Ansible renders it
-with the variables of a normal deployment, so each service is defined only once
-(``docs/decisions/0001-inventory-model.md``).
+A role's ``vars/container.yml`` defines ``<role>_container``: the services and files that the role needs in a
+container. That definition is rendered with the variables of a normal deployment, so hosts and containers
+share one definition of each service (``docs/decisions/0001-inventory-model.md``).
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
 
 
 def ignored_priorities(urgent: list[str], version: str) -> list[str]:
-    """Return a warning if RabbitMQ ``version`` ignores priorities. ``urgent`` names tasks that set one."""
+    """Return a warning if RabbitMQ ``version`` ignores priorities. ``urgent`` lists tasks with a priority."""
     if capabilities.of(version).priorities:
         return []
     what = f"RabbitMQ {version} ignores the priority of these tasks: {', '.join(urgent)}"

@@ -246,10 +246,10 @@ def members(cluster: Cluster) -> list[dict[str, str]]:
 def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
     """Return RabbitMQ's `consumer_timeout` in milliseconds, for ``queue`` or for the whole cluster.
 
-    The broker requeues a message that stays unacknowledged for longer. Workers acknowledge late, so a worker
-    node can hold a prefetched message for ``number of queues * prefetch_multiplier * time_limit`` seconds.
-    The timeout is the largest such value among the consuming nodes plus 300 s, and at least 30 minutes.
-    If a task sets a longer time limit of its own, raise the node's ``time_limit``.
+    The broker requeues a message that is not acknowledged within this timeout. With late acknowledgement, a
+    worker node can hold a message for ``number of queues * prefetch_multiplier * time_limit`` seconds.
+    The timeout is 300 s more than the longest such time of any consuming node, and at least 30 minutes.
+    If a task sets a longer time limit of its own, increase the node's ``time_limit`` to match.
 
     From RabbitMQ 4.3 a policy sets the timeout per queue. Older versions use the cluster-wide value.
     """
@@ -358,7 +358,6 @@ def _queue_policy(cluster: Cluster, name: str) -> dict[str, Any]:
 
 
 def _task_bindings(cluster: Cluster) -> list[dict[str, Any]]:
-    """Return the bindings that route immediate tasks, delayed tasks and dead letters to their queues."""
     bindings = [_binding(DEAD_LETTERS, queue, "#") for queue in (DEAD_LETTERS, NOTIFICATIONS)]
     for queue in cluster.queues:
         delayed = f"#.{queue}"

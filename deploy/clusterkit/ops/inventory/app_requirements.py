@@ -28,7 +28,7 @@ def package(value: str) -> str:
 
 
 def directory(value: str) -> str:
-    """Return the normalized path; raise ValueError unless it is absolute and not a system directory."""
+    """Return the path ``value``, normalized. Raise ValueError for a relative path or a system directory."""
     path = PurePosixPath(value)
     if not _PLAIN_PATH.fullmatch(value) or ".." in path.parts:
         raise ValueError(

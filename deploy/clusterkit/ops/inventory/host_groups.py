@@ -73,7 +73,7 @@ def parse(document: Document) -> HostGroups:
 def only_ansible_variables(
     document: Document, value: Any, path: KeyPath, place: str, besides: tuple[str, ...] = ()
 ) -> Iterator[Problem]:
-    """Yield a problem for each variable in ``value`` that is neither `ansible_*` nor in ``besides``."""
+    """Yield an error for each variable in ``value``, except `ansible_*` names and those in ``besides``."""
     if value is None:
         return
     if not isinstance(value, dict):

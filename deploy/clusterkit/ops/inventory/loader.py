@@ -173,7 +173,6 @@ class _Loader:
         self.positions |= document.positions
 
     def _read_other_variables(self) -> None:
-        """Reject clusterkit settings in variable files other than group_vars/all."""
         for folder in _INVENTORY_FOLDERS:
             for file in sorted((self.directory / folder).glob("**/*")):
                 below = file.relative_to(self.directory / folder)

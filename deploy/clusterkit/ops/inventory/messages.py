@@ -63,7 +63,7 @@ def describe(error: ErrorDetails) -> tuple[KeyPath, str]:
 
 
 def is_consequence(error: ErrorDetails) -> bool:
-    """Return whether ``error`` is a false "empty list" error, caused by every entry being invalid."""
+    """Return whether ``error`` reports an empty list only because Pydantic rejected all the list's items."""
     return error["type"] == "too_short" and bool(error["input"])
 
 

@@ -52,7 +52,7 @@ class RawSettings:
     root: Path
 
     def get(self, key: str, kind: type) -> Any:
-        """Return the setting ``key``, or its default if unset. Return None if that is not a ``kind``."""
+        """Return the setting ``key`` or its default. Return None if the value is not of the type ``kind``."""
         value = self.raw.get(key, Settings.model_fields[key].default)
         return value if isinstance(value, kind) and not isinstance(value, bool) else None
 

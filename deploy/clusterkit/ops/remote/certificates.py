@@ -40,7 +40,7 @@ _DAY: Final = timedelta(days=1)
 
 @dataclass(frozen=True)
 class ServedCertificate:
-    """The certificate that a server on ``host`` presents, or the ``error`` if it could not be fetched."""
+    """The certificate that a server on ``host`` presents. ``error`` is set if fetching it failed."""
 
     host: str
     server: str
@@ -62,7 +62,7 @@ class Certificates:
     """The command that renews certificates, such as `make cluster-rotate CLUSTER=lab`."""
 
     def expiries(self) -> dict[str, datetime]:
-        """Return host -> the earliest expiry of its certificates, for each host that replied."""
+        """Map each host that replied to the earliest expiry time of the host's certificates."""
         expiries: dict[str, datetime] = {}
         for one in self.served:
             if one.expiry:
@@ -70,7 +70,7 @@ class Certificates:
         return expiries
 
     def untrusted(self) -> list[ServedCertificate]:
-        """Return the certificates not issued by a current cluster CA, as after a missed CA rotation."""
+        """Return the certificates that no current cluster CA issued, such as after a missed CA rotation."""
         return [one for one in self.served if not one.trusted]
 
     def problems(self) -> list[str]:
@@ -100,7 +100,7 @@ class Certificates:
         )
 
     def line(self) -> str:
-        """Return a one-line summary: the earliest expiry and its hosts, and the expiry of the CA."""
+        """Return one line with the earliest certificate expiry, the hosts affected and the CA's expiry."""
         expiries = self.expiries()
         parts = []
         if expiries:
@@ -134,7 +134,7 @@ class Certificates:
 
 @dataclass(frozen=True)
 class Due:
-    """The hosts whose certificates need renewal. ``subject`` names the certificate that expires first."""
+    """The certificates due for renewal. ``subject`` is the first to expire, at the time ``expiry``."""
 
     hosts: tuple[str, ...]
     ca: bool
@@ -147,7 +147,7 @@ class Due:
         return bool(self.hosts) or self.ca
 
     def line(self) -> str:
-        """Return one line that says which certificates need renewal, or else which expires first."""
+        """Return a line that names the certificates to renew. If none is due, name the next to expire."""
         if self.ca:
             return "due: the certificate authority and every certificate"
         if self.hosts:
@@ -178,15 +178,15 @@ def require(cluster: Cluster) -> None:
     if not cluster.tls:
         raise PreflightError(
             f"cluster {cluster.name!r} is private to this machine and has no certificates",
-            next_step="select a cluster on hosts with CLUSTER=NAME",
+            next_step="select a cluster that uses TLS with CLUSTER=NAME",
         )
 
 
 def due_of(cluster: Cluster) -> Due:
     """Query the servers and return the certificates that need renewal. Does not lock the cluster.
 
-    The key file is read even if nothing needs renewal. A scheduled renewal job that lacks the
-    Ansible Vault password thus fails on its first run, not when the certificates are about to expire.
+    The cluster's private keys are read even if nothing needs renewal. A scheduled renewal job that lacks
+    the Ansible Vault password thus fails on its first run, not when the certificates are about to expire.
 
     Raises:
         PreflightError: the cluster has no certificates, or its keys cannot be read.

@@ -1,4 +1,4 @@
-"""Estimate how many hosts a worker node needs, from the workers' statistics and the queue lengths.
+"""Estimate how many hosts should run each kind of Celery worker, from worker statistics and queue lengths.
 
 The expected wait of a new task is the queue length divided by the rate at which tasks start (Little's law).
 Hosts are assumed to be identical, so doubling their number halves the wait.
@@ -62,7 +62,7 @@ class Demand:
     def more_hosts(self, target_wait: float) -> int:
         """Return how many hosts to add so that tasks wait at most ``target_wait`` seconds.
 
-        The result never exceeds the current number of hosts.
+        The result is capped at the current number of hosts, so one step at most doubles that number.
         """
         if not self.full or self.wait <= target_wait:
             return 0
@@ -93,7 +93,7 @@ def reports(cluster: Cluster) -> dict[str, Report]:
 
 
 def watch(cluster: Cluster) -> list[Demand]:
-    """Measure for 30 seconds, and return the load on each worker node that is not tied to specific hosts.
+    """Measure for 30 seconds, then return the load on each worker node that runs on every worker host.
 
     Raises:
         ClusterUnreachableError: the broker or the result store does not answer.
@@ -116,7 +116,7 @@ def _sample(cluster: Cluster) -> Sample:
 
 
 def of(node: str, queues: Iterable[str], samples: Sequence[Sample]) -> Demand:
-    """Compute the demand of the worker node ``node``, which consumes ``queues``, from two or more samples."""
+    """Compute the load on the worker ``node`` and its ``queues`` from two or more ``samples``."""
     own = [_by_host(node, sample) for sample in samples]
     busy = [sum(report.busy for report in one.values()) for one in own]
     waiting = {queue: min(sample.waiting.get(queue, 0) for sample in samples) for queue in queues}

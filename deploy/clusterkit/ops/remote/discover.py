@@ -26,7 +26,7 @@ PROCESS_MEMORY: Final = 64
 
 @dataclass(frozen=True)
 class NodeUse:
-    """A worker node on one host: its concurrency (``slots``), and the cores and MiB of memory it used."""
+    """A Celery worker's resource usage on one host. ``slots`` is its concurrency; ``memory`` is in MiB."""
 
     name: str
     pool: Pool
@@ -37,7 +37,7 @@ class NodeUse:
 
     @property
     def wants(self) -> int:
-        """The number of cores that the node can keep busy."""
+        """The number of CPU cores that this worker would use under full load."""
         return self.slots if self.pool in _PROCESSES else 1
 
 
@@ -87,7 +87,7 @@ class HostResources:
 
     @property
     def unused(self) -> int:
-        """The number of cores left idle when all worker nodes are fully busy; negative if oversubscribed."""
+        """The host's CPU cores minus the cores that its workers would use at full load. May be negative."""
         return self.cores - sum(node.wants for node in self.nodes)
 
     def to_json(self) -> dict[str, Any]:

@@ -3,9 +3,9 @@ r"""Wait until new worker nodes are ready, before the nodes that they replace ar
     python -m clusterkit.ops.remote.handover .cluster/lab/operator.json h4 \
         '[{"name": "worker-cpu.b", "replaces": "worker-cpu"}]' '{"cpu": ["cpu", "default"]}'
 
-The role `worker` runs this on the control machine, because only the operator may send control commands. The
-exit code is 0 if every new node consumes its queues and runs tasks. Otherwise it is 1, with the reasons on
-stderr and the names of the failed services on stdout.
+The Ansible role `worker` runs this module on the control machine, because only the broker user `operator`
+may send Celery control commands. The exit code is 0 if every new node consumes its queues and runs tasks.
+Otherwise the exit code is 1, with the reasons on stderr and the names of the failed services on stdout.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
 
 
 def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict[str, str]:
-    """Wait up to ``deadline`` seconds for new worker nodes. Return the reason for each node not ready.
+    """Wait up to ``deadline`` seconds for new workers to be ready. Map each unready worker to the reason.
 
-    A node is ready when it consumes its queues and has started any task. Idle nodes are sent test tasks.
+    A worker is ready when it consumes its queues and has started a task. Idle workers are sent test tasks.
     """
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")
@@ -93,7 +93,7 @@ def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict
 def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
     """Return whether the worker ``node`` consumes its control (pidbox) queue.
 
-    This check is cheaper than a ping, because a control command is written to every node's quorum queue.
+    This check is cheaper than a ping, which the broker would write to the control queue of every worker.
     """
     connection.connect()
     try:

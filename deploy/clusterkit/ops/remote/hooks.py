@@ -1,6 +1,7 @@
-"""Run the hooks of a release: the app's commands on one host, and notifications on this machine.
+"""Run the user's commands (hooks) before and after a release, and send notifications about the release.
 
-`cluster-up`, `cluster-release`, `cluster-rollback` and `compose-up` deploy inside ``ReleaseHooks.around()``.
+The hooks run on one host, and the notifications on the control machine. Every make target that deploys a
+release does so inside ``ReleaseHooks.around()``.
 """
 
 from __future__ import annotations
@@ -53,18 +54,18 @@ class ReleaseHooks:
 
     @property
     def due(self) -> bool:
-        """Whether the hooks must run. Only `cluster-up` skips hooks that succeeded for this release."""
+        """Whether to run the hooks. False only in `make cluster-up`, if they already ran for this release."""
         return self.how != "up" or self.record.needs_hooks(self.release, self.cluster.hooks.steps())
 
     @contextlib.contextmanager
     def around(self) -> Iterator[None]:
         """Run the `before_release` and `after_release` hooks around the block, and record that they ran.
 
-        A rollback runs only `notify`: an old release's hooks may fail on a newer database, and that must not
-        block the rollback.
+        A rollback runs only the `notify` hook. The other hooks of an old release could fail on a newer
+        database, and such a failure must not block the rollback.
 
         Raises:
-            ReleaseError: a command of the app failed.
+            ReleaseError: a hook command failed.
         """
         if not self.due:
             yield

@@ -18,7 +18,7 @@ _WITH_PORT: Final = re.compile(r"\[(.+)\]:([0-9]+)")
 
 
 def explain(output: str) -> str:
-    """Return what is wrong with a host's key and what to do, given SSH's ``output``; "" for other errors."""
+    """Return the cause and the fix of the host key error in SSH's ``output``, or "" if there is none."""
     if unknown := _UNKNOWN.search(output):
         return f"the SSH host key of {unknown[1]} is not known. To accept it, {_accept(unknown[1])}"
     if changed := _CHANGED.search(output):

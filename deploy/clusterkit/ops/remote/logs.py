@@ -28,7 +28,7 @@ _COLOURS: Final = ("cyan", "magenta", "green", "yellow", "blue", "red")
 
 
 def show(cluster: Cluster, service: str, *, lines: int, follow: bool, console: Console) -> None:
-    """Print the last ``lines`` of the log of ``service``, or of all services; ``follow`` keeps printing.
+    """Print the last ``lines`` log lines of one or all services. With ``follow``, keep printing new lines.
 
     Raises:
         BadInputError: no host has a service of that name.
@@ -89,7 +89,6 @@ def _fetch(
 
 
 def _checked(outcome: playbook.Outcome, service: str, console: Console) -> dict[str, dict[str, Any]]:
-    """Return the logs by host and warn about failed hosts. Raise BadInputError for an unknown service."""
     for failure in outcome.failures:
         console.print(
             Text(f"cannot read the logs of {failure.host}: {failure.message}", style="yellow"), soft_wrap=True
@@ -100,8 +99,8 @@ def _checked(outcome: playbook.Outcome, service: str, console: Console) -> dict[
     known = sorted({name.partition(".")[0] for name in slots})
     if service and service not in slots.union(known):
         raise BadInputError(
-            f"no service {service!r} has a log. {did_you_mean(service, known)}",
-            next_step=f"services: {', '.join(known) or 'none; the cluster was never up'}",
+            f"there is no log for service {service!r}. {did_you_mean(service, known)}",
+            next_step=f"services: {', '.join(known) or 'none; the cluster was never started'}",
         )
     return found
 

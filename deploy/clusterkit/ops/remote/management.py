@@ -78,7 +78,7 @@ class Queue:
 
 @dataclass(frozen=True)
 class Node:
-    """A RabbitMQ node. ``running`` is its state as its peers see it. Either alarm blocks publishers."""
+    """A RabbitMQ node, as reported by the HTTP API. A memory or disk alarm blocks publishers."""
 
     name: str
     running: bool
@@ -193,7 +193,7 @@ class Broker:
         return tuple(alarm for node in self._get("nodes") for alarm in _alarms(node))
 
     def members_down(self) -> dict[str, list[str]]:
-        """Map each running broker node to the quorum queues whose replica on that node is down."""
+        """Map each running broker node to the quorum queues that have a stopped replica on that node."""
         running = [node["name"] for node in self.items("nodes", "name", "running") if node.get("running")]
         return quorum_members.members_down(
             self.items("queues/%2F", "name", "members", "online"), running, self._query
@@ -212,7 +212,7 @@ class Broker:
         return Contents(self.version(), self.queues(), self.declared())
 
     def items(self, path: str, *names: str) -> list[dict[str, Any]]:
-        """Return the items that the API lists at ``path``, with only the fields ``names``."""
+        """Return the items that the API lists at ``path``. Each item has only the requested fields."""
         found: list[dict[str, Any]] = self._get(path, params={"columns": ",".join(names)})
         return found
 
@@ -234,7 +234,7 @@ class Broker:
         self._request("DELETE", f"policies/%2F/{name}")
 
     def remove_user(self, name: str) -> None:
-        """Delete an existing user, which closes its connections. Requires an administrator."""
+        """Delete an existing user and close that user's connections. Requires an administrator."""
         self._request("DELETE", f"users/{name}", timeout=_WRITE_TIMEOUT)
 
     def _get(self, path: str, params: dict[str, str] | None = None) -> Any:

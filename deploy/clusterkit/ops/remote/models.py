@@ -18,7 +18,7 @@ _METRICS: Final = ("concurrency", "processes", "running", "done", "uptime")
 
 @dataclass(frozen=True)
 class NodeStatus:
-    """The state of a worker node. ``problem`` is empty if it matches the inventory; times are in seconds."""
+    """The state of a Celery worker. ``problem`` is empty if the worker runs as the inventory specifies."""
 
     name: str
     pool: str
@@ -42,7 +42,7 @@ class NodeStatus:
 
     @property
     def answers(self) -> bool:
-        """Whether the node replied to control commands. If not, its metrics are unknown."""
+        """Whether the worker replied to Celery control commands. Without a reply, its metrics are unknown."""
         return self.problem != UNRESPONSIVE
 
     def to_json(self) -> dict[str, Any]:

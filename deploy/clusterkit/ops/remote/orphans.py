@@ -1,8 +1,8 @@
 """Stop an ``ansible-playbook`` process that outlives the clusterkit command that started it.
 
 ansible-runner starts the playbook in its own session, so the playbook would keep changing hosts after the
-command has died and released the cluster's lock. To prevent that, a watchdog process also holds the lock,
-and runs this module if the command dies.
+command has died and released the cluster's lock. A watchdog process therefore holds the lock too. If the
+command dies, the watchdog runs this module to stop the playbook.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _POLL_INTERVAL: Final = 0.2
 
 @contextlib.contextmanager
 def watched(artifacts: Path) -> Iterator[None]:
-    """Stop the playbook run in the directory ``artifacts`` if the block raises or this process is killed."""
+    """Stop a playbook if the block raises or this process dies. ``artifacts`` is the run's directory."""
     # Nobody writes to the pipe: `read` returns when this process is gone. A waiting shell costs no start-up.
     command = ["/bin/sh", "-c", 'read -r _; exec "$@"', "sh", sys.executable, "-P", "-m", __name__]
     with subprocess.Popen(
@@ -52,10 +52,10 @@ def watched(artifacts: Path) -> Iterator[None]:
 
 
 def stop(artifacts: Path, grace: float = _GRACE) -> None:
-    """Kill a playbook run, wait up to ``grace`` seconds for its running tasks, and remove its artifacts.
+    """Kill ansible-playbook, give its running tasks ``grace`` seconds to finish, and delete ``artifacts``.
 
-    ``artifacts`` is ansible-runner's directory for the run, and is named after the run's id. It is removed
-    because unread Ansible events in it may contain secrets.
+    ``artifacts`` is ansible-runner's directory for the run, and is named after the run's id. The directory
+    is deleted because its unread Ansible events may contain secrets.
     """
     deadline = time.monotonic() + grace
     while found := _processes(artifacts.name):

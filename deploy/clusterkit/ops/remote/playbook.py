@@ -125,7 +125,7 @@ class Outcome:
         return self.results.get(task, {})
 
     def retried(self, hosts: list[str], again: Outcome) -> Outcome:
-        """Return a copy in which the results of ``hosts`` are replaced by those of the rerun ``again``."""
+        """Return a copy of this outcome that takes the results of ``hosts`` from ``again``, a later run."""
         results = {
             task: {host: result for host, result in self.results.get(task, {}).items() if host not in hosts}
             | again.results.get(task, {})
@@ -204,10 +204,10 @@ def run(
     With ``partial``, failed and unreachable hosts are returned in the outcome's ``failures``, not raised.
 
     Raises:
-        InterruptedByUserError: Ctrl-C.
-        PreflightError: a check before any change found problems, or a host belongs to another checkout.
+        InterruptedByUserError: the user pressed Ctrl-C.
+        PreflightError: a preflight check failed, or a host was deployed from a different git checkout.
         ReleaseError: the release's app cannot be imported, or routes tasks to queues that do not exist.
-        PlaybookError: another task failed; the message has its output.
+        PlaybookError: any other Ansible task failed. The message includes that task's output.
     """
     if not partial:
         _check_hosts(cluster, playbook, variables)
@@ -438,7 +438,6 @@ def _secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
 
 
 def _refused_manifest(cluster: Cluster, outcome: Outcome) -> Exception | None:
-    """Return an error if the app lacks a required task or uses an unknown queue, otherwise None."""
     failed = {failure.task for failure in outcome.failures}
     if Task.CHECK_TASKS in failed:
         return MissingTasksError(outcome.failures[0].message, outcome.manifest()["tasks"])

@@ -65,11 +65,11 @@ def probe(  # noqa: PLR0913 - options by name
     but: Collection[str] = (),
     accept_busy: bool = False,
 ) -> Probes:
-    """Send test tasks to every queue until all its worker nodes have answered, for at most ``deadline`` s.
+    """Send test tasks to every queue until all its workers have answered, or ``deadline`` seconds pass.
 
-    The broker delivers round-robin, so a few tasks reach every node. More are sent each second to queues
-    whose nodes have not all answered. Queues in ``but`` are skipped. With ``accept_busy``, nodes that are
-    busy with other tasks are not waited for.
+    The broker delivers round-robin, so a few tasks are enough to reach every worker. While a worker has not
+    answered, its queue gets more test tasks each second. Queues in ``but`` are skipped. If ``accept_busy``
+    is true, the function does not wait for workers that are busy with other tasks.
     """
     run = _Run(app, cluster, but)
     expires = time.monotonic() + deadline

@@ -60,7 +60,7 @@ def _restart_cluster(cluster: Cluster) -> str:
 
 
 def restart(cluster: Cluster, *services: str) -> str:
-    """Return advice to check the log of, and then restart, ``services`` that run but do not work."""
+    """Return advice for ``services`` that are running but not working: read the log, then restart them."""
     if cluster.service_backend == "compose":
         return _restart_cluster(cluster)
     logs = cluster.make("cluster-logs", SERVICE=services[0])
@@ -69,7 +69,7 @@ def restart(cluster: Cluster, *services: str) -> str:
 
 
 def restart_broker(cluster: Cluster, node: str = "") -> str:
-    """Return advice to restart the broker node with the Erlang name ``node``, or all nodes if it is empty."""
+    """Return advice to restart the RabbitMQ node named ``node``, or every node if ``node`` is empty."""
     if cluster.service_backend == "compose":
         return _restart_cluster(cluster)
     if not node:
@@ -151,7 +151,7 @@ def of_node(cluster: Cluster, node: NodeStatus) -> Problem:
 
 
 def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Problem]:
-    """Return a problem for each service that is not running, unless it is stopping after replacement."""
+    """Return a problem for each service that is not running. Ignore old services that are being replaced."""
     return [
         Problem(
             f"service {service.name} on {service.host}: {service.state}", _service_advice(cluster, service)
@@ -173,7 +173,7 @@ def _service_advice(cluster: Cluster, service: ServiceStatus) -> str:
 
 
 def of_clocks(clocks: dict[str, int]) -> list[Problem]:
-    """Return a problem for each host whose clock is off by more than 30 s; ``clocks`` has the offsets."""
+    """Return a problem per host whose clock is over 30 s off. ``clocks`` maps hosts to offsets in seconds."""
     return [
         Problem(
             f"the clock of {host} is {abs(offset)} s {'ahead' if offset > 0 else 'behind'}",
@@ -206,7 +206,7 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
 
 
 def of_dev(source: str) -> list[Problem]:
-    """Return a notice that `make dev` runs the app from the folder ``source``; none if ``source`` is ""."""
+    """Return a notice if `make dev` is running the app. ``source`` is the app's folder, or else empty."""
     what = f"make dev runs the worker nodes and the scheduler from {source}"
     return [Problem(what, "see its terminal for errors, and press Ctrl-C there to stop it")] if source else []
 
@@ -214,7 +214,7 @@ def of_dev(source: str) -> list[Problem]:
 def of_unreachable(
     cluster: Cluster, services: tuple[ServiceStatus, ...], errors: Mapping[Group, ClusterUnreachableError]
 ) -> list[Problem]:
-    """Return a problem for each connection error in ``errors``, keyed by `brokers` or `results`."""
+    """Return a problem per connection error. ``errors`` maps `brokers` or `results` to the error."""
     return [
         Problem(str(error), _unreachable_advice(cluster, services, group)) for group, error in errors.items()
     ]
@@ -234,7 +234,7 @@ def _unreachable_advice(cluster: Cluster, services: tuple[ServiceStatus, ...], g
 
 
 def of_release(cluster: Cluster) -> list[Problem]:
-    """Return a problem if a release reached only some hosts and no command is still deploying it."""
+    """Return a problem if the deployment of a release stopped before it reached all worker hosts."""
     record = releases.Record.load(cluster)
     unfinished = record.unfinished
     if not unfinished or lock.holder(cluster):
@@ -251,13 +251,13 @@ def of_release(cluster: Cluster) -> list[Problem]:
 
 
 def list_names(names: list[str]) -> str:
-    """Join the first three ``names`` for a message, and count the rest."""
+    """Format ``names`` for a message: the first three names, followed by the number of remaining names."""
     more = len(names) - _MAX_NAMES
     return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 def of_store(write_error: str) -> list[Problem]:
-    """Return a problem if the result store rejected a test write with the message ``write_error``."""
+    """Return a problem if a test write to the result store failed, that is, if ``write_error`` is set."""
     what = f"the result store rejects writes, so tasks cannot finish: {write_error}"
     return [Problem(what, "see docs/troubleshooting.md")] if write_error else []
 

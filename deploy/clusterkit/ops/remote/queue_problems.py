@@ -65,7 +65,6 @@ def check(cluster: Cluster, broker: Broker, contents: Contents, consumed: Collec
 def _missing(
     wanted: Declared, cluster: Cluster, queues: Collection[str], declared: Declared
 ) -> list[Problem]:
-    """Return problems for ``wanted`` queues, exchanges, bindings or policies that are absent or differ."""
     exchanges = {exchange["name"] for exchange in declared["exchanges"]}
     missing = [f"exchange {one['name']}" for one in wanted["exchanges"] if one["name"] not in exchanges]
     missing += [f"queue {one['name']}" for one in wanted["queues"] if one["name"] not in queues]
@@ -124,7 +123,6 @@ def _consumer_advice(cluster: Cluster, queue: str) -> str:
 
 
 def _undrain_command(cluster: Cluster, queue: str) -> str:
-    """Return the command that puts a drained host of ``queue`` back into service."""
     undrained = loader.load(str(cluster.directory), cluster.root)
     nodes = [node for node in undrained.worker_nodes if queue in node.queues]
     return cluster.make("cluster-undrain", HOST=nodes[0].hosts[0])
@@ -185,7 +183,7 @@ def _blocked_dead_letters(cluster: Cluster, broker: Broker, queues: dict[str, Qu
 
 
 def members_down(broker: Broker) -> dict[str, list[str]]:
-    """Map each running broker node to the quorum queues whose replica on that node stays down.
+    """Map each running broker node to the quorum queues that have a stopped replica on that node.
 
     The key is UNKNOWN if RabbitMQ does not name the node. A replica counts only if it is still down 6 s
     later, because replicas are briefly down while a node starts or a queue is created or grown.
@@ -202,7 +200,7 @@ def members_down(broker: Broker) -> dict[str, list[str]]:
 
 
 def of_members(cluster: Cluster, node: str, queues: list[str]) -> Problem:
-    """Return the problem of a running broker ``node`` whose replicas of ``queues`` are down."""
+    """Return a problem saying that the broker ``node`` is running but its replicas of ``queues`` are not."""
     if node == UNKNOWN:
         return Problem(
             f"all broker nodes run, but a replica of queue {_subject(queues)} down",
@@ -223,7 +221,7 @@ def _degraded(cluster: Cluster, broker: Broker) -> list[Problem]:
 
 
 def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem, bool]]:
-    """Return (problem, has messages) for each queue that is on the broker but not in the inventory."""
+    """Return each queue that the inventory no longer lists, as a pair: (problem, whether it has messages)."""
     found = []
     for name, queue in sorted(queues.items()):
         own = name in cluster.queues or name == DEAD_LETTERS or INTERNAL_QUEUES.match(name)
@@ -238,9 +236,10 @@ def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem,
 def _deleted(
     cluster: Cluster, queues: dict[str, Queue], bindings: list[dict[str, Any]]
 ) -> list[tuple[Problem, bool]]:
-    """Return (problem, delayed tasks are stuck) for each deleted queue that delayed tasks are routed to.
+    """Return a problem for each deleted queue that delayed tasks are still routed to.
 
-    Those tasks cannot leave the delay queues. On RabbitMQ 3.10, 32 of them block all other delayed tasks.
+    Each problem is paired with whether any tasks are already stuck in the delay queues. On RabbitMQ 3.10,
+    32 stuck tasks block all other delayed tasks.
     """
     has_messages = any(queue.held for name, queue in queues.items() if name.startswith("celery_delayed_"))
     return [

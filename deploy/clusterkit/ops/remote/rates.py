@@ -60,7 +60,7 @@ class QueueRates:
 
 @dataclass(frozen=True)
 class NodeRates:
-    """The load of a worker node; ``problem`` is empty while it accepts tasks."""
+    """The load of a Celery worker. ``problem`` says why the worker accepts no tasks, or else is empty."""
 
     name: str
     busy: int
@@ -76,7 +76,7 @@ class NodeRates:
 
 @dataclass(frozen=True)
 class TaskRates:
-    """Statistics of one task name over all workers. ``failed`` and ``retried`` count since worker start."""
+    """Statistics of one task name. ``failed`` and ``retried`` are totals since the workers started."""
 
     name: str
     start_rate: float | None
@@ -108,7 +108,7 @@ class ClusterRates:
 
 
 class Watch:
-    """Computes rates and trends from successive readings of the metrics."""
+    """Computes rates and trends from successive scrapes of a cluster's Prometheus metrics."""
 
     def __init__(self) -> None:
         self._at = 0.0
@@ -232,14 +232,14 @@ class Watch:
 
 
 def source_down_message(cluster: Cluster, source: str) -> str:
-    """Return the message to show when the exporter cannot reach ``source`` (`broker` or `results`)."""
+    """Return the message for a server that gave no metrics. ``source`` is `broker` or `results`."""
     logs = cluster.log_command("metrics", "flower")
     return f"no metrics from the {SOURCES[source]}: check the log with `{logs}`"
 
 
 @dataclass(frozen=True)
 class _Increase:
-    """How much each metric grew in ``seconds``. ``seconds`` is 0 until there are enough scrapes."""
+    """The growth of each metric over an interval of ``seconds``, or over 0 s if there are too few scrapes."""
 
     seconds: float
     samples: Samples
@@ -276,8 +276,8 @@ def _sums(samples: Samples, metric: str, label: str) -> dict[str, float]:
 def _increase(now: Samples, before: Samples) -> Samples:
     """Return how much each metric sample changed between two scrapes, leaving out unchanged samples.
 
-    A counter that is absent from ``before`` starts at 0 only if its worker is in ``before``. Otherwise the
-    lifetime totals of a worker that was briefly unresponsive would be counted as growth.
+    A counter missing from ``before`` is treated as 0 only if ``before`` has other data from the same worker.
+    Without this rule, the lifetime totals of a briefly unresponsive worker would be counted as growth.
     """
     known = _sums(before, "clusterkit_worker_slots", "worker").keys()
     grown: Samples = defaultdict(dict)

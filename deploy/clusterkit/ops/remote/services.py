@@ -51,7 +51,7 @@ _EXITED: Final = {"STOPPED", "EXITED", "FATAL", "UNKNOWN"}
 
 @dataclass(frozen=True)
 class _Service:
-    """A service. ``mark`` is "retired" once a newer instance replaces it; ``state`` is as in supervisord."""
+    """A service on a host. ``mark`` is "retired" if the service was replaced by a newer instance."""
 
     set_name: str
     name: str
@@ -85,7 +85,7 @@ def timed_out(outcome: Outcome) -> list[str]:
 
 
 def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
-    """Parse the `status` playbook's results. A host that did not reply is listed as one failed service."""
+    """Parse the `status` playbook's results. For a host that did not reply, list one failed dummy service."""
     answers = {host: result["stdout"] for host, result in outcome.of(Task.QUERY_UNITS).items()}
     complete = {host: text for host, text in answers.items() if _CLOCK.search(text)}
     slow = timed_out(outcome)
@@ -122,7 +122,6 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
 def _with_missing(
     cluster: Cluster, host: str, services: tuple[ServiceStatus, ...]
 ) -> tuple[ServiceStatus, ...]:
-    """Return ``services`` plus a `missing` entry for each service that ``host`` should have but lacks."""
     installed = {service.name for service in services}
     missing = (
         ServiceStatus(host, name, "missing", 0, 0)
@@ -133,7 +132,7 @@ def _with_missing(
 
 
 def _clock_offset(now: int, ran: TaskRun) -> int:
-    """Return the seconds by which a host's clock is ahead, given that it showed ``now`` during ``ran``."""
+    """Return how many seconds a host's clock is ahead. ``now`` is the host's time during the task ``ran``."""
     return round(now - min(max(now, ran.start - 1), ran.end))  # `now` is rounded down to whole seconds
 
 
@@ -204,7 +203,7 @@ def of_supervisor(cluster: Cluster) -> Hosts:
 def _with_dev(deployed: list[_Service], session: dev_session.DevSession) -> Iterator[_Service]:
     """Yield the ``deployed`` services, followed by the processes of the running `make dev` session.
 
-    Deployed services that the session has replaced are marked as retired.
+    A deployed service is marked as replaced if the session runs its own process for that service.
     """
     for service in deployed:
         yield replace(service, mark=_RETIRED) if service.name in session.replaced else service

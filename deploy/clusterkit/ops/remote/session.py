@@ -49,7 +49,7 @@ def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Ou
 
 
 def services(cluster: Cluster) -> tuple[ServiceStatus, ...]:
-    """Return the services of all hosts. An unreachable host is listed as one service named "host"."""
+    """Return the services of all hosts. An unreachable host gets one dummy service named "host"."""
     return _hosts(cluster, _HOST_TIMEOUT).services
 
 
@@ -73,10 +73,11 @@ def _hosts(cluster: Cluster, seconds: int) -> Hosts:
 
 
 def operator_app(cluster: Cluster) -> Celery:
-    """Return a Celery app without tasks, connected with the operator's credentials.
+    """Return a Celery app without tasks, connected as `operator`, the user that may send control commands.
 
     Raises:
-        NoClusterError, ClusterUnreachableError: the cluster was never deployed, or is unreachable.
+        NoClusterError: the cluster was never deployed.
+        ClusterUnreachableError: the cluster does not answer.
     """
     return client.connect(path=cluster.state_dir / "operator.json")
 
@@ -84,7 +85,7 @@ def operator_app(cluster: Cluster) -> Celery:
 def status_of(cluster: Cluster, query_hosts: Callable[[], Hosts] | None = None) -> status.Status:
     """Return the status of ``cluster``, waiting only a few seconds for unresponsive components.
 
-    ``query_hosts`` replaces the default query of the hosts, as for a Compose cluster.
+    ``query_hosts``, if given, is called instead of Ansible to list the services. Docker Compose needs this.
 
     Raises:
         NoClusterError: the cluster was never deployed.
@@ -116,7 +117,7 @@ def _broker(cluster: Cluster, role: Role) -> Broker:
 
 
 def store_master(cluster: Cluster) -> str:
-    """Return the host of the result store's master. ``cluster`` must have IP addresses, not DNS names.
+    """Return the host that runs the Redis master. The host addresses in ``cluster`` must be IP addresses.
 
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
@@ -129,7 +130,7 @@ def store_master(cluster: Cluster) -> str:
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
-    """Return a warning about the app's Celery settings and task priorities that this cluster ignores."""
+    """Return warnings if the cluster ignores any of the app's Celery settings or task priorities."""
     found = routes.remarks(cluster, manifest)
     if manifest.get("urgent"):
         # A warning must not fail the deployment; the steps that need the broker report an outage.

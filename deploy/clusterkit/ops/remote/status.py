@@ -101,7 +101,7 @@ class Status:
         }
 
     def with_certificates(self, found: Certificates | None) -> Status:
-        """Return a copy with the certificates ``found``. Their problems are listed before all others."""
+        """Return a copy of this status with the certificates ``found``. Certificate problems come first."""
         expiring = tuple(found.problems()) if found else ()
         return replace(self, certificates=found, problems=(*expiring, *self.problems))
 
@@ -250,7 +250,7 @@ def _query_store(cluster: Cluster, store: Redis) -> _Store:
 
 
 def master_of(cluster: Cluster, store: Redis) -> str:
-    """Return the host name of the result store's master, or its IP address if not in the inventory.
+    """Return the Redis master's host name, or its IP address if the inventory does not list that host.
 
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
@@ -265,10 +265,10 @@ def master_of(cluster: Cluster, store: Redis) -> str:
 def nodes(
     cluster: Cluster, app: Celery, *, retiring: int = 0, seconds: float | None = None
 ) -> tuple[NodeStatus, ...]:
-    """Return the status of the inventory's worker nodes, then of replaced nodes still finishing tasks.
+    """Return the status of every worker node in the inventory, and of old nodes that a release replaced.
 
-    ``retiring`` is the number of such replaced nodes to expect, if known. A node that does not reply within
-    ``seconds`` (default: 5) is reported as unresponsive.
+    An old node keeps running until its tasks finish. ``retiring`` is the number of old nodes to expect, if
+    known. A node that does not reply within ``seconds`` (default: 5) is reported as unresponsive.
 
     Raises:
         ClusterUnreachableError: the broker does not answer.

@@ -16,7 +16,7 @@ FACT: Final = "service_ending"
 
 
 def hint(cluster: Cluster, services: Sequence[str]) -> str:
-    """Return a progress message naming the ``services`` being stopped and the longest wait; "" if none."""
+    """Return a progress message that names the stopping ``services`` and how long stopping may take."""
     if not services:
         return ""
     text = f"stopping: {', '.join(services)}"

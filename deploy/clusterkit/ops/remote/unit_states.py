@@ -1,7 +1,7 @@
 """Translate the state of a systemd unit into supervisord's state names.
 
 Ansible modules import this file as ``ansible.module_utils.clusterkit_unitstates``, so it must not import
-anything from the kit.
+any other clusterkit module.
 """
 
 from __future__ import annotations

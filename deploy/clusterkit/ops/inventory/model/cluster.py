@@ -100,11 +100,11 @@ class Cluster(Settings):
         return " ".join(["make", target, *(f"{name}={quote(str(value))}" for name, value in words.items())])
 
     def named(self, advice: str) -> str:
-        """Return the text ``advice`` with `CLUSTER=<this cluster>` added to its make commands if needed."""
+        """Add `CLUSTER=<this cluster>` to the make commands in the text ``advice`` that need the argument."""
         return _MAKE_WITHOUT_CLUSTER.sub(lambda found: self.make(found[1]), advice)
 
     def log_command(self, service: str, container: str) -> str:
-        """Return the command that shows the log of ``service``, or of ``container`` under Docker Compose."""
+        """Return the command that shows a log: of ``container`` with Docker Compose, else of ``service``."""
         if self.service_backend == "compose":
             return f"docker compose --env-file {self.state_dir}/compose.env logs {container}"
         return self.make("cluster-logs", SERVICE=service)
@@ -121,7 +121,7 @@ class Cluster(Settings):
 
     @property
     def stock(self) -> bool:
-        """Whether the app uses Celery's default settings instead of clusterkit's, and so can lose tasks."""
+        """Whether the app keeps Celery's default settings. With those defaults, tasks can be lost."""
         return self.celery_settings == "stock"
 
     @property

@@ -182,7 +182,7 @@ class Settings(Model):
         return {**data, "worker_nodes": filled}
 
     def profile_of(self, node: WorkerNode) -> ProfileName:
-        """Return the tuning preset (`profile`) of the queues of ``node``, which all have the same preset."""
+        """Return the tuning preset (`profile`) that all the queues of ``node`` share."""
         return self.queues[node.queues[0]].profile
 
 

@@ -224,7 +224,7 @@ class WorkerNode(Model):
 
 
 def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:
-    """Return the distinct, valid `profile` values of the queues that ``node`` (raw YAML) consumes."""
+    """Return the distinct, valid `profile` values of the queues of ``node``, an unvalidated worker entry."""
     queues, names = settings.get("queues"), node.get("queues") if isinstance(node, dict) else None
     if not isinstance(queues, dict) or not isinstance(names, list):
         return []
@@ -234,7 +234,7 @@ def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:
 
 
 def profile_defaults(settings: dict[str, Any], node: Any) -> dict[str, Any]:
-    """Return the default prefetch multiplier and time limit of ``node``, from its queues' `profile`."""
+    """Return the defaults for ``node``'s prefetch multiplier and time limit, set by its queues' `profile`."""
     for name, profile in PROFILES.items():
         if [name] == profiles_of(settings, node):
             return {"prefetch_multiplier": profile.prefetch_multiplier, "time_limit": profile.time_limit}
