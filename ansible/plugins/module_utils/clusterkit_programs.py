@@ -156,9 +156,6 @@ serverurl = unix://{literal(layout.socket)}
 [rpcinterface:supervisor]
 supervisor.rpcinterface_factory = supervisor.rpcinterface:make_main_rpcinterface
 
-[rpcinterface:pace]
-supervisor.rpcinterface_factory = clusterkit.ops.remote.supervisord:pace
-
 [include]
 files = {literal(layout.sets)}/*.conf
 """
