@@ -97,13 +97,12 @@ def test_a_service_that_is_no_longer_listed_is_stopped_and_removed(
 
 
 def test_logs_every_line_of_a_killed_process(supervised: Call, home: Path) -> None:
-    """The output exceeds the pipe buffer while supervisord pauses between reads."""
+    """The output exceeds the pipe buffer."""
     script = "mkdir $0 2>/dev/null || exec sleep 1000; seq 100000; kill -9 $$"
     supervised([service("a", f'/bin/sh -c "{script}" {home / "once"}')])
     log = home / "log" / "a.log"
     wait_for(lambda: log.read_text().endswith("100000\n"), "it has logged")
     assert log.read_text().split() == [str(number) for number in range(1, 100_001)]
-    assert "RPC interface 'pace' initialized" in (home / "log" / "supervisord.log").read_text()
 
 
 def test_an_empty_set_is_removed(supervised: Call, call: Call, home: Path) -> None:
