@@ -108,7 +108,7 @@ def test_every_promise_names_a_test_that_exists() -> None:
 
 
 def test_the_index_links_every_page_once() -> None:
-    linked = Counter(path for path, _ in _links(INDEX) if path.is_relative_to(DOCS))
+    linked = Counter(path for path, _ in _links(INDEX) if path.parent.name != "images")
     # The decisions are listed by an index of their own.
     pages = {page for page in DOCS.glob("**/*") if page.suffix in {".md", ".txt"}} - {INDEX}
     decisions = {page for page in pages if page.parent.name == "decisions"}

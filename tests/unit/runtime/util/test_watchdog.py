@@ -53,9 +53,9 @@ def run() -> Iterator[Run]:
     running: list[subprocess.Popen[str]] = []
 
     def start(program: str, seconds: str = SECONDS) -> subprocess.Popen[str]:
-        # The module alone, which needs nothing of Celery.
-        head = f"import os, signal, sys, time\nsys.path.append({str(Path(module.__file__).parent)!r})\n"
-        head += "from watchdog import watchdog\n"
+        # Load the module by path: it does not need Celery, and MkDocs installs another `watchdog`.
+        head = "import os, runpy, signal, sys, time\n"
+        head += f"watchdog = runpy.run_path({module.__file__!r})['watchdog']\n"
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         process = subprocess.Popen(
             [sys.executable, "-c", head + textwrap.dedent(program)],
