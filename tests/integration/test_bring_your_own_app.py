@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import shutil
@@ -89,7 +90,11 @@ def test_secrets_are_stored_only_in_private_service_files(cluster: LocalCluster)
     for process in cluster.processes():
         assert not {one for one in (secret, hidden) if one in " ".join(process.cmdline()).encode()}
     files = [path for path in cluster.home.rglob("*") if path.is_file() and not path.is_symlink()]
-    containing = {path for path in files if any(one in path.read_bytes() for one in (secret, hidden))}
+    containing = set()
+    for path in files:
+        with contextlib.suppress(FileNotFoundError):  # RabbitMQ deletes the files of expired queues
+            if any(one in path.read_bytes() for one in (secret, hidden)):
+                containing.add(path)
     assert {path.relative_to(cluster.home).parts[0] for path in containing} == {"supervisor"}
     assert not [path for path in containing if path.stat().st_mode & 0o077]
     assert "hunter2" not in json.dumps(cluster.status())
