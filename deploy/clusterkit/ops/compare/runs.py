@@ -108,7 +108,7 @@ def _paths() -> tuple[str, ...]:
 
 @contextlib.contextmanager
 def _builtin_workloads(wanted: Wanted) -> Iterator[list[Work]]:
-    """Yield the built-in workloads, and serve the site to crawl until the block exits."""
+    """Yield the built-in workloads. Meanwhile, serve the test website that the crawl workload fetches."""
     cpu = workloads.cpu_works(wanted.calls) if wanted.selection != "io" else []
     if wanted.selection == "cpu":
         yield cpu

@@ -44,7 +44,7 @@ _PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "max_wait
 
 @dataclass(frozen=True)
 class RawSettings:
-    """Inventory settings as read from YAML, before validation, with the hosts and the repository root."""
+    """The unvalidated inventory settings from YAML. Also holds the hosts and the repository root."""
 
     raw: dict[str, Any]
     members: dict[str, tuple[str, ...]]

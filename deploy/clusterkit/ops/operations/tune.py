@@ -119,7 +119,7 @@ class Sample:
 
     @classmethod
     def of(cls, app: Celery, task: str, arguments: str, number: int) -> Self:
-        """Create a sample from a task name and its JSON ``arguments``.
+        """Describe the sample tasks to submit: a task name, its JSON ``arguments`` and how many.
 
         Raises:
             UnknownTaskError: the deployed release has no such task.

@@ -31,7 +31,7 @@ _POLL_INTERVAL: Final = 0.2
 
 @contextlib.contextmanager
 def watched(artifacts: Path) -> Iterator[None]:
-    """Stop a playbook if the block raises or this process dies. ``artifacts`` is the run's directory."""
+    """Stop the playbook that writes to ``artifacts`` if the ``with`` body raises or this process dies."""
     # Nobody writes to the pipe: `read` returns when this process is gone. A waiting shell costs no start-up.
     command = ["/bin/sh", "-c", 'read -r _; exec "$@"', "sh", sys.executable, "-P", "-m", __name__]
     with subprocess.Popen(
