@@ -161,7 +161,7 @@ def test_tiles_meet_where_the_whole_picture_has_the_same_pixels() -> None:
     [
         ((0, 10, 10), 1, "at least 1 x 1"),
         ((10, 10, 513), 1, "1 to 512"),
-        ((9999, 9999, 1), 1, "at most 20000"),
+        ((9999, 9999, 1), 1, "the limit is 20000"),
         ((600, 600, 500), 1000, "choose smaller tiles"),
     ],
 )
