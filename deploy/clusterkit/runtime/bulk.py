@@ -1,4 +1,4 @@
-"""Submit many tasks with publisher confirms, about fifteen times as fast as a loop of `apply_async`.
+"""Submit many tasks with publisher confirms, about 17 times as fast as a loop of `apply_async`.
 
 ```python
 submission = submit_many(is_prime, range(1_000_000))
