@@ -445,7 +445,8 @@ def seen(connection: Any, events: list[dict[str, Any]], task_id: str) -> bool:
 
 def test_worker_log_has_no_permission_or_declaration_errors(worker: Path) -> None:
     lines = worker.read_text().splitlines()
-    text = "\n".join(line for line in lines if "result store" not in line)  # these tests run no result store
+    # These tests run no result store.
+    text = "\n".join(line for line in lines if "result store" not in line.lower())
     for word in ("ACCESS_REFUSED", "PRECONDITION_FAILED", "NOT_FOUND", "CRITICAL", "Traceback", "WARNING"):
         assert word not in text, text
 
