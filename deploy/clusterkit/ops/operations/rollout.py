@@ -221,7 +221,10 @@ class _TaskChanges:
 
 
 def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, progress: Progress) -> None:
-    """Stop clients from sending removed tasks. If the release adds no task, switch the schedulers too."""
+    """Stop clients from sending the tasks that the new release drops.
+
+    If the new release adds no task, also switch the schedulers to it now.
+    """
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.staying())
     if names.only_gone:

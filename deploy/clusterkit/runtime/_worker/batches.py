@@ -78,7 +78,7 @@ class Progress:
         self._issued = 0
 
     def open(self, tasks: int) -> None:
-        """Allow a pool process to run ``tasks`` tasks. Called in the main process."""
+        """Allow a pool process to run the given number of tasks. Called in the main process."""
         self._take_tokens()
         self._issued = tasks - 1
         for _ in range(self._issued):

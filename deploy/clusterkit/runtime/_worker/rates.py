@@ -4,8 +4,8 @@ Celery 5.7 holds such tasks in the worker, where they fill the prefetch count an
 module republishes the message with a countdown, and acknowledges the original once the copy is confirmed.
 
 Each delayed task reserves a future start time, called its turn, so it is republished only a few times. When
-the task is delivered again, the worker rechecks the rate against the latest actual starts. If many tasks
-arrive at once after an outage, they therefore get new turns instead of exceeding the rate.
+the task is delivered again, the worker checks the rate again, using the start times of recent tasks.
+Tasks that arrive all at once after an outage thus get new turns instead of exceeding the rate.
 """
 
 from __future__ import annotations
