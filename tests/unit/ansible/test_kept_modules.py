@@ -55,7 +55,7 @@ def test_reuses_package_and_bytecode_in_the_next_run(playbook: Path, hosts: str)
     for folder in in_use:
         os.utime(folder, (0, 0))
     run(playbook, **given)
-    assert package.stat().st_mtime_ns == written, "it was made anew"
+    assert package.stat().st_mtime_ns == written, "the package was rebuilt"
     assert [path.stat().st_mtime_ns for path in code(unpacked)] == [first], "it was compiled once more"
     assert all(folder.stat().st_mtime for folder in in_use), "another version would take them for old ones"
 

@@ -2,7 +2,7 @@
 
 Every host installs and imports the release before any host switches to it. New worker nodes start next to the
 old nodes, so capacity never drops. Clients may send a newly added task only after all workers have that
-task. Clients are told to stop sending a removed task before any worker loses that task.
+task. Clients stop sending a removed task before any worker loses that task.
 """
 
 from __future__ import annotations
