@@ -11,13 +11,14 @@ clusterkit applies these monkey patches to Celery and its libraries. If an insta
 or attribute that a patch relies on, the process fails at start-up. Workarounds that use subclasses or
 settings instead are listed in [Extensions of Celery](celery-extensions.md).
 
-The Roles column says which processes apply each patch. "Producer" means every process that connects to a
-cluster, including workers. "Consumer" means a worker that uses clusterkit's consumer class instead of
-Celery's. A "dead letter reader" is a process that reads dead-lettered messages.
+The "Applied in" column names the processes that apply each patch. "Producer" means every process that
+connects to a cluster, including workers. "Consumer" means every worker, unless its cluster runs stock Celery
+for comparison. "Scheduler" is `celery beat`. A "dead letter reader" reads the dead-letter queue.
 
-`make reference` generates this page from `deploy/clusterkit/runtime/_compat/registry.py`.
+`make reference` generates this page from `deploy/clusterkit/runtime/_compat/registry.py`. Each patch is a
+function in that directory, shown as `module:function`.
 
-| Without the patch | Seen with | Roles | Function in `_compat` | Upstream issue | Test |
+| Without the patch | Seen with | Applied in | Function | Upstream issue | Test |
 | --- | --- | --- | --- | --- | --- |
 """
 

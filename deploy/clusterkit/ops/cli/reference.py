@@ -110,12 +110,15 @@ def _targets() -> str:
 _CLI = """\
 # Commands
 
-These `make` targets deploy and operate a cluster. A worker node is one Celery worker, a release is one built
-version of your app, a producer is a program that submits tasks, a dead letter is a message that could not be
-processed, and a lab is a set of Docker containers that act as test hosts.
+These `make` targets deploy and operate a cluster. The table uses these terms:
 
-`make NOUN-VERB NAME=value` runs `clusterkit noun verb --name value`. Add `--help` to the `clusterkit` command
-for an explanation of each option, with examples. Most commands also take `CLUSTER=` to select the cluster and
+- A *worker node* is one Celery worker. A *producer* is a program that submits tasks.
+- A *release* is one built version of your app. The *canary* is the first host to get a new release.
+- A *dead letter* is a message that could not be processed, and is kept in the dead-letter queue (DLQ).
+- A *lab* is a set of Docker containers that act as test hosts.
+
+`make NOUN-VERB NAME=value` runs `clusterkit noun verb --name value`. `make help` explains every variable, and
+`--help` on a `clusterkit` command adds examples. Most commands also take `CLUSTER=` to select the cluster and
 `JSON=yes` to print JSON. See also [exit codes](exit-codes.md).
 
 In the table, a variable shown as `NAME=...` is required. All other variables are optional, and are shown with
@@ -154,8 +157,9 @@ An unknown key is an error.
 
 A worker node (or node) is one Celery worker, and a slot is its capacity for one running task. A release is
 one built version of your app. The result store is the Valkey or Redis result backend. The control machine is
-where you run `make`, and the checkout is its copy of the clusterkit repository. "Requires systemd" and
-"Requires supervisor" refer to the value of `service_backend`.
+where you run `make`, and the checkout is its copy of the clusterkit repository. "Requires systemd" means that
+a key works only with `service_backend: systemd`, and likewise for "Requires supervisor". An empty default
+means that the key is unset, or that its description gives the default.
 """
 _PERMISSIONS = """\
 # Permissions
@@ -164,12 +168,15 @@ Each kind of process has its own user, with minimal permissions, on RabbitMQ and
 Valkey or Redis result backend). A worker node is one Celery worker, and a producer is a program that submits
 tasks.
 
-Each section before [Result store](#result-store) describes one RabbitMQ user. The patterns are those of the
-default cluster, named `local`, whose queues are `default`, `cpu` and `io`.
-`tests/integration/test_permissions.py` tests allowed and denied actions on a real broker.
+The patterns are RabbitMQ's regular expressions for the names of queues and exchanges. They are shown for the
+default cluster, whose queues are `default`, `cpu` and `io`. Tasks are published to the exchange `celery`, and
+delayed tasks to `celery_delayed_27`. Names that end in `pidbox` carry control commands, and `celeryev`
+carries events. The "routing keys" rows are topic permissions; the pattern `(?!)` matches no key.
 
-Each [producer](../howto/producers.md) that you add to the inventory gets the user `producer-<name>`. That
-user has the permissions of `producer` (or of `revoker`, with `revoke: true`), limited to its own queues.
+Every cluster has two built-in producers, `client` and `revoker`, for scripts on the machine from which you
+deploy. Each [producer](../howto/producers.md) that you add to the inventory gets the user `producer-<name>`.
+That user has the permissions of the user `producer`, limited to its own queues. With `revoke: true`, it has
+those of the user `revoker` instead.
 """
 
 
@@ -180,8 +187,9 @@ The `clusterkit` command and the scripts in `clients/` exit with 0 on success. O
 print a traceback and exit with 1. The table lists all other codes. `make` itself exits with 2 on any failure,
 and prints the command's exit code on its last line, such as `Error 7`.
 
-A release is one built version of your app. The result store is the Valkey or Redis result backend. A cluster
-file holds the addresses and credentials for connecting to a cluster.
+A release is one built version of your app, and a release hook is a command of yours that runs when a release
+is deployed. The result store is the Valkey or Redis result backend. A cluster file is the JSON file that a
+deployment writes with the addresses and credentials for connecting to the cluster.
 
 | code | exception | meaning |
 | --- | --- | --- |
@@ -210,9 +218,13 @@ def _exit_codes() -> str:
 _DOCTOR = """\
 # Doctor rules
 
-[`make cluster-doctor`](../howto/doctor.md) runs these checks to find risks in a cluster. The source column
-names the documentation or test that each rule is based on. A worker node is one Celery worker, a release is
-one built version of your app, and the result store is the Valkey or Redis result backend.
+[`make cluster-doctor`](../howto/doctor.md) runs these checks, called rules, to find risks in a cluster. The
+severity `danger` means that tasks or results can be lost, or that a task can never finish. `warning` means
+that tasks can be delayed, run twice or stop. `note` marks a risk that may be intentional. The source column
+names the documentation or test that each rule is based on.
+
+A worker node is one Celery worker, a release is one built version of your app, and the result store is the
+Valkey or Redis result backend. Settings such as `stop_timeout` are [inventory keys](inventory.md).
 
 | rule | severity | check | source |
 | --- | --- | --- | --- |
@@ -287,15 +299,15 @@ _METRICS = f"""\
 # Metrics
 
 The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times are in seconds. A worker node is
-a Celery worker that the inventory defines, a slot is its capacity for one running task, and a release is one
-built version of your app. The result store is the Valkey or Redis result backend.
+a Celery worker that the inventory defines. A worker with concurrency 8 has 8 slots, one per running task. A
+release is one built version of your app. The result store is the Valkey or Redis result backend.
 
 - The `node` label names a worker node as `name@host`, such as `cpu@h4`.
-- The `worker` label names the running Celery worker. During a deployment, the old and the new worker
-  of a node run side by side, for example as `cpu@h4` and `cpu.b@h4`. The new worker's counters start at 0.
+- The `worker` label names the process that currently runs a node. During a deployment, a node's old and new
+  worker run side by side, for example as `cpu@h4` and `cpu.b@h4`. The new worker's counters start at 0.
   To get one rate per node, use `sum by (node) (rate(clusterkit_tasks_started_total[5m]))`.
 - The `task` label is the task name. A worker tracks up to {counters.MAX_NAMES} task names, and counts all
-  further tasks under `task="{counters.OTHER}"`. If the app has no more task names than that, each task's
+  further tasks under `task="{counters.OTHER}"`. If the app stays within that limit, each task's
   counters are exported as 0 before the task first runs.
 - Each worker reports its metrics every {counters.INTERVAL:.0f} s. After a worker exits, its last counter
   values are exported for another {counters.KEPT} s.
@@ -320,7 +332,7 @@ def _permissions() -> str:
     parts = [_PERMISSIONS.rstrip()]
     for user in topology.matrix(cluster):
         rows = [
-            f"## {user.role}\n\n{user.purpose}.\n",
+            f"## RabbitMQ user `{user.role}`\n\n{user.purpose}.\n",
             "| permission | pattern |",
             "| --- | --- |",
             f"| tags | {', '.join(user.tags) or 'none'} |",
@@ -343,10 +355,11 @@ def _permissions() -> str:
 
 
 _RESULT_STORE = """\
-## Result store
+## Result store users
 
 The rules use the `ACL SETUSER` syntax of Valkey and Redis. Parentheses enclose a selector, whose commands are
-allowed only on the selector's own keys and channels. The user `default` is disabled.
+allowed only on the selector's own keys and channels. The last column applies to Sentinel, the service that
+manages the result store's failover. The user `default` is disabled.
 
 | user | purpose | server rules | Sentinel rules |
 | --- | --- | --- | --- |

@@ -137,7 +137,7 @@ PATCHES: Final = (
     Patch(
         "tracer:patch_tracer_builder",
         fixes="A task that raises `SystemExit` or another `BaseException` kills its process, thread or"
-        " greenlet. The patch extends the worker's fix for this to tasks that define `__call__`.",
+        " greenlet. clusterkit needs this patch only for tasks that define `__call__`.",
         versions="Celery 5.7",
         roles=Role.CONSUMER,
         requires=(
