@@ -107,7 +107,7 @@ def build(folder: Path, target: Path) -> Path:
             # Build a copy, because setuptools leaves stale files in build/. Other backends build in place,
             # where a project can find its sibling folders.
             source = Path(temporary) / folder.name
-            project.copy(folder, source)
+            project.copy(folder, source, link=_has_build_requirements(folder))  # no setup.py runs
             if (folder / ".git").exists():
                 (source / ".git").symlink_to(folder / ".git")  # some projects read their version from git
         # --quiet would hide the backend's errors. --python overrides the project's .python-version.

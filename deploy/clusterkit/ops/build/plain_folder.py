@@ -117,7 +117,7 @@ def wheel(folder: Path, module: str, target: Path) -> Path:
     """Pack ``folder`` as a wheel in ``target``. Once installed, the wheel makes ``module`` importable."""
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary) / "lib" / NAME
-        project.copy(folder, copy, ignored(folder))
+        project.copy(folder, copy, ignored(folder), link=True)
         entry = import_root(copy, module).relative_to(copy.parent)
         copy.with_name(f"{NAME}.pth").write_text(f"{entry}\n")
         python = pyproject(folder).get("project", {}).get("requires-python", ">=3")

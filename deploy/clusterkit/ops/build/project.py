@@ -45,14 +45,25 @@ def files(folder: Path, without: Collection[Path] = (), *, top: bool = True) -> 
             yield paths[name]
 
 
-def copy(source: Path, target: Path, without: Collection[Path] = ()) -> None:
-    """Copy a project's source files to ``target``, except those in ``without``."""
+def copy(source: Path, target: Path, without: Collection[Path] = (), *, link: bool = False) -> None:
+    """Copy a project's source files to ``target``, except those in ``without``.
+
+    ``link`` makes hard links where possible, which is faster. Use it only if nothing writes to the copies.
+    """
 
     def ignore(folder: str, names: list[str]) -> set[str]:
         left = excluded(Path(folder), names, top=Path(folder) == source)
         return left | {name for name in names if Path(folder, name) in without}
 
-    shutil.copytree(source, target, ignore=ignore, ignore_dangling_symlinks=True)
+    one = _link if link else shutil.copy2
+    shutil.copytree(source, target, ignore=ignore, ignore_dangling_symlinks=True, copy_function=one)
+
+
+def _link(source: str, target: str) -> None:
+    try:
+        Path(target).hardlink_to(Path(source).resolve())
+    except OSError:  # another file system, or another user's file
+        shutil.copy2(source, target)
 
 
 def left_out(project: Path, wheel: Path) -> list[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterkit.ops.build.project import left_out
+from clusterkit.ops.build.project import copy, left_out
 
 UV = Path(sys.executable).parent / "uv"
 PROJECT = """
@@ -69,3 +69,16 @@ def test_supports_the_src_layout(tmp_path: Path) -> None:
     make(tmp_path / "src", 'packages = ["company"]')
     wheel = next((tmp_path / "src" / "dist").glob("*.whl"))
     assert "src/company/reports/" in left_out(tmp_path, wheel)
+
+
+@pytest.mark.parametrize("link", [False, True])
+def test_copy_replaces_a_relative_symlink_with_its_content(tmp_path: Path, *, link: bool) -> None:
+    source = tmp_path / "project"
+    source.mkdir()
+    (tmp_path / "shared.py").write_text("shared")
+    (source / "settings.py").symlink_to("../shared.py")
+    (source / ".env").write_text("secret")
+    copy(source, tmp_path / "build" / "copy", link=link)
+    assert {path.name: path.read_text() for path in tmp_path.glob("build/copy/*")} == {
+        "settings.py": "shared"
+    }
