@@ -43,6 +43,7 @@ _REPLY_TIMEOUT: Final = 2.0
 _POLL_INTERVAL: Final = 0.25
 #: Probe tasks per idle node and check; the broker spreads them round-robin over a queue's consumers.
 _PROBES: Final = 4
+_IDLE: Final = "consumes its queues, but has not started a task"
 
 
 @dataclass(frozen=True)
@@ -79,14 +80,17 @@ def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict
         transient = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
         start = time.monotonic()
         while pending and (waited := time.monotonic() - start) < deadline:
+            before = dict(reasons)
             try:
                 if started := [name for name in pending if _is_listening(app, connection, name)]:
                     _check_nodes(app, connection, started, pending, reasons)
             except transient as error:
                 connection.collect()
                 reasons.update(dict.fromkeys(pending, f"cannot be queried: {error}"))
-            # Back off, because each check sends probe tasks to idle nodes.
-            time.sleep(min(max(_POLL_INTERVAL, waited / 20), _REPLY_TIMEOUT) if pending else 0)
+            # A node that just got its first probes is usually ready at once. Otherwise back off, because
+            # each check sends probe tasks to idle nodes.
+            if pending and not any(reasons[name] == _IDLE != before[name] for name in pending):
+                time.sleep(min(max(_POLL_INTERVAL, waited / 20), _REPLY_TIMEOUT))
     return {name: reasons[name] for name in pending}
 
 
@@ -118,7 +122,7 @@ def _check_nodes(
         if missing:
             reasons[name] = f"does not consume {', '.join(sorted(missing))}"
         elif not found.get("total"):
-            reasons[name] = "consumes its queues, but has not started a task"
+            reasons[name] = _IDLE
             for _ in range(_PROBES):
                 app.send_task(PROBE, queue=pair.queues[0], ignore_result=True)
         else:
