@@ -53,10 +53,10 @@ def copy(source: Path, target: Path, without: Collection[Path] = (), *, link: bo
 
     def ignore(folder: str, names: list[str]) -> set[str]:
         left = excluded(Path(folder), names, top=Path(folder) == source)
-        return left | {name for name in names if Path(folder, name) in without}
+        # Not `ignore_dangling_symlinks`: it looks for a relative link's target in the working directory.
+        return left | {name for name in names if (path := Path(folder, name)) in without or not path.exists()}
 
-    one = _link if link else shutil.copy2
-    shutil.copytree(source, target, ignore=ignore, ignore_dangling_symlinks=True, copy_function=one)
+    shutil.copytree(source, target, ignore=ignore, copy_function=_link if link else shutil.copy2)
 
 
 def _link(source: str, target: str) -> None:

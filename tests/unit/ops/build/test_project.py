@@ -77,6 +77,7 @@ def test_copy_replaces_a_relative_symlink_with_its_content(tmp_path: Path, *, li
     source.mkdir()
     (tmp_path / "shared.py").write_text("shared")
     (source / "settings.py").symlink_to("../shared.py")
+    (source / "dangling").symlink_to("missing")
     (source / ".env").write_text("secret")
     copy(source, tmp_path / "build" / "copy", link=link)
     assert {path.name: path.read_text() for path in tmp_path.glob("build/copy/*")} == {
