@@ -64,7 +64,7 @@ memory_available:
   description: MiB of RV(memory) that are free or reclaimable.
   type: int
   returned: always
-begin:
+start:
   description: Start of the sample, in seconds since the epoch by the host's clock.
   type: float
   returned: when O(seconds) is given
@@ -205,7 +205,7 @@ def sample_usage(root: Path, seconds: float, processes: dict[str, int]) -> dict[
                 "processes": len(tree),
             }
     return {
-        "begin": started_at,
+        "start": started_at,
         "end": started_at + elapsed,
         "busy": round((host_cpu_seconds(root) - busy) / elapsed, 2),
         "used": used,

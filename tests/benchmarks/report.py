@@ -36,15 +36,15 @@ def columns(table: Table) -> dict[str, Callable[[Row], str]]:
         found[f"{reference} / this"] = lambda row: "" if row.ratio is None else f"{row.ratio:.2f}"
     found["CPU us"] = lambda row: number(row.cpu) if row.cpu else "-"
     found["broker us"] = lambda row: number(row.broker)
-    for group, names in _groups(table.rows[0].figures).items():
+    for group, names in _groups(table.rows[0].metrics).items():
         found[group] = _group(names)
     return found
 
 
-def _groups(figures: dict[str, float]) -> dict[str, list[str]]:
+def _groups(metrics: dict[str, float]) -> dict[str, list[str]]:
     """Group percentiles into one column: "30% p50" and "30% p95" become "30% p50 / p95"."""
     groups: dict[str, list[str]] = {}
-    for name in figures:
+    for name in metrics:
         head = name.partition(" p")[0] if re.search(r" p\d", name) else name
         groups.setdefault(head, []).append(name)
     return {
@@ -54,10 +54,10 @@ def _groups(figures: dict[str, float]) -> dict[str, list[str]]:
 
 
 def _group(names: list[str]) -> Callable[[Row], str]:
-    return lambda row: " / ".join(_figure(row.figures[name]) for name in names)
+    return lambda row: " / ".join(_metric(row.metrics[name]) for name in names)
 
 
-def _figure(value: float) -> str:
+def _metric(value: float) -> str:
     return number(value) if value >= 100 else f"{value:.3g}"
 
 

@@ -18,7 +18,7 @@ class Sample:
     """CPU microseconds (user and system) per task, in the publisher or in all worker processes."""
     broker: float
     """CPU microseconds per task in the broker."""
-    figures: dict[str, float] = field(default_factory=dict)
+    metrics: dict[str, float] = field(default_factory=dict)
     """Additional measurements by column name."""
 
 
@@ -60,7 +60,7 @@ class Row:
     highest: float
     cpu: float
     broker: float
-    figures: dict[str, float]
+    metrics: dict[str, float]
     ratio: float | None
     """Median of the pairwise ratios reference / this system. None for the reference."""
     samples: int
@@ -113,9 +113,9 @@ def row(name: str, samples: Sequence[Sample], pairs: Sequence[Pair] = ()) -> Row
         highest=max(values),
         cpu=statistics.median(sample.cpu for sample in samples),
         broker=statistics.median(sample.broker for sample in samples),
-        figures={
-            figure: statistics.median(sample.figures[figure] for sample in samples)
-            for figure in samples[0].figures
+        metrics={
+            metric: statistics.median(sample.metrics[metric] for sample in samples)
+            for metric in samples[0].metrics
         },
         ratio=_median_ratio([(pair.reference.value, pair.other.value) for pair in pairs]),
         samples=len(samples),

@@ -265,7 +265,7 @@ def test_adds_and_removes_a_host_without_restarting_the_others(bench: Bench) -> 
     grown = bench.up("HOSTS=3")
     assert grown["added"] == ["h3"]
     assert bench.on("h3", "hostname") == "h3"
-    assert bench.up("HOSTS=2")["surplus"] == ["h3"]
+    assert bench.up("HOSTS=2")["excess"] == ["h3"]
     bench.make("lab-down", "HOST=h3")
     assert list(bench.up("HOSTS=2")["addresses"]) == ["h1", "h2"]
     after = bench.hosts()

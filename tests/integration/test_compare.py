@@ -47,15 +47,15 @@ def test_all_systems_produce_the_same_results(comparing: LocalCluster, names: tu
     assert found["problems"] == []
     assert [work["work"] for work in found["works"]] == ["primes", "mandelbrot", "crawl"]
     for work in found["works"]:
-        assert [measurement["variant"] for measurement in work["figures"]] == [
+        assert [measurement["variant"] for measurement in work["measurements"]] == [
             variant.name for variant in systems
         ]
         assert all(
-            measurement["seconds"] > 0 and measurement["memory"] > 0 for measurement in work["figures"]
+            measurement["seconds"] > 0 and measurement["memory"] > 0 for measurement in work["measurements"]
         )
         assert all(
             bool(measurement["servers"]) <= systems[number].celery
-            for number, measurement in enumerate(work["figures"])
+            for number, measurement in enumerate(work["measurements"])
         )
     files = {file.name for file in Path(found["directory"]).iterdir()}
     assert files == {report.PAGE, report.PICTURE, report.TABLE, report.DATA}
@@ -76,7 +76,7 @@ def test_compares_a_user_function_and_reports_differing_results(
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", str(tmp_path))
     only = "ONLY=multiprocessing,prefork"
     found = compare(comparing, "TASK=readers:same", "ARGS=[[1], [2]]", only)
-    assert [measurement["problem"] for measurement in found["works"][0]["figures"]] == ["", "", ""]
+    assert [measurement["problem"] for measurement in found["works"][0]["measurements"]] == ["", "", ""]
     assert not comparing.processes()  # without KEEP=1 the cluster is stopped
     found = compare(comparing, "TASK=readers:other", "N=4", "ONLY=multiprocessing", code=15)
     assert "results differ" in found["problems"][0]

@@ -44,7 +44,7 @@ def clusterkit(cluster: LocalCluster, *arguments: str, code: int = 0) -> subproc
 
 def listed(cluster: LocalCluster, *arguments: str) -> list[dict[str, Any]]:
     done = clusterkit(cluster, "dlq", "list", "--limit", "0", "--json", *arguments)
-    dead_letters: list[dict[str, Any]] = json.loads(done.stdout)["letters"]
+    dead_letters: list[dict[str, Any]] = json.loads(done.stdout)["dead_letters"]
     return dead_letters
 
 

@@ -57,7 +57,7 @@ def dead_letters(cluster: LocalCluster) -> list[dict[str, Any]]:
         str(cluster.directory),
     ]
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, check=True)
-    found: list[dict[str, Any]] = json.loads(done.stdout)["letters"]
+    found: list[dict[str, Any]] = json.loads(done.stdout)["dead_letters"]
     return found
 
 

@@ -80,7 +80,8 @@ def follow(folder: Path, title: str) -> None:
 
 def dead_letters(folder: Path) -> set[str]:
     listed = json.loads(checkout.succeed(folder, "make dlq-list JSON=1"))
-    return {dead_letter["id"] for dead_letter in listed["letters"]}
+    key = "letters" if "letters" in listed else "dead_letters"  # renamed in 0.3
+    return {dead_letter["id"] for dead_letter in listed[key]}
 
 
 def running_releases(folder: Path) -> set[str]:

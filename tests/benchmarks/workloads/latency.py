@@ -58,7 +58,7 @@ def measure(system: System, scene: Scene, quick: bool) -> Sample:
     place = system.place("paced")
     scene.purge(place)
     marks = scene.marks(WARM + sum(counts))
-    figures: dict[str, float] = {}
+    metrics: dict[str, float] = {}
     used = {"workers": 0.0, "broker": 0.0}
     with system.workers(scene, "paced") as workers:
         warm(system, "paced", scene, marks)
@@ -68,13 +68,13 @@ def measure(system: System, scene: Scene, quick: bool) -> Sample:
                 system, "paced", scene, workers, marks, range(first, first + count), load * capacity
             )
             for name, share in _SHARES.items():
-                figures[f"{load:.0%} {name}"] = percentile(waited, share)
+                metrics[f"{load:.0%} {name}"] = percentile(waited, share)
             used = {name: used[name] + more[name] for name in used}
             first += count
     scene.holds(place, 0)
     total = sum(counts)
     return Sample(
-        figures["90% p95"], used["workers"] / total * MICRO, used["broker"] / total * MICRO, figures
+        metrics["90% p95"], used["workers"] / total * MICRO, used["broker"] / total * MICRO, metrics
     )
 
 

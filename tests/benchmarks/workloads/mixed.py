@@ -32,13 +32,13 @@ def _measure(system: System, scene: Scene, quick: bool) -> Sample:
             system, "mixed", scene, workers, marks, range(latency.WARM, marks.count), _RATE
         )
     scene.holds(place, 0)
-    figures = {
+    metrics = {
         "ms p50": percentile(waited, 0.5),
         "ms p99": percentile(waited, 0.99),
         "% held up": 100 * sum(one > _HELD_UP for one in waited) / count,
         "ran twice": marks.twice(),
     }
-    return Sample(max(waited), used["workers"] / count * MICRO, used["broker"] / count * MICRO, figures)
+    return Sample(max(waited), used["workers"] / count * MICRO, used["broker"] / count * MICRO, metrics)
 
 
 WORKLOAD = Workload(

@@ -17,9 +17,9 @@ _TASKS = 5_000
 
 def _measure(system: System, scene: Scene, quick: bool) -> Sample:
     drained = drain.measure(system, "noop", _TASKS, (), scene, quick)
-    late = latency.measure(system, scene, quick).figures
-    figures = {f"ms at {name}": late[name] for name in ("30% p50", "60% p50", "90% p50", "90% p95")}
-    return Sample(drained.value, drained.cpu, drained.broker, figures)
+    late = latency.measure(system, scene, quick).metrics
+    metrics = {f"ms at {name}": late[name] for name in ("30% p50", "60% p50", "90% p50", "90% p95")}
+    return Sample(drained.value, drained.cpu, drained.broker, metrics)
 
 
 WORKLOAD = Workload(

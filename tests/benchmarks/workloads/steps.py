@@ -45,9 +45,9 @@ def _measure(node: str, kind: Kind, count: int, scene: Scene, quick: bool) -> Sa
         broker = watch.used()["broker"]
     scene.holds(KIT_DEFAULT.place(kind), 0)
     each = MICRO / watched
-    figures = {"main process": in_main.total(), **{step: spent[step] for step in sampler.STEPS}}
+    metrics = {"main process": in_main.total(), **{step: spent[step] for step in sampler.STEPS}}
     return Sample(
-        spent.total() * each, 0.0, broker * each, {name: round(s * each) for name, s in figures.items()}
+        spent.total() * each, 0.0, broker * each, {name: round(s * each) for name, s in metrics.items()}
     )
 
 

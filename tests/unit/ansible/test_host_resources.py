@@ -101,4 +101,4 @@ def test_service_usage_includes_descendants(call: Call) -> None:
     assert used["cores"] > 0
     assert used["memory"] > 0
     assert found["busy"] > 0
-    assert started <= found["begin"] <= found["end"] - 1.0 <= time.time() - 1.0
+    assert started <= found["start"] <= found["end"] - 1.0 <= time.time() - 1.0

@@ -44,7 +44,7 @@ def test_results_are_written_only_for_committed_code(tmp_path: Path) -> None:
     git("init")
     git("add", ".")
     git("commit", "--message", "first")
-    (tmp_path / "docs/page").write_text("figures")
+    (tmp_path / "docs/page").write_text("metrics")
     machine.refuse_changed(tmp_path)
     assert not machine.hardware(tmp_path)["kit"].endswith("-dirty")
     (tmp_path / "code").write_text("after")

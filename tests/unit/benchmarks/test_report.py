@@ -15,8 +15,8 @@ from tests.benchmarks.samples import Pair, Sample, Table, row, rows
 SVG = "{http://www.w3.org/2000/svg}"
 
 
-def table(**figures: float) -> Table:
-    pairs = [Pair("a <peer>", Sample(3_000, 40, 5, figures), Sample(1_500, 80, 10, figures))]
+def table(**metrics: float) -> Table:
+    pairs = [Pair("a <peer>", Sample(3_000, 40, 5, metrics), Sample(1_500, 80, 10, metrics))]
     return Table(
         "drain", "Drain", "tasks/s", rows("kit", pairs), ("How.",), {"kit": "late", "a <peer>": "early"}
     )

@@ -10,8 +10,8 @@ from benchwork.marks import Marks
 from tests.benchmarks.samples import Pair, Sample, percentile, rows, turns
 
 
-def sample(value: float, cpu: float = 1.0, **figures: float) -> Sample:
-    return Sample(value, cpu, 0.0, figures)
+def sample(value: float, cpu: float = 1.0, **metrics: float) -> Sample:
+    return Sample(value, cpu, 0.0, metrics)
 
 
 def test_pairs_the_reference_with_every_peer_in_every_round() -> None:
@@ -50,7 +50,7 @@ def test_the_reference_is_the_first_row_and_has_no_ratio() -> None:
 
 def test_workload_specific_metrics_use_the_median() -> None:
     pairs = [Pair("a", sample(1, late=1), sample(1, late=late)) for late in (5, 7, 6)]
-    assert rows("kit", pairs)[1].figures == {"late": 6}
+    assert rows("kit", pairs)[1].metrics == {"late": 6}
 
 
 @pytest.mark.parametrize(("share", "value"), [(0.5, 50), (0.95, 95), (0.99, 99), (1.0, 100)])

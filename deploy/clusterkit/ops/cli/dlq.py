@@ -55,7 +55,7 @@ def list_dead_letters(
     Examples:
       clusterkit dlq list
       clusterkit dlq list --task shop.orders.confirm --reason rejected
-      clusterkit dlq list --limit 0 --json | jq -r '.letters[] | [.task, .reason] | @tsv' | sort | uniq -c
+      clusterkit dlq list --limit 0 --json | jq -c '.dead_letters[] | [.task, .reason]' | sort | uniq -c
     """
     from clusterkit.ops.queues import dead_letters
 
@@ -103,7 +103,7 @@ def _row(dead_letter: DeadLetter, *, redact: bool) -> list[Text]:
 
 def _print_list(found: Iterable[tuple[int, DeadLetter]], *, redact: bool) -> None:
     """Stream the dead letters as one JSON document, because they may not fit in memory."""
-    typer.echo('{"letters": [', nl=False)
+    typer.echo('{"dead_letters": [', nl=False)
     number, total = 0, 0
     for total, dead_letter in found:  # noqa: B007 - used after the loop
         typer.echo(",\n" if number else "\n", nl=False)
@@ -132,7 +132,7 @@ def show(
 
     found = dead_letters.show(load_deployed(cluster, containers=True), name, _warn)
     if as_json:
-        print_json({"letters": [dead_letter.to_json(redact=redact, whole=True) for dead_letter in found]})
+        print_json({"dead_letters": [one.to_json(redact=redact, whole=True) for one in found]})
         return
     for dead_letter in found:
         _show(dead_letter, redact=redact)

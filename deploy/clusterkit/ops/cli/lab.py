@@ -137,7 +137,7 @@ def _show_up(lab: str, done: labs.Up) -> None:
     print_line(f"lab {lab}: {count} host(s) reachable by SSH after {done.seconds:.1f} s ({changes})")
     if done.moved:
         print_line(f"changed groups: {', '.join(done.moved)}; their previous services stay installed")
-    for host in reversed(done.surplus):
+    for host in reversed(done.excess):
         print_line(
             f"{host} exceeds the requested number of hosts. To delete it: make lab-down LAB={lab} HOST={host}"
         )

@@ -136,7 +136,7 @@ class Comparison:
                     "work": compared.work,
                     "limit": compared.limit,
                     "what": compared.what,
-                    "figures": [
+                    "measurements": [
                         {
                             **asdict(result),
                             "rate": round(result.rate, 2),
@@ -158,7 +158,7 @@ class Comparison:
         rows = [
             {"work": work["work"], "limit": work["limit"], **result}
             for work in self.to_json()["works"]
-            for result in work["figures"]
+            for result in work["measurements"]
         ]
         writer = csv.DictWriter(text, list(rows[0]), lineterminator="\n")
         writer.writeheader()

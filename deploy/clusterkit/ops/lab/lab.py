@@ -71,7 +71,7 @@ class Up:
     """Newly created hosts."""
     started: list[str]
     """Existing hosts that were started, unpaused or reconnected."""
-    surplus: list[str]
+    excess: list[str]
     """Hosts in excess of the requested number; they are kept."""
     moved: list[str]
     """Existing hosts whose inventory groups changed."""
@@ -129,7 +129,7 @@ def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> 
         addresses=addresses,
         added=added,
         started=stopped,
-        surplus=names[wanted:],
+        excess=names[wanted:],
         moved=plan.moved(before, len(names)),
         seconds=progress.seconds,
     )

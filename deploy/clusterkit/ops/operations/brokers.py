@@ -48,13 +48,10 @@ class BrokerRestart:
 
 @dataclass(frozen=True)
 class RestartResult:
-    """The result of a rolling restart of the brokers.
-
-    ``turns`` has one entry per restarted broker. ``mended`` lists the repairs to queues and feature flags.
-    """
+    """The result of a rolling restart: one turn per broker, and any repairs to queues and feature flags."""
 
     turns: tuple[BrokerRestart, ...]
-    mended: tuple[str, ...]
+    repairs: tuple[str, ...]
     seconds: float
     kept: dict[str, str] = field(default_factory=dict)
     """Host -> version, for brokers that were already up to date."""
@@ -142,7 +139,7 @@ def upgrade(
             )
             for broker in done.turns
         )
-        return RestartResult(packages, done.mended, progress.seconds, kept)
+        return RestartResult(packages, done.repairs, progress.seconds, kept)
 
 
 def plan_full_stop(cluster: Cluster, release: str, progress: Progress) -> BrokerUpgrade | None:
@@ -280,7 +277,7 @@ def show(cluster: Cluster, done: RestartResult, console: Console) -> None:
         for broker in done.turns:
             table.add_row(broker.host, broker.before, broker.after, f"{broker.seconds:.0f} s")
         console.print(table)
-    for line in done.mended:
+    for line in done.repairs:
         console.print(f"[bold]repaired[/]  {line}", highlight=False, soft_wrap=True)
     if done.turns:
         console.print(

@@ -71,7 +71,7 @@ class Drained:
 
     mark: DrainMark
     nodes: tuple[str, ...]
-    given_back: int
+    requeued: int
     """The number of prefetched messages that were requeued."""
     stays: tuple[str, ...]
     """Services that keep running on the host."""

@@ -151,7 +151,7 @@ class Watch:
         """Return the run times of the tasks that ``node`` finished while ``host`` was being measured."""
         found = Durations()
         for when, seconds in self.finished.get(f"{node}@{host.name}", ()):
-            if host.begin <= when <= host.end:
+            if host.start <= when <= host.end:
                 found.add(seconds)
         return found
 

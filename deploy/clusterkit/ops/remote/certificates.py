@@ -118,7 +118,7 @@ class Certificates:
     def to_json(self) -> dict[str, Any]:
         """Return a JSON-serialisable dict. Times are ISO 8601 in UTC; ``days_left`` is rounded down."""
         return {
-            "authority": _expiry_json(self.ca_expiry, self.now),
+            "ca": _expiry_json(self.ca_expiry, self.now),
             "hosts": [
                 {
                     "host": one.host,

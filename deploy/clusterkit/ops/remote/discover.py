@@ -45,7 +45,7 @@ class NodeUse:
 class HostResources:
     """A host's CPU cores and memory (MiB), and their usage. ``busy`` is the number of cores in use.
 
-    ``begin`` and ``end`` bound the measurement, as Unix times on the host's clock.
+    ``start`` and ``end`` bound the measurement, as Unix times on the host's clock.
     """
 
     name: str
@@ -56,7 +56,7 @@ class HostResources:
     busy: float
     load: float
     nodes: tuple[NodeUse, ...]
-    begin: float
+    start: float
     end: float
 
     @classmethod
@@ -76,14 +76,14 @@ class HostResources:
             found["busy"],
             found["load"][0],
             tuple(nodes),
-            found["begin"],
+            found["start"],
             found["end"],
         )
 
     @property
     def seconds(self) -> float:
         """The duration of the measurement."""
-        return self.end - self.begin
+        return self.end - self.start
 
     @property
     def unused(self) -> int:

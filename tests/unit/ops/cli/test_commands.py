@@ -120,7 +120,11 @@ def test_dlq_list_streams_one_json_document(number: int, capsys: pytest.CaptureF
     dlq._print_list(((7, dead_letter()) for _ in range(number)), redact=True)
     printed = capsys.readouterr().out
     found = json.loads(printed)
-    assert (len(found["letters"]), found["shown"], found["total"]) == (number, number, 7 if number else 0)
+    assert (len(found["dead_letters"]), found["shown"], found["total"]) == (
+        number,
+        number,
+        7 if number else 0,
+    )
     assert "Ann" not in printed
 
 

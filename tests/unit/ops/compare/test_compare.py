@@ -145,7 +145,7 @@ def test_the_report_is_complete_and_self_contained(tmp_path: Path) -> None:
     report.write(QUIET, tmp_path)
     rows = list(csv.DictReader((tmp_path / report.TABLE).open()))
     assert [(row["variant"], row["times_plain"]) for row in rows][2] == ("multiprocessing", "1.875")
-    assert len(json.loads((tmp_path / report.DATA).read_text())["works"][0]["figures"]) == 5
+    assert len(json.loads((tmp_path / report.DATA).read_text())["works"][0]["measurements"]) == 5
     html = (tmp_path / report.PAGE).read_text()
     assert "&lt;here&gt;" in html
     assert "<here>" not in html

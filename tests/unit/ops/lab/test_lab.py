@@ -429,7 +429,7 @@ def test_lab_status_names_unhealthy_hosts(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_lab_up_suggests_deleting_excess_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
-    done = lab.Up(addresses(8), ["h8"], [], surplus=["h7", "h8"], moved=["h6"], seconds=2.34)
+    done = lab.Up(addresses(8), ["h8"], [], excess=["h7", "h8"], moved=["h6"], seconds=2.34)
     monkeypatch.setattr(lab, "up", lambda *_: done)
     output = call("up", "--lab", "x").stdout
     assert "lab x: 8 host(s) reachable by SSH after 2.3 s (1 new)" in output

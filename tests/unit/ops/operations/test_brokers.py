@@ -41,4 +41,4 @@ def test_reports_restarted_brokers_in_order() -> None:
     )
     result = brokers._result(("h3", "h2", "h1"), outcome, 9.0)
     assert result.turns == (BrokerRestart("h3", "4.0", "4.1", 2.0), BrokerRestart("h1", "4.0", "4.1", 3.1))
-    assert result.mended == ("enabled khepri_db",)
+    assert result.repairs == ("enabled khepri_db",)

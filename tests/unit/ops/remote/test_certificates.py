@@ -96,7 +96,7 @@ def test_json_has_every_server() -> None:
     result = found(
         good_for(100 * DAY + timedelta(hours=5)), ServedCertificate("h3", "flower", error="timed out")
     ).to_json()
-    assert result["authority"]["days_left"] == 3000
+    assert result["ca"]["days_left"] == 3000
     good, unreachable = result["hosts"]
     assert good == {
         "host": "h1",
