@@ -24,7 +24,7 @@ EXPECTED: dict[str, dict[str, str]] = {
     "ClusterkitStoreNearlyFull": {},
     "ClusterkitStoreReplicaMissing": {},
     "ClusterkitBrokerMissing": {},
-    "ClusterkitCertificateEnds": {"host": "h1", "severity": "ticket"},
+    "ClusterkitCertificateExpiring": {"host": "h1", "severity": "ticket"},
     "ClusterkitTasksWaitLong": {"task": SLEEP},
     "ClusterkitDiskFills": {"host": "h1"},
 }

@@ -358,7 +358,7 @@ def _service_alerts(cluster: Cluster, job: str) -> Iterator[Alert]:
     )
     for severity, days in CERTIFICATE_DAYS.items():
         yield Alert(
-            "ClusterkitCertificateEnds",
+            "ClusterkitCertificateExpiring",
             severity,
             f"clusterkit_certificate_expiry_timestamp_seconds - time() < {days} * 86400",
             "15m",

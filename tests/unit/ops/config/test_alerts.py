@@ -211,7 +211,7 @@ CASES = (
     ),
     Case("ClusterkitSchedulerMissing", ("4m", "6m", "21m"), {}, "clusterkit_scheduler_up{} 0x39 1x900"),
     Case(
-        "ClusterkitCertificateEnds",
+        "ClusterkitCertificateExpiring",
         ("14m", "16m", "21m"),
         {"host": "h1", "server": "amqp"},
         """
@@ -219,7 +219,7 @@ CASES = (
         """,
     ),
     Case(
-        "ClusterkitCertificateEnds",
+        "ClusterkitCertificateExpiring",
         ("14m", "16m", "21m"),
         {"host": "h1", "server": "amqp"},
         'clusterkit_certificate_expiry_timestamp_seconds{host="h1",server="amqp"} 0x39 34000000x900',
