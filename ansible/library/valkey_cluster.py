@@ -24,7 +24,7 @@ DOCUMENTATION = r"""
 module: valkey_cluster
 short_description: Query and reconfigure a running Valkey or Redis server and its Sentinel
 description:
-  - O(state=asked) finds the master by querying all Sentinels, or else from the local Sentinel's
+  - O(state=query) finds the master by querying all Sentinels, or else from the local Sentinel's
     configuration file. It changes nothing.
   - O(state=ready) waits until the local server is the master or a synchronized replica, and its Sentinel
     knows all the others. It updates users, certificates and the Sentinel quorum without a restart.
@@ -35,7 +35,7 @@ options:
   state:
     description: What to do.
     type: str
-    choices: [asked, ready, renewed, replica]
+    choices: [query, ready, renewed, replica]
     default: ready
   address:
     description: Address of this host's server and Sentinel.
@@ -106,19 +106,19 @@ master:
   type: str
   returned: always
 epoch:
-  description: The Sentinels' configuration epoch, which grows with each failover; with O(state=asked).
+  description: The Sentinels' configuration epoch, which grows with each failover; with O(state=query).
   type: int
   returned: always
 data:
-  description: Whether this host has persisted data; with O(state=asked).
+  description: Whether this host has persisted data; with O(state=query).
   type: bool
   returned: always
 files:
-  description: The existing configuration files that the server and Sentinel rewrite; with O(state=asked).
+  description: The existing configuration files that the server and Sentinel rewrite; with O(state=query).
   type: list
   elements: str
   returned: always
-ended:
+expired:
   description: Whether the Sentinel's certificate has expired; with O(state=renewed).
   type: bool
   returned: always
@@ -260,8 +260,8 @@ class Cluster:
         context.verify_flags |= _NO_CHECK_TIME
         return context
 
-    def asked(self) -> dict[str, Any]:
-        """Handle `state=asked`: return the master that the Sentinels report, and this host's Valkey files."""
+    def query(self) -> dict[str, Any]:
+        """Handle `state=query`: return the master that the Sentinels report, and this host's Valkey files."""
         existing = [str(path) for path in self.files if path.exists()]
         epoch, master = max(self._reported_masters(), default=(-1, ""))
         if master == self.address and str(self.files[0]) not in existing:
@@ -339,7 +339,7 @@ class Cluster:
         if "failover_in_progress" in state["flags"]:
             raise NotReadyError("a failover is in progress")
         if state["ip"] != master:
-            raise NotReadyError(f"the server says its master is {master}, and Sentinel's is {state['ip']}")
+            raise NotReadyError(f"the server's master is {master}, and Sentinel's is {state['ip']}")
         if info["role"] != "master" and info["master_link_status"] != "up":
             raise NotReadyError(f"the server has not synchronized with its master {master} yet")
         known = self._known("a Sentinel", sentinels, self.others)
@@ -405,10 +405,10 @@ class Cluster:
         try:
             self.sentinel.execute(("PING",))
         except ssl.SSLCertVerificationError as error:
-            return {"ended": error.verify_code == _HAS_EXPIRED}
+            return {"expired": error.verify_code == _HAS_EXPIRED}
         except (WrongServerError, OSError):
             pass
-        return {"ended": False}
+        return {"expired": False}
 
     def replica(self) -> dict[str, Any]:
         """Make this host's server a replica, by a failover if it is the master. Return the master's address.
@@ -502,7 +502,7 @@ def main() -> None:
     """Run the module."""
     module = AnsibleModule(
         argument_spec={
-            "state": {"type": "str", "choices": ["asked", "ready", "renewed", "replica"], "default": "ready"},
+            "state": {"type": "str", "choices": ["query", "ready", "renewed", "replica"], "default": "ready"},
             "address": {"type": "str", "required": True},
             "port": {"type": "int", "required": True},
             "sentinel_port": {"type": "int", "default": 0},
@@ -535,7 +535,7 @@ def main() -> None:
         updated=cluster.updated,
         address=options["address"],
         waited=round(time.monotonic() - started, 1),
-        **{"master": "", "epoch": -1, "data": False, "files": [], "version": "", "ended": False, **result},
+        **{"master": "", "epoch": -1, "data": False, "files": [], "version": "", "expired": False, **result},
     )
 
 

@@ -45,7 +45,7 @@ def _unpacked(folder):
                 shutil.rmtree(other.path, ignore_errors=True)
     if os.stat(folder).st_uid != os.getuid():
         raise PermissionError(folder)
-    os.utime(folder)  # in use: a module may run for hours, and needs some of it when it ends
+    os.utime(folder)  # in use: a module may run for hours, and needs some of it when it exits
     with zipfile.ZipFile(__loader__.archive) as package:
         for one in package.infolist():
             path = os.path.join(folder, one.filename)

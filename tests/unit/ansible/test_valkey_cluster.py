@@ -244,9 +244,9 @@ def test_reports_expired_sentinel_certificate(run_module: Call, directory: Path,
     new = pki.rotate(tmp_path / "pki", names)
     write(directory / "tls", new)
     for _, _ in zip(serve(server), serve(sentinel), strict=True):
-        assert run_module(sentinel, port=server.port, ca=new.ca, state="renewed")["ended"] is True
+        assert run_module(sentinel, port=server.port, ca=new.ca, state="renewed")["expired"] is True
         sentinel.read()  # it was restarted
-        assert run_module(sentinel, port=server.port, ca=new.ca, state="renewed")["ended"] is False
+        assert run_module(sentinel, port=server.port, ca=new.ca, state="renewed")["expired"] is False
 
 
 def test_updates_acl_users_in_running_server(run_module: Call, server: Fake) -> None:
@@ -272,7 +272,7 @@ def test_master_is_ready_when_sentinel_agrees(run_module: Call, sentinel: Fake) 
 @pytest.mark.parametrize(
     ("question", "answer", "reason"),
     [
-        ("SENTINEL MASTER results", state(THERE), f"its master is {HERE}, and Sentinel's is {THERE}"),
+        ("SENTINEL MASTER results", state(THERE), f"server's master is {HERE}, and Sentinel's is {THERE}"),
         ("SENTINEL MASTER results", state(HERE, flags="failover_in_progress"), "a failover is in progress"),
         ("SENTINEL REPLICAS", [state(THERE)], f"does not know a replica at {ELSEWHERE} yet"),
         (
@@ -317,11 +317,11 @@ def test_updates_quorum_of_running_sentinel(run_module: Call, sentinel: Fake) ->
 def test_falls_back_to_sentinel_conf_for_master(run_module: Call, directory: Path) -> None:
     stopped = Fake()
     stopped.server_close()
-    assert run_module(stopped, state="asked")["master"] == ""
+    assert run_module(stopped, state="query")["master"] == ""
     (directory / "sentinel" / "sentinel.conf").write_text(
         f"sentinel monitor results {THERE} 6379 2\nsentinel config-epoch results 7\n"
     )
-    result = run_module(stopped, state="asked")
+    result = run_module(stopped, state="query")
     assert (result["master"], result["epoch"], result["data"]) == (THERE, 7, False)
 
 
@@ -330,14 +330,14 @@ def test_highest_epoch_wins(run_module: Call, sentinel: Fake, directory: Path) -
     other = Fake(THERE, sentinel.port)
     other.answers["SENTINEL MASTER results"] = {**state(ELSEWHERE), "config-epoch": "2"}
     for _ in serve(other):
-        result = run_module(sentinel, state="asked")
+        result = run_module(sentinel, state="query")
         assert (result["master"], result["epoch"], result["changed"]) == (ELSEWHERE, 2, False)
 
 
 def test_former_master_without_data_waits_for_failover(run_module: Call, sentinel: Fake) -> None:
-    assert "it has no data" in run_module(sentinel, state="asked")["msg"]
+    assert "it has no data" in run_module(sentinel, state="query")["msg"]
     sentinel.answers["SENTINEL MASTER results"] = Turns([state(HERE), state(THERE)])
-    assert run_module(sentinel, state="asked", timeout=10)["master"] == THERE
+    assert run_module(sentinel, state="query", timeout=10)["master"] == THERE
 
 
 def test_master_fails_over_after_replicas_catch_up(run_module: Call, server: Fake, sentinel: Fake) -> None:

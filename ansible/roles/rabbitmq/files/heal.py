@@ -56,16 +56,16 @@ Serve = fun
         [spawn(fun() -> Close(Client) end) || Client <- rabbit_networking:local_connections()],
         logger:warning("This node has no majority: its clients are sent to the others")
 end,
-Watch = fun Look(Wrong) ->
+Watch = fun Poll(Wrong) ->
     timer:sleep(500),
     filelib:is_dir("/proc/SERVICE") orelse exit(normal),
     Members = rabbit_nodes:list_members(),
     Answers = [Node || {ok, Node} <- erpc:multicall(Members, erlang, node, [], 1500)],
     Majority = 2 * length(Answers) > length(Members),
     case application:get_env(rabbit, clusterkit_serves, true) of
-        Serves when Serves == Majority; Members == [] -> Look(0);
-        _ when Wrong < 2 -> Look(Wrong + 1);
-        _ -> Serve(Majority), application:set_env(rabbit, clusterkit_serves, Majority), Look(0)
+        Serves when Serves == Majority; Members == [] -> Poll(0);
+        _ when Wrong < 2 -> Poll(Wrong + 1);
+        _ -> Serve(Majority), application:set_env(rabbit, clusterkit_serves, Majority), Poll(0)
     end
 end,
 spawn(fun() ->

@@ -11,9 +11,9 @@
         Count = fun(Queue) -> case catch rabbit_amqqueue:stat(Queue) of {ok, Messages, _} -> Messages; _ -> 0 end end,
         Stays = fun(Queue) -> amqqueue:is_durable(Queue)
         andalso not lists:keymember(<<"x-expires">>, 1, amqqueue:get_arguments(Queue)) end,
-        Look = fun Again(Left) ->
+        Poll = fun Again(Left) ->
         Found = [{Count(Queue), amqqueue:get_name(Queue)} || Queue <- rabbit_amqqueue:list(), Stays(Queue)],
         case lists:sum([Messages || {Messages, _} <- Found]) >= {{ rabbitmq_expected_messages }} orelse Left =:= 0 of
         true -> Found; false -> timer:sleep(5000), Again(Left - 1) end end,
-        [io:format("~b ~ts~n", [Messages, Name]) || {Messages, {resource, _, queue, Name}} <- Look(12)], ok.
+        [io:format("~b ~ts~n", [Messages, Name]) || {Messages, {resource, _, queue, Name}} <- Poll(12)], ok.
   changed_when: false

@@ -2,7 +2,7 @@
 - name: Restart the node when it is safe to stop
   when: rabbitmq_pending | default([]) | length > 0 and not ansible_check_mode
   block:
-    # In advance, so that the node is down only while dpkg runs.
+    # Download first, so that the node is down only while dpkg runs.
     - name: Download the new version
       ansible.builtin.include_role:
         name: packages

@@ -10,7 +10,7 @@
 
 - name: Find the master
   valkey_cluster:
-    state: asked
+    state: query
   when: __valkey_replicated
   register: __valkey_queried
 

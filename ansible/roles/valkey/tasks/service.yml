@@ -1,7 +1,7 @@
 ---
 - name: Find the master
   valkey_cluster:
-    state: asked
+    state: query
   when: __valkey_replicated
   register: __valkey_queried
 
@@ -38,12 +38,12 @@
   vars:
     service_home: "{{ valkey_home }}"
     service_names: [valkey-sentinel]
-  when: __valkey_renewed.ended | default(false)
+  when: __valkey_renewed.expired | default(false)
 
 - name: Clear the pending restart
   ansible.builtin.set_fact:
     __valkey_pending: []
-  when: __valkey_renewed.ended | default(false)
+  when: __valkey_renewed.expired | default(false)
 
 # Not a handler, which would run after the services that need the server have started.
 - name: Wait until the server is ready

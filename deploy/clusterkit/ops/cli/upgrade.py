@@ -29,7 +29,7 @@ def upgrade(
     """Upgrade the hosts to the next Debian release, one at a time.
 
     Each host in turn is drained, stopped, upgraded and returned to service, so no task is lost. An
-    upgrade from Debian 13 to 14 begins by stopping all brokers at once. The command shows its plan and asks
+    upgrade from Debian 13 to 14 starts by stopping all brokers at once. The command shows its plan and asks
     for confirmation. If the command is interrupted, run it again to resume.
 
     \b

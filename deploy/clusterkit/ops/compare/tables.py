@@ -46,7 +46,7 @@ def caption(compared: Compared) -> str:
 
 
 def machine(comparison: Comparison) -> str:
-    """Return one line that says when, on which machine and with which versions the benchmark ran."""
+    """Return one line with the date, the machine and the software versions of the benchmark."""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(comparison.started))
     facts = [f"{name} {value}" for name, value in comparison.machine.items() if name != "processor"]
     cores = f"{comparison.cores} {'core' if comparison.cores == 1 else 'cores'}"

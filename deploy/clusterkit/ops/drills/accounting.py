@@ -32,7 +32,7 @@ RECOVERY: Final = (
 class Window:
     """The start and end of an injected fault, as Unix times. They are equal for an instant fault (a kill)."""
 
-    begin: float
+    begin: float  # a key in saved run.json files: do not rename
     end: float
 
 
@@ -55,7 +55,7 @@ class Account:
     """Confirmed by the broker (with stock Celery: published without an error)."""
     once: int
     """Executed once."""
-    begun_again: int
+    begun_again: int  # a key in saved run.json files: do not rename
     """Started more than once, for example because the worker died during the task."""
     completed_again: int
     """Completed more than once; the reason that tasks must be idempotent."""
@@ -182,7 +182,7 @@ def _delays(
     found: dict[str, list[float]] = {"before": [], "during": [], "after": []}
     for number, one in sent.items():
         if runs[number]:
-            first = min(run.begin for run in runs[number])
+            first = min(run.start for run in runs[number])
             found[_part(one.sent, window)].append(max(first - one.sent, 0))
     return {part: _summary(values) for part, values in found.items()}
 

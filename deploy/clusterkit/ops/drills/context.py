@@ -42,7 +42,7 @@ class FaultContext:
     sender: Sender
     report: Callable[[str], None]
     done: list[str] = field(default_factory=list)
-    begin: float | None = None
+    start: float | None = None
     end: float | None = None
 
     def log(self, what: str) -> None:
@@ -52,8 +52,8 @@ class FaultContext:
 
     def mark_start(self, run: ScriptRun | None = None) -> None:
         """Record the fault's start time, once: the start of the script ``run`` if given, otherwise now."""
-        if self.begin is None:
-            self.begin = run.begin if run else time.time()
+        if self.start is None:
+            self.start = run.start if run else time.time()
 
     def mark_end(self, run: ScriptRun | None = None) -> None:
         """Record the fault's end time: the end of the script ``run`` if given, otherwise now."""

@@ -109,7 +109,7 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
         progress.start(FAULT)
         with fault.value.action(context):
             _hold(fault.value.lasts, path, progress.doing)
-        window = accounting.Window(context.begin or time.time(), context.end or time.time())
+        window = accounting.Window(context.start or time.time(), context.end or time.time())
         _hold(max(window.end + _AFTER - time.time(), 0), path, progress.doing)
         progress.start(END)
         producer.end()

@@ -33,7 +33,7 @@ class Execution:
     pid: int
     release: str
     redelivered: bool
-    begin: float
+    start: float
     end: float | None = None
 
 
@@ -49,9 +49,9 @@ def collect(records: Iterable[dict[str, Any]]) -> list[Execution]:
         # A failover may lose a start record, but not an end record.
         end = record["at"] if record["what"] == "end" else (known.end if known else None)
         found[record["run"]] = Execution(
-            **values, redelivered=record["redelivered"], begin=record["at"], end=end
+            **values, redelivered=record["redelivered"], start=record["at"], end=end
         )
-    return sorted(found.values(), key=lambda execution: execution.begin)
+    return sorted(found.values(), key=lambda execution: execution.start)
 
 
 class Store:

@@ -37,7 +37,7 @@ SAFETY: Final = Timer("fault", 300)
 class ScriptRun:
     """The result of running scripts on several hosts: first start time, last end time, and output by host."""
 
-    begin: float
+    start: float
     end: float
     printed: dict[str, str]
 
@@ -81,7 +81,7 @@ class Hosts:
             for host, result in outcome.of(playbook.Task.RUN_SCRIPT).items()
         }
         return ScriptRun(
-            begin=min(float(each[0]) for each in lines.values()),
+            start=min(float(each[0]) for each in lines.values()),
             end=max(float(each[-1]) for each in lines.values()),
             printed={host: "\n".join(each[1:-1]) for host, each in lines.items()},
         )

@@ -25,7 +25,7 @@ RESULT: Final = "run.json"
 class Timeline:
     """Per-second counts of a drill's confirmed, executed and refused tasks. ``begin`` is a Unix time."""
 
-    begin: float
+    begin: float  # a key in saved run.json files: do not rename
     confirmed: tuple[int, ...]
     executed: tuple[int, ...]
     refused: tuple[int, ...]
@@ -35,23 +35,23 @@ class Timeline:
 
 def timeline(sent: Mapping[int, Sent], executions: Iterable[Execution]) -> Timeline:
     """Count confirms, errors and executions for each second of a drill."""
-    begin = min((one.sent for one in sent.values()), default=0.0)
+    start = min((one.sent for one in sent.values()), default=0.0)
     runs = list(executions)
     confirmed: Counter[int] = Counter()
     refused: Counter[int] = Counter()
-    executed = Counter(int(run.end - begin) for run in runs if run.end is not None and run.number in sent)
+    executed = Counter(int(run.end - start) for run in runs if run.end is not None and run.number in sent)
     first: dict[int, float] = {}
     for run in runs:
-        first[run.number] = min(run.begin, first.get(run.number, run.begin))
+        first[run.number] = min(run.start, first.get(run.number, run.start))
     waited: dict[int, list[float]] = {}
     for number, one in sent.items():
         if one.answered is not None:
-            (refused if one.error else confirmed)[int(one.answered - begin)] += 1
+            (refused if one.error else confirmed)[int(one.answered - start)] += 1
         if number in first:
-            waited.setdefault(int(one.sent - begin), []).append(max(first[number] - one.sent, 0))
+            waited.setdefault(int(one.sent - start), []).append(max(first[number] - one.sent, 0))
     length = max([*confirmed, *refused, *executed, *waited, 0]) + 1
     return Timeline(
-        begin,
+        start,
         tuple(confirmed[at] for at in range(length)),
         tuple(executed[at] for at in range(length)),
         tuple(refused[at] for at in range(length)),

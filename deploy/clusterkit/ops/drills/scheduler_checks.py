@@ -58,7 +58,7 @@ def count(executions: Iterable[Execution]) -> ScheduleCheck:
     first: dict[str, float] = {}
     for each in executions:
         if each.number == SCHEDULED:  # of one that ran twice, the first run
-            first[each.task] = min(each.begin, first.get(each.task, each.begin))
+            first[each.task] = min(each.start, first.get(each.task, each.start))
     starts = sorted(first.values())
     gaps = [later - earlier for earlier, later in itertools.pairwise(starts)]
     due = math.ceil(sum(gaps) / _INTERVAL) + 1

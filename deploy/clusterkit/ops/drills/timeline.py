@@ -23,9 +23,9 @@ def svg(outcome: Outcome) -> str:
     seconds = max(len(line.confirmed), 1)
     rate = _nice(max([*line.confirmed, *line.executed, *line.refused, 1]))
     delay = _nice(max([each for each in line.delay if each is not None] + [0.1]))
-    begin, end = outcome.window.begin - line.begin, outcome.window.end - line.begin
+    start, end = outcome.window.begin - line.begin, outcome.window.end - line.begin
     parts = [
-        _band(begin, end, seconds),
+        _band(start, end, seconds),
         _axis(_RATE, rate, "tasks/s"),
         _axis(_DELAY, delay, "delay, s (95 %)"),
         _time_axis(seconds),
@@ -55,8 +55,8 @@ def _y(value: float, top: float, panel: tuple[int, int]) -> float:
     return panel[0] + panel[1] * (1 - min(value / top, 1))
 
 
-def _band(begin: float, end: float, seconds: int) -> str:
-    left, right = _x(begin, seconds), _x(end, seconds)
+def _band(start: float, end: float, seconds: int) -> str:
+    left, right = _x(start, seconds), _x(end, seconds)
     bottom = _DELAY[0] + _DELAY[1]
     anchor = "end" if left > _WIDTH * 0.8 else "start"
     # Both markers, as an instantaneous fault has no width.
@@ -68,7 +68,7 @@ def _band(begin: float, end: float, seconds: int) -> str:
         f'<rect class="band" x="{left:.1f}" y="{_RATE[0]}" width="{max(right - left, 1):.1f}"'
         f' height="{bottom - _RATE[0]}"/>{lines}'
         f'<text class="mark" x="{left:.1f}" y="{_RATE[0] - 9}" text-anchor="{anchor}">'
-        f"fault {begin:.0f} to {end:.0f} s</text>"
+        f"fault {start:.0f} to {end:.0f} s</text>"
     )
 
 

@@ -1,4 +1,4 @@
-"""Passwords and certificates for a deployment, and the JSON files that tell clients how to connect."""
+"""Passwords and certificates for a deployment, and the JSON files with the clients' connection settings."""
 
 from __future__ import annotations
 

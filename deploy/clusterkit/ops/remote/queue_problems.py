@@ -200,7 +200,7 @@ def members_down(broker: Broker) -> dict[str, list[str]]:
 
 
 def of_members(cluster: Cluster, node: str, queues: list[str]) -> Problem:
-    """Return a problem saying that the broker ``node`` is running but its replicas of ``queues`` are not."""
+    """Return the problem that the broker ``node`` is running but its replicas of ``queues`` are not."""
     if node == UNKNOWN:
         return Problem(
             f"all broker nodes run, but a replica of queue {_subject(queues)} down",

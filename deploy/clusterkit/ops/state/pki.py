@@ -263,7 +263,7 @@ def _initial_state(path: Path, ca_path: Path, now: datetime) -> _State:
 def _to_yaml(state: _State) -> dict[str, Any]:
     return {
         "step": state.step,
-        "authority": _entry(state.ca),
+        "authority": _entry(state.ca),  # existing state files have this key
         "other": state.other and _entry(state.other),
         "hosts": {name: _entry(host) for name, host in state.hosts.items()},
     }
@@ -342,7 +342,7 @@ def _expiry(ca: Certificate, now: datetime) -> datetime:
 def _new_ca(now: datetime) -> Certificate:
     key = ec.generate_private_key(ec.SECP256R1())
     # The name must be unique: when two CAs are trusted, a verifier finds the issuer by name.
-    name = _name(f"clusterkit authority {now:%Y-%m-%d} {secrets.token_hex(4)}")
+    name = _name(f"clusterkit CA {now:%Y-%m-%d} {secrets.token_hex(4)}")
     builder = (
         _builder(name, key.public_key(), now, now + CA_LIFETIME)
         .issuer_name(name)

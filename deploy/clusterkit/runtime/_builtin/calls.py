@@ -49,7 +49,7 @@ _PLAIN: Final = frozenset({int, float, bool, str, type(None)})
 TERMINATED: Final = -(256 - signal.SIGTERM)
 #: Prefix of the key that a worker sets to start a call, or a producer to cancel it. The first write wins.
 CLAIM: Final = "celery-taskset-meta-claim-"
-BEGUN, CANCELLED = b"begun", b"cancelled"
+STARTED, CANCELLED = b"begun", b"cancelled"  # stored values, shared with other versions
 
 
 def reference(function: Callable[..., Any]) -> str:
@@ -163,7 +163,7 @@ def register(app: Celery) -> None:
         """
         backend, request = task.backend, task.request
         deliveries = request.get("x-delivery-count") or 0
-        if claim and not backend.claim(CLAIM + request.id, BEGUN, request.id, channel):
+        if claim and not backend.claim(CLAIM + request.id, STARTED, request.id, channel):
             # Report it anyway: the sender may have lost the store's reply to its cancellation.
             outcome = _without_run(CancelledError(f"{function} was cancelled before it started"))
             outcome["cancelled"] = True

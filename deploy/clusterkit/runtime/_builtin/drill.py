@@ -2,7 +2,7 @@
 
 Each execution appends a `begin` and an `end` record to the list `clusterkit:executions:<drill>` in the result
 store. These records distinguish a lost result from a lost task, and an interrupted run from a duplicate.
-
+Other versions of clusterkit read these records, so their keys and values must not change.
 The task can kill its own process, so it is registered only if the inventory has `drills: true`.
 """
 

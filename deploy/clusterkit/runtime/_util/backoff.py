@@ -1,4 +1,4 @@
-"""Exponential backoff that never sleeps: the caller asks whether the next attempt is due."""
+"""Exponential backoff that never sleeps: the caller checks whether the next attempt is due."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Backoff:
         return time.monotonic() >= self._until
 
     def start(self) -> float:
-        """Begin a waiting period after a failure, and return its length in seconds."""
+        """Start a waiting period after a failure, and return its length in seconds."""
         seconds = self._seconds
         self._until = time.monotonic() + seconds
         self._seconds = min(2 * seconds, _LONGEST)

@@ -3,7 +3,7 @@
 The worker sends sd_notify(3) keep-alives every few seconds, also while it waits for the broker, the result
 store, or running tasks at shutdown. Under systemd, systemd's watchdog receives the keep-alives. Under
 supervisor or Compose, a small monitor process receives them. The monitor runs this file, so import only the
-standard library here. Monitoring begins once tasks can arrive, so a slow start-up does not count as a hang.
+standard library here. Monitoring starts once tasks can arrive, so a slow start-up does not count as a hang.
 """
 
 from __future__ import annotations

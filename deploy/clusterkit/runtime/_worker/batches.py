@@ -239,7 +239,7 @@ class Batches:
         #: Slots of the pool that were requested and not granted yet.
         self._requested = 0
         #: Unused indexes into `_progress`. The oldest is reused first: a process that exceeded its time
-        #: limit is killed only after its job has ended.
+        #: limit is killed only after its job has finished.
         self._free = deque(range(_MAX_BATCHES))
         #: Task name -> expected duration in seconds.
         self._seconds: dict[str, float] = {}

@@ -169,7 +169,7 @@ class Consumer(Lifecycle):
             drop_cancelled_timers(self.timer)
 
     def _beat(self) -> None:
-        """Tell the watchdog that the worker is alive. On gevent and eventlet, the loop usually does so."""
+        """Notify the watchdog that the worker is alive. On gevent and eventlet, the loop usually does so."""
         self._last_timer_tick = time.monotonic()
         if is_stopping():  # a blocked loop may not see the signal for a long time
             watchdog.stopping()

@@ -147,7 +147,7 @@ class Lifecycle(BaseConsumer):
         for task in self.app.tasks.values():
             task.Request = apps.with_own(task.Request, Request)
             if isinstance(self.pool, solo.TaskPool):
-                task.track_started = True  # a busy solo worker cannot tell a revoker that the task is running
+                task.track_started = True  # a busy solo worker cannot report a running task to a revoker
         super().update_strategies()
         self.wrap_tracers(self.app, self.hostname, in_pool_process=False)
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class QueueDepths:
-    """Asks the broker for queue lengths and consumer counts, and passes the replies to ``listeners``."""
+    """Queries the broker for queue lengths and consumer counts, and passes the replies to ``listeners``."""
 
     def __init__(self, consumer: Connected) -> None:
         self._consumer = consumer

@@ -1,4 +1,4 @@
-"""Requeues prefetched messages, and implements the ``give_back`` control command.
+"""Requeues prefetched messages, and implements the control command ``give_back`` (its name in every version).
 
 After Celery's ``cancel_consumer`` a worker still runs everything that it has prefetched, although other
 workers could take those tasks.
@@ -39,8 +39,8 @@ class Backlog(Prefetching, PoolOwner, Protocol):
     requeue_log: RequeueLog
 
 
-@control_command()  # type: ignore[untyped-decorator]
-def give_back(state: ControlState[Backlog]) -> dict[str, int]:
+@control_command(name="give_back")  # type: ignore[untyped-decorator]
+def requeue_prefetched(state: ControlState[Backlog]) -> dict[str, int]:
     """Requeue all prefetched messages whose tasks have not started, and return their number."""
     count = requeue_waiting(state.consumer, set(waiting(state.consumer)))
     if count:

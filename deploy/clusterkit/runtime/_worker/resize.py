@@ -207,7 +207,7 @@ class _Green:
 
 
 class _Prefork:
-    """Resizes a prefork pool and its ``semaphore``. A busy process is removed only after its task ends."""
+    """Resizes a prefork pool and its ``semaphore``. A busy process is removed only when its task is done."""
 
     def __init__(self, pool: Any, semaphore: Any) -> None:
         self._pool, self._slots, self._host = pool, semaphore, Host()

@@ -155,7 +155,7 @@ def _revoke(
     names: list[str],
     terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
     signal: str | None = None,
-    noted: bool = False,  # noqa: FBT001, FBT002
+    noted: bool = False,  # noqa: FBT001, FBT002 - "already stored"; other versions send this name
     **_: Any,
 ) -> dict[str, str]:
     _mark(name.encode() for name in names)

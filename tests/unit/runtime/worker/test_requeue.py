@@ -8,7 +8,7 @@ from typing import Any
 
 from celery.worker.control import Panel
 
-from clusterkit.runtime._worker.requeue import give_back
+from clusterkit.runtime._worker.requeue import requeue_prefetched
 
 
 class Request:
@@ -43,23 +43,23 @@ def test_each_waiting_message_is_requeued_once_and_counted() -> None:
     worker = Worker(SimpleNamespace(_waiting=deque()))
     requests = [Request("a"), Request("b")]
     worker.semaphore._waiting.extend((worker.process, (request,), {}) for request in requests)
-    assert give_back(state_of(worker)) == {"ok": 2}
+    assert requeue_prefetched(state_of(worker)) == {"ok": 2}
     assert [request.rejected for request in requests] == [[True], [True]]
-    assert give_back(state_of(worker)) == {"ok": 0}
+    assert requeue_prefetched(state_of(worker)) == {"ok": 0}
 
 
 def test_leaves_other_semaphore_waiters_alone() -> None:
     other: tuple[Any, ...] = (print, (), {})
     worker = Worker(SimpleNamespace(_waiting=deque([other])))
-    assert give_back(state_of(worker)) == {"ok": 0}
+    assert requeue_prefetched(state_of(worker)) == {"ok": 0}
     assert list(worker.semaphore._waiting) == [other]
 
 
 def test_requeues_nothing_on_a_pool_without_a_semaphore() -> None:
-    assert give_back(state_of(Worker(None))) == {"ok": 0}
+    assert requeue_prefetched(state_of(Worker(None))) == {"ok": 0}
 
 
 def test_importing_the_consumer_registers_the_requeue_command() -> None:
     import clusterkit.runtime._worker.consumer  # noqa: F401, PLC0415 - every worker imports it
 
-    assert "give_back" in Panel.data
+    assert Panel.data["give_back"] is requeue_prefetched
