@@ -352,7 +352,8 @@ def release_configuration(directory: Path, release: str) -> Path:
     ]
     if not lines:
         raise PackagesError(
-            f"cannot derive an apt source for {release}: the host has no apt source for {release_name()}"
+            f"no mirror to download Debian {release} packages from. The mirror is taken from the host's apt "
+            f"source for its current release, {release_name()}, and the host has none. Add one and run again."
         )
     return exclusive_configuration(directory, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
 

@@ -351,7 +351,7 @@ def test_fails_without_source_for_host_release(
     monkeypatch.setattr(distribution_packages, "_SOURCES", tmp_path / "none")
     monkeypatch.setattr(distribution_packages, "_SOURCES_PARTS", tmp_path / "none.d")
     monkeypatch.setattr(distribution_packages, "release_name", lambda: "trixie")
-    assert "no apt source for trixie" in host.replace("inspected", release="forky")["msg"]
+    assert "trixie, and the host has none" in host.replace("inspected", release="forky")["msg"]
 
 
 SOURCES = """Types: deb

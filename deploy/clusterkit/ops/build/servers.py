@@ -105,7 +105,7 @@ def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
         except conda.UnavailableError as error:
             raise PreflightError(
                 f"RabbitMQ and Valkey are missing from {installed.prefix}, and cannot be reinstalled from"
-                f" conda-forge ({error}); other versions may not read the cluster's data",
+                f" conda-forge ({error}); the cluster needs the same versions that wrote its data",
                 next_step=_RETRY,
             ) from error
         installed.save(cluster)

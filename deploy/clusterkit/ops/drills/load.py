@@ -1,8 +1,6 @@
 """The producer process of a drill: publish numbered tasks at a steady rate.
 
-    python -m clusterkit.ops.drills.load OPTIONS-AS-JSON
-
-After reading `end` on standard input, the process sends its remaining tasks and exits. EOF stops it at once.
+python -m clusterkit.ops.drills.load OPTIONS-AS-JSON
 """
 
 from __future__ import annotations
@@ -209,7 +207,11 @@ class Load:
         self._stop = threading.Event()
 
     def run(self) -> None:
-        """Publish tasks. Stop at EOF on standard input, or finish the remaining tasks after reading `end`."""
+        """Publish tasks until the parent process stops the load through this process's standard input.
+
+        If the parent writes the line `end`, stop once at least `options.tasks` tasks have been sent. If the
+        parent closes the input instead, stop at once.
+        """
         threading.Thread(target=self._listen, daemon=True).start()
         threads = [threading.Thread(target=self._work, daemon=True) for _ in range(self._count)]
         for thread in threads:

@@ -195,8 +195,8 @@ class _Progress:
             saved, confirmed = None, 0
         if saved != self._identity:
             raise BadInputError(
-                f"{self.path} records a load of this file into another cluster or queue",
-                next_step=f"finish that load, or delete {self.path} to load all messages again",
+                f"an earlier command was loading {self._file} into another cluster or queue",
+                next_step=f"rerun that command, or delete its progress file {self.path} to load all messages",
             )
         return confirmed
 

@@ -80,7 +80,7 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
     if foreign := [host for host, digests in found.items() if digests and not digests & known]:
         raise PreflightError(
             "no host was changed; these hosts were deployed from another checkout:",
-            [f"{host}: {cluster.home}/ca.pem is not a CA of {cluster.state_dir}" for host in foreign],
+            [f"{host}: the CA certificate {cluster.home}/ca.pem matches none in {pki}" for host in foreign],
             next_step="run the command in that checkout, or restore its newest backup here with"
             f" {cluster.make('cluster-restore')} FILE=...; if both are lost, see {_HELP}",
         )
