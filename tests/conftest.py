@@ -35,7 +35,7 @@ OTHER_SETTINGS = "integration, other settings"
 LONGEST = ("cluster", "integration", OTHER_SETTINGS, "Debian 14")
 #: Timeout of a unit test in seconds. Other tests deploy clusters and get more (pyproject.toml).
 UNIT_TIMEOUT = 600
-_KEY = "clusterkit_figures"
+_KEY = "clusterkit_measurements"
 
 
 @pytest.hookimpl(trylast=True)

@@ -37,7 +37,7 @@ CLONE = ROOT / ".cluster" / ".newest"
 CHOICE = [
     "--numprocesses=2",
     "tests/unit",
-    *(f"tests/integration/test_{name}.py" for name in ("promises", "told", "clients", "flower")),
+    *(f"tests/integration/test_{name}.py" for name in ("promises", "failure_reporting", "clients", "flower")),
 ]
 #: The version constraints to remove. A bare `<` in requirements/*.in stays: it marks a known incompatibility.
 _LIMIT = re.compile(r"(==|,<)\d[\d.]*")

@@ -10,7 +10,7 @@ import amqp
 import httpx
 import pytest
 import redis
-from brokerrights import ACTS, WORKS
+from brokerpermissions import ACTS, WORKS
 from harness import ROOT, WAIT_TIMEOUT
 from labcluster import LabCluster
 

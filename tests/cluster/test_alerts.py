@@ -122,7 +122,7 @@ def test_collector_receives_logs_written_during_its_outage(
     client.wait(result, timeout=WAIT_TIMEOUT)
     eventually(
         lambda: "is not accepting logs" in str(monitored.status()["remarks"]),
-        what="the status says that the collector takes none",
+        what="the status reports that the collector accepts no logs",
         cluster=monitored,
         every=2,
     )

@@ -155,7 +155,9 @@ def test_removes_host_reclaimed_by_the_cloud_and_reruns_its_tasks(cloud: Cloud, 
     eventually(lambda: backlog.runs("end").keys() >= interrupted, what="its tasks have run", every=1)
     backlog.purge()
     eventually(
-        lambda: "@auto1" not in " ".join(demand.reports(cloud.cluster.model)), what="it is silent", every=2
+        lambda: "@auto1" not in " ".join(demand.reports(cloud.cluster.model)),
+        what="the host stops reporting",
+        every=2,
     )
     assert cloud.autoscale()["removed"] == ["auto1"]
     assert cloud.calls() == ["out auto1", "in auto1"]
@@ -179,7 +181,7 @@ def test_cleans_up_the_machine_of_a_killed_run(cloud: Cloud) -> None:
 
 @pytest.mark.usefixtures("backlog")
 @pytest.mark.parametrize(
-    ("trouble", "said"),
+    ("trouble", "expected"),
     [
         ("echo no capacity; exit 3", "failed with exit code 3\n  no capacity"),
         ("docker kill $(docker ps --quiet --filter name={lab}-{machine})", "auto1"),
@@ -187,10 +189,13 @@ def test_cleans_up_the_machine_of_a_killed_run(cloud: Cloud) -> None:
     ids=["the command fails", "the machine does not answer"],
 )
 @pytest.mark.long
-def test_cleans_up_the_machine_of_a_host_that_cannot_join(cloud: Cloud, trouble: str, said: str) -> None:
+def test_cleans_up_the_machine_of_a_host_that_cannot_join(cloud: Cloud, trouble: str, expected: str) -> None:
     command = trouble.format(lab=cloud.cluster.name, machine=cloud.machine)
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; {command}')
-    assert said in cloud.cluster.make("cluster-autoscale", "FORCE=yes", code=5).stderr.rpartition("error:")[2]
+    assert (
+        expected
+        in cloud.cluster.make("cluster-autoscale", "FORCE=yes", code=5).stderr.rpartition("error:")[2]
+    )
     assert "failed to join" in cloud.cluster.make("cluster-autoscale", code=4).stderr
     assert cloud.calls() == ["out auto1", "in auto1"]
     assert cloud.is_cleaned_up()

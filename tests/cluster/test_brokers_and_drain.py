@@ -116,7 +116,9 @@ def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabClu
         assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in long] == [10] * 8
         assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in short] == [0.2] * 100
         eventually(  # a worker logs success only after storing the result
-            lambda: completions(cluster, [*long, *short]) == {1: 108}, what="each has ended once", every=1
+            lambda: completions(cluster, [*long, *short]) == {1: 108},
+            what="each task has finished once",
+            every=1,
         )
         assert not cluster.on(host, "pgrep --full '[c]elery.* worker '", code=None).strip()
         status = cluster.healthy()

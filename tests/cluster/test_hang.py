@@ -37,14 +37,14 @@ def test_watchdog_restarts_a_hung_node_and_logs_its_stack(
     sent = [app.send_task("tasks.probes.echo", [number], queue=node) for number in range(20)]
     eventually(
         lambda: main_process(cluster, host, name) not in {0, process},
-        what="systemd started it anew",
+        what="systemd restarted it",
         cluster=cluster,
         every=1,
     )
     assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent] == list(range(20))
     took = time.monotonic() - started
     MEASUREMENTS.append(
-        f"{node}: main process stopped; systemd started it anew, all tasks done after {took:.0f} s"
+        f"{node}: main process stopped; systemd restarted it, all tasks done after {took:.0f} s"
     )
     logged = cluster.on(host, f"journalctl --namespace=+clusterkit --output=cat --unit {name}")
     assert "Watchdog timeout" in logged

@@ -59,7 +59,7 @@ def test_a_slow_host_is_not_reported_as_unreachable(cluster: LabCluster) -> None
 
 def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: LabCluster) -> None:
     # This queue acts as a worker node that never replies, so the doctor waits after each command.
-    mailbox = "silent@test.celery.pidbox"
+    mailbox = "unresponsive@test.celery.pidbox"
     with (
         ThreadPoolExecutor(1) as pool,
         session.administrator(cluster.model) as broker,

@@ -68,7 +68,7 @@ def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster, source: 
     MEASUREMENTS.append(
         f"a rolling release of {of} worker hosts in {json.loads(output)['seconds']:.0f} s: {load.sent} tasks,"
         f" {len(load.lost())} lost, {len(load.twice())} run twice, {longest_pause(executions):.1f} s"
-        f" the longest time without a task begun, at least {lowest} of {of} hosts at work in any {MANY} tasks"
+        f" the longest gap between task starts, at least {lowest} of {of} hosts at work in any {MANY} tasks"
     )
     assert (load.lost(), load.twice()) == ([], [])
     assert lowest >= of - 1, MEASUREMENTS[-1]
@@ -107,7 +107,7 @@ def capacity(executions: list[Execution], hosts: int) -> tuple[int, int]:
     A host whose slots all run long tasks starts none, but counts as busy. The window is not a time span,
     because the producer may stall too.
     """
-    starts = {one.number: one for one in executions if one.what == "begin"}
+    starts = {one.number: one for one in executions if one.what == "start"}
     spans = [
         (starts[one.number].at, one.at, one.node.partition("@")[2]) for one in executions if one.what == "end"
     ]
@@ -121,5 +121,5 @@ def capacity(executions: list[Execution], hosts: int) -> tuple[int, int]:
 
 def longest_pause(executions: list[Execution]) -> float:
     """Return the longest interval between two task starts, in seconds."""
-    starts = sorted(one.at for one in executions if one.what == "begin")
+    starts = sorted(one.at for one in executions if one.what == "start")
     return max(later - earlier for earlier, later in itertools.pairwise(starts))

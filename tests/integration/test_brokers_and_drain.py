@@ -108,7 +108,7 @@ def test_drain_finishes_running_tasks_and_leaves_new_ones_queued(cluster: LocalC
         threading.Timer(10, resume).start()  # resume the tasks during the next drain
         done = cluster.make("cluster-drain", HOST, "FORCE=1")
     assert running.ready(), "the drain waits for what runs"
-    assert "scheduler" in done.stdout, "what stays is said"
+    assert "scheduler" in done.stdout, "the services that keep running are listed"
     assert not [
         p for p in cluster.processes() if "celery" in " ".join(p.cmdline()) and "worker" in p.cmdline()
     ]

@@ -361,7 +361,7 @@ def test_reports_each_unroutable_task(operator: Celery, parked: Callable[[int], 
     with pytest.raises(SubmissionRefusedError, match="nowhere") as refusal:
         submit_many(ECHO, range(1_000_000), app=operator, window=20)
     assert refusal.value.first.number == 3
-    assert refusal.value.submission.sent < 100, "it ended there"
+    assert refusal.value.submission.sent < 100, "sending stopped at the refusal"
 
 
 def test_retries_and_then_reports_messages_rejected_by_a_full_queue(

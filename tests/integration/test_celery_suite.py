@@ -29,7 +29,7 @@ FILES = ("test_canvas.py", "test_group_chains.py", "test_tasks.py")
 #: Timeout in seconds for the whole suite, which took 24 minutes on two shared cores.
 SUITE_TIMEOUT = 3_600
 #: These tests need the worker to run as a thread of the test process.
-_IN_PROCESS = "looks into the worker's memory, log or signals"
+_IN_PROCESS = "inspects the worker's memory, log or signals"
 _STORE = "reads the result store past the app"
 _RACE = "Celery's `get` raises the part's error or a ChordError that names it, whichever it sees first"
 #: Node id prefix of each deselected test -> reason.
@@ -66,7 +66,7 @@ LEFT_OUT = {
         "a retry is a delayed message, which the kit sends to RabbitMQ 4.2 without its priority"
     ),
     "test_tasks.py::test_tasks::test_task_sent_event_respects_publish_retry_limit": (
-        "the kit tries again until its deadline, whatever `task_publish_retry_policy` says"
+        "the kit tries again until its deadline, regardless of `task_publish_retry_policy`"
     ),
     "test_tasks.py::test_trace_log_arguments": _IN_PROCESS,
 }
@@ -94,7 +94,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory, scratch_store_port: int) -> 
     shutil.copytree(PROJECT, folder / "app")
     others = shutil.ignore_patterns("unit", "smoke")
     shutil.copytree(source / "t", folder / "app/t", ignore=others)
-    (folder / "app/celery_suite/notes.py").write_text(f"PORT = {scratch_store_port}\n")
+    (folder / "app/celery_suite/store_port.py").write_text(f"PORT = {scratch_store_port}\n")
     with (folder / "app/t/integration/conftest.py").open("a") as conftest:
         conftest.write(
             (PROJECT / "fixtures.py").read_text().replace("from __future__ import annotations\n", "")

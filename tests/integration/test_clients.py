@@ -39,7 +39,7 @@ def test_make_submit_prints_the_result(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "said"),
+    ("arguments", "code", "expected"),
     [
         (("tasks.compute.fibonaci", "[30]"), 10, "tasks.compute.fibonacci"),
         (("tasks.compute.fibonacci", "[30"), 2, "not JSON"),
@@ -51,11 +51,11 @@ def test_make_submit_prints_the_result(cluster: LocalCluster) -> None:
     ids=["unknown task", "bad JSON", "unknown queue", "failing task", "argument out of range", "not in time"],
 )
 def test_each_error_has_a_message_and_an_exit_code(
-    arguments: tuple[str, ...], code: int, said: str, cluster: LocalCluster
+    arguments: tuple[str, ...], code: int, expected: str, cluster: LocalCluster
 ) -> None:
     done = cluster.run_client("submit.py", *arguments)
     assert done.returncode == code, done.stderr
-    assert said in done.stderr
+    assert expected in done.stderr
     assert "Traceback" not in done.stderr
 
 

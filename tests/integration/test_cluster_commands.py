@@ -38,7 +38,7 @@ def test_second_up_reports_no_change(cluster: LocalCluster) -> None:
     again = cluster.make("cluster-up")
     assert "no change" in again.stdout
     assert "changed:" not in again.stderr
-    assert "Preflight" not in again.stderr, "nothing was asked that a baseline answers"
+    assert "Preflight" not in again.stderr, "the baseline makes the preflight checks unnecessary"
     every_step = cluster.make("cluster-up", "FULL=1")
     assert "no change" in every_step.stdout
     assert "Preflight" in every_step.stderr
@@ -110,7 +110,7 @@ def test_status_reports_a_stopped_broker_and_a_deleted_queue_and_up_restores_the
         channel.queue_delete(DEAD_LETTERS)
     app.send_task("tasks.nobody.knows", queue="io")
     eventually(
-        lambda: "dead letters cannot leave queue" in str(cluster.status()["problems"]), what="it is told"
+        lambda: "dead letters cannot leave queue" in str(cluster.status()["problems"]), what="it is reported"
     )
     supervisorctl = str(cluster.home / "bin" / "supervisorctl")
     subprocess.run([supervisorctl, "stop", "rabbitmq"], check=True, capture_output=True)
@@ -122,7 +122,7 @@ def test_status_reports_a_stopped_broker_and_a_deleted_queue_and_up_restores_the
         assert cluster.run_client("submit.py", "tasks.probes.echo").returncode == 6
     finally:
         cluster.apply_advice("service rabbitmq")
-    eventually(lambda: cluster.waiting(DEAD_LETTERS) == 1, what="the letter has arrived", cluster=cluster)
+    eventually(lambda: cluster.waiting(DEAD_LETTERS) == 1, what="the dead letter arrives", cluster=cluster)
     cluster.make("dlq-drop", "ALL=1", "YES=1")
     cluster.healthy()
 

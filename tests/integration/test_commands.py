@@ -177,7 +177,7 @@ def test_full_node_answers_commands_and_requeues_prefetched_tasks_on_shutdown(
         finally:
             store.set(f"clusterkit:executions:{gate}", 1)
     assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in running + waiting] == [
-        ("ended", 1)
+        ("finished", 1)
     ] * 4
     cluster.healthy()
 
@@ -232,7 +232,7 @@ def test_full_node_requeues_tasks_of_its_other_queue_for_another_node(
         for gate in ("own", "other", "again"):
             end(gate)
         broadcast(operator, "cancel_consumer", node, queue="solo")
-    assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in long] == [("ended", 1)] * 4
+    assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in long] == [("finished", 1)] * 4
     wait_for_queues(operator, node, {node})
 
 

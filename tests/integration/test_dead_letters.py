@@ -38,7 +38,7 @@ def clusterkit(cluster: LocalCluster, *arguments: str, code: int = 0) -> subproc
         check=False,
     )
     if done.returncode != code:
-        pytest.fail(f"{arguments} ended with {done.returncode}\n{done.stdout}\n{done.stderr}")
+        pytest.fail(f"{arguments} exited with {done.returncode}\n{done.stdout}\n{done.stderr}")
     return done
 
 
@@ -54,7 +54,7 @@ def wait_for_dead_letter(cluster: LocalCluster, name: str) -> dict[str, Any]:
     def find() -> dict[str, Any] | None:
         return next((one for one in listed(cluster) if one["name"] == name), None)
 
-    found: dict[str, Any] = eventually(find, what=f"letter {name}", cluster=cluster, every=0.5)
+    found: dict[str, Any] = eventually(find, what=f"dead letter {name}", cluster=cluster, every=0.5)
     return found
 
 
@@ -199,13 +199,13 @@ def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalClust
     put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))
     before = [one["arguments"] for one in listed(cluster)]
     assert before == [f"[{number}]" for number in range(MANY)]
-    output = tmp_path / "letters"
+    output = tmp_path / "listing"
     with output.open("w") as file:
         arguments = ("dlq", "list", "--limit", "0", "--json", "--cluster", str(cluster.directory))
         listing = subprocess.Popen(
             [str(BIN / "clusterkit"), *arguments], cwd=ROOT, env=ENVIRONMENT, stdout=file
         )
-    eventually(lambda: output.stat().st_size > 0, what="it looks", every=0.01)
+    eventually(lambda: output.stat().st_size > 0, what="the listing has started", every=0.01)
     listing.send_signal(signal.SIGKILL)
     listing.wait()
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == MANY, what="the broker has noticed")
@@ -276,7 +276,7 @@ def test_reports_a_full_dead_letter_queue_and_loses_no_message(
                     and "dead letters cannot leave queue default" in output
                 )
 
-            eventually(is_reported, what="status tells of it", cluster=cluster)
+            eventually(is_reported, what="the status reports it", cluster=cluster)
         finally:
             broker.add_definitions({"policies": [policy]})
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == 8, what="all have arrived", cluster=cluster)

@@ -97,7 +97,7 @@ def test_callers_learn_of_dead_letters_although_the_notifier_is_killed(cluster: 
     before = cluster.waiting(DEAD_LETTERS)
     ledger = drill(cluster, "notifier-killed")["ledger"]
     assert ledger["dead"]
-    assert not ledger["lost"], "each letter has an error callback"
+    assert not ledger["lost"], "each dead letter has an error callback"
     assert not ledger["results_missing"]
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == before, what="the dead letters are as before")
 
@@ -140,7 +140,7 @@ def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: 
         with cluster.broker() as broker:
             return any(node.memory_alarm for node in broker.nodes())
 
-    with (tmp_path / "said").open("w") as output:
+    with (tmp_path / "output").open("w") as output:
         command = [str(BIN / "clusterkit"), "drill", "memory-alarm", "--tasks", "100", "--rate", "20"]
         running = subprocess.Popen(
             [*command, "--cluster", str(cluster.directory)],
@@ -151,7 +151,7 @@ def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: 
         )
     eventually(alarmed, what="there is an alarm", cluster=cluster, every=0.5)
     running.send_signal(signal.SIGINT)
-    assert running.wait(timeout=WAIT_TIMEOUT) == 130, (tmp_path / "said").read_text()
+    assert running.wait(timeout=WAIT_TIMEOUT) == 130, (tmp_path / "output").read_text()
     eventually(lambda: not alarmed(), what="the alarm is over", cluster=cluster, every=0.5)
     cluster.healthy()
 

@@ -158,7 +158,7 @@ def test_cancels_a_call_that_has_not_started(cluster: LocalCluster, app: Celery)
         seconds = [8] * cores + [0] * cores  # keeps `last` queued until it is cancelled
         busy = [executor.submit(probes.sleep, one) for one in seconds]
         last = executor.submit(probes.fail, "it was not to run")
-        eventually(busy[0].running, what="the first has begun", cluster=cluster)
+        eventually(busy[0].running, what="the first call has started", cluster=cluster)
         assert not busy[0].cancel()
         assert last.cancel()
         assert last.cancelled()
@@ -168,7 +168,7 @@ def test_cancels_a_call_that_has_not_started(cluster: LocalCluster, app: Celery)
 def test_shutdown_cancels_calls_that_have_not_started(cluster: LocalCluster, app: Celery) -> None:
     executor = ClusterExecutor(app=app, queue="cpu")
     futures = [executor.submit(probes.sleep, 1) for _ in range(100)]
-    eventually(futures[0].running, what="the first has begun", cluster=cluster)
+    eventually(futures[0].running, what="the first call has started", cluster=cluster)
     executor.shutdown(cancel_futures=True)
     assert sum(future.cancelled() for future in futures) > 20
     assert [future.result() for future in futures if not future.cancelled()].count(1) > 0
@@ -330,4 +330,4 @@ def test_passes_cpython_test(place: str, name: str, app: Celery) -> None:
     assert not [*result.errors, *result.failures], "\n".join(
         text for _, text in result.errors + result.failures
     )
-    eventually(lambda: threading.active_count() <= before, what="its threads have ended")
+    eventually(lambda: threading.active_count() <= before, what="its threads have exited")

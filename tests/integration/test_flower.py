@@ -127,7 +127,7 @@ def test_task_is_listed_and_its_page_shows_the_details(
         page.reload()
         return page.get_by_text("SUCCESS").count() > 0
 
-    eventually(succeeded, what="its page says how it ended", cluster=cluster, every=0.5)
+    eventually(succeeded, what="the task's page shows its state", cluster=cluster, every=0.5)
     content = page.content()
     assert "tasks.probes.echo" in content
     assert "default@localhost" in content
@@ -144,7 +144,7 @@ def test_broker_page_shows_queue_metrics(page: Page, cluster: LocalCluster) -> N
 
     for name in ("default", "cpu", "io"):
         eventually(
-            functools.partial(has_metrics, name), what=f"the figures of {name}", cluster=cluster, every=0.5
+            functools.partial(has_metrics, name), what=f"the metrics of {name}", cluster=cluster, every=0.5
         )
 
 

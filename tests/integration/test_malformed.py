@@ -160,7 +160,7 @@ def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
         assert "MalformedTaskError" in kinds
         MEASUREMENTS.append(
             f"fuzzed messages, {name} ({pool}): {taken[name]} sent, {len(dead)} dead letters,"
-            f" {len(recorded)} with a reason ({', '.join(sorted(kinds))}), 0 unacknowledged, 0 ended"
+            f" {len(recorded)} with a reason ({', '.join(sorted(kinds))}), 0 unacknowledged, 0 exited"
         )
     assert leaked(cluster) == dict.fromkeys(POOLS, 0)
 

@@ -103,7 +103,7 @@ def test_scaling_starts_and_stops_pool_processes_at_runtime(
     cluster.make("cluster-scale", "NODE=cpu", "N=1")
     eventually(lambda: len(cluster.pool("cpu")) == 1, what="one process", cluster=cluster)
     seen = parallelpython.observe("fewer", DEADLINE)
-    ppft_outcome = f"{seen.get('before')}, then {seen.get('after')} (it says {seen.get('said')})"
+    ppft_outcome = f"{seen.get('before')}, then {seen.get('after')} (it reports {seen.get('reported')})"
     table.append(("processes, 4 and then 1 wanted", "4, then 1", ppft_outcome))
 
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import amqp
 import pytest
 import testservers
-from brokerrights import ACTS, WORKS, publish
+from brokerpermissions import ACTS, WORKS, publish
 from celery import Celery, chord
 from celery.result import AsyncResult
 from harness import WAIT_TIMEOUT
@@ -282,7 +282,7 @@ def prepare(home: Path) -> Broker:
 def serves(broker: Broker, server: subprocess.Popen[bytes]) -> bool:
     """Return whether the node accepts AMQP logins and HTTP requests."""
     if server.poll() is not None:
-        pytest.fail(f"rabbitmq-server ended with {server.returncode}")
+        pytest.fail(f"rabbitmq-server exited with {server.returncode}")
     try:
         with broker.connection("operator"):
             pass
@@ -376,10 +376,10 @@ def test_message_over_the_delivery_limit_is_dead_lettered(broker: Broker) -> Non
 def test_dead_letter_queue_has_no_delivery_limit(broker: Broker) -> None:
     with broker.connection("operator") as connection:
         channel = connection.channel()
-        publish("celery.dead", "idle", "looked at")(channel)
+        publish("celery.dead", "idle", "inspected")(channel)
         for _ in range(25):
             channel.basic_reject(take(channel, "celery.dead").delivery_tag, requeue=True)
-        assert take(channel, "celery.dead").body == "looked at"
+        assert take(channel, "celery.dead").body == "inspected"
         channel.queue_purge("celery.dead")
 
 

@@ -62,7 +62,7 @@ class Run:
         """Wait until all tasks have finished and the queue is empty; return the number of duplicate runs."""
         eventually(
             lambda: len(self.finished()) == MANY,
-            what="all tasks ended",
+            what="all tasks have finished",
             cluster=self.cluster,
             every=1,
         )

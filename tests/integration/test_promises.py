@@ -348,9 +348,9 @@ def test_revoke_stops_queued_tasks_and_lets_running_tasks_finish(
 
     open_gate(store, gate)
     assert whole.get(timeout=WAIT_TIMEOUT) == "called back"
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in parts + others] == ["ended"] * len(slots)
+    assert [one.get(timeout=WAIT_TIMEOUT) for one in parts + others] == ["finished"] * len(slots)
     for what, result in waiting.items():
-        eventually(result.ready, what=f"{what} has ended", cluster=cluster)
+        eventually(result.ready, what=f"{what} has finished", cluster=cluster)
         assert (result.state, runs(store, result)) == ("REVOKED", []), what
 
 

@@ -13,7 +13,7 @@ CPU = {"name": "cpu", "queues": ["cpu", "io", "default"]}
 
 
 @pytest.mark.parametrize(
-    ("settings", "said"),
+    ("settings", "expected"),
     [
         ({"celery_ap": "tasks.app:app"}, ["celery_ap", "Did you mean 'celery_app'?"]),
         (
@@ -30,15 +30,15 @@ CPU = {"name": "cpu", "queues": ["cpu", "io", "default"]}
     ids=["misspelt key", "misspelt nested key", "negative concurrency", "unknown queue", "unknown pool"],
 )
 def test_inventory_error_is_reported_with_file_and_line(
-    settings: dict[str, Any], said: list[str], tmp_path: Path
+    settings: dict[str, Any], expected: list[str], tmp_path: Path
 ) -> None:
     cluster = new_cluster("itest-wrong", tmp_path, **settings)
     refused = cluster.make("cluster-up", code=3)
     text = (cluster.directory / "group_vars" / "all.yml").read_text().splitlines()
-    mistake = re.compile(rf"\b{re.escape(said[0].rpartition('.')[2])}\b")
+    mistake = re.compile(rf"\b{re.escape(expected[0].rpartition('.')[2])}\b")
     line = next(number for number, content in enumerate(text, 1) if mistake.search(content))
     assert f"all.yml:{line}" in refused.stderr
-    for words in said:
+    for words in expected:
         assert words in refused.stderr
     assert not cluster.home.exists()
 

@@ -91,14 +91,14 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
 def test_pending_retry_survives_a_broker_restart(cluster: LocalCluster, source: Path) -> None:
     load = Load(cluster)
     load.send(10, task="ledger.app.again")
-    eventually(lambda: has_started(load, 1), what="it begins", cluster=cluster)
+    eventually(lambda: has_started(load, 1), what="the task starts", cluster=cluster)
     cluster.make("cluster-restart", "SERVICE=rabbitmq")
     eventually(load.done, what="it is tried again", cluster=cluster)
-    assert (load.count("begin"), load.count("end")) == ({0: 2}, {0: 1})
+    assert (load.count("start"), load.count("end")) == ({0: 2}, {0: 1})
 
 
 @pytest.mark.parametrize(
-    ("lines", "said"),
+    ("lines", "expected"),
     [
         (("import no_such_module",), "no_such_module"),
         (('app.tasks.unregister("ledger.app.spare")',), "ledger.app.spare: queue default holds"),
@@ -112,12 +112,12 @@ def test_pending_retry_survives_a_broker_restart(cluster: LocalCluster, source: 
     ids=["cannot be imported", "lacks a task", "has a task without a queue", "has workers that end"],
 )
 def test_broken_release_is_refused_and_the_old_one_keeps_running(
-    cluster: LocalCluster, source: Path, lines: tuple[str, ...], said: str
+    cluster: LocalCluster, source: Path, lines: tuple[str, ...], expected: str
 ) -> None:
     before, deployed = cluster.running(), current(cluster)["entry"]["id"]
     new_version(source, "broken", *lines)
     refused = cluster.make("cluster-release", code=8)
-    assert said in refused.stderr
+    assert expected in refused.stderr
     tracebacks = refused.stderr.count("Traceback (most recent call last):")
     assert tracebacks == any(word in lines[-1] for word in ("import", "raise")), "whole, and once"
     assert "succeeded in" not in refused.stderr, "that is the old node's"

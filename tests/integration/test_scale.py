@@ -139,7 +139,7 @@ def waiting(cluster: LocalCluster, queue: str) -> tuple[int, int]:
 def wait_until_started(load: Load, number: int) -> None:
     eventually(
         lambda: len(load.records("begin")) >= number,
-        what=f"{number} tasks have begun",
+        what=f"{number} tasks have started",
         cluster=load.cluster,
     )
 
@@ -341,6 +341,8 @@ def test_autosizing_dry_run_reports_the_size_and_keeps_the_maximum(
         return " ".join(views.sizing_lines(status.nodes(cluster.model, operator_app(cluster.model))))
 
     eventually(
-        lambda: "concurrency would be 1 (dry run)" in sizing_text(), what="it says so", cluster=cluster
+        lambda: "concurrency would be 1 (dry run)" in sizing_text(),
+        what="the log reports it",
+        cluster=cluster,
     )
     eventually(lambda: children(cluster, "cpu") == 3, what="it has its largest size", cluster=cluster)

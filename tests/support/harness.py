@@ -94,7 +94,7 @@ class LocalCluster:
         expected_error = f"Error {code}" if code else ""
         if bool(done.returncode) != bool(code) or expected_error not in done.stderr:
             pytest.fail(
-                f"{' '.join(command)} ended with {done.returncode}\n"
+                f"{' '.join(command)} exited with {done.returncode}\n"
                 f"{done.stdout}\n{done.stderr}\n{self.logs()}"
             )
         return done

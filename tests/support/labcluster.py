@@ -51,7 +51,7 @@ class LabCluster(LocalCluster):
             check=False,
         )
         if done.returncode:
-            pytest.fail(f"make {target} ended with {done.returncode}\n{done.stdout}\n{done.stderr}")
+            pytest.fail(f"make {target} exited with {done.returncode}\n{done.stdout}\n{done.stderr}")
         return done.stdout
 
     def on(self, host: str, command: str, *, code: int | None = 0) -> str:
@@ -64,7 +64,7 @@ class LabCluster(LocalCluster):
             check=False,
         )
         if code is not None and done.returncode != code:
-            pytest.fail(f"{host}: {command} ended with {done.returncode}\n{done.stdout}\n{done.stderr}")
+            pytest.fail(f"{host}: {command} exited with {done.returncode}\n{done.stdout}\n{done.stderr}")
         return done.stdout + done.stderr
 
     def drill(self, fault: str) -> dict[str, Any]:

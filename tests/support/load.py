@@ -95,7 +95,7 @@ class Load:
         return self._known
 
     def count(self, what: str) -> Counter[int]:
-        """Count the records of kind ``what`` ("begin" or "end") by task number."""
+        """Count the records of kind ``what`` ("start" or "end") by task number."""
         return Counter(execution.number for execution in self.executions() if execution.what == what)
 
     def done(self) -> bool:
@@ -108,12 +108,12 @@ class Load:
 
     def twice(self) -> list[int]:
         """Return the numbers of the tasks that started more than once."""
-        return sorted(number for number, times in self.count("begin").items() if times > 1)
+        return sorted(number for number, times in self.count("start").items() if times > 1)
 
 
 def has_started(load: Load, count: int) -> bool:
     """Return whether at least ``count`` tasks have started."""
-    return len(load.count("begin")) >= count
+    return len(load.count("start")) >= count
 
 
 def now() -> float:

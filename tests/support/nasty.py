@@ -17,11 +17,11 @@ _CHOSEN: Final = (
     *("\x01\x1b[31m", "\x7f", "\u2028", "\ufeffx", "e\u0301", "a" * 20_000),
     *(json.dumps({"a": ['"', "\n", {"b": "$c"}]}), _PRIVATE_KEY),
 )
-_LETTERS: Final = "ab01 \t\n\r\"'`\\#;%$=&|<>(){}[]*?!~^-_.,:/@é日😀"
+_CHARACTERS: Final = "ab01 \t\n\r\"'`\\#;%$=&|<>(){}[]*?!~^-_.,:/@é日😀"
 
 
 def values() -> dict[str, str]:
     """Return variable name -> value for several hundred values; the result is deterministic."""
     chance = random.Random(13)  # noqa: S311 - not used for secrets
-    mixed = ["".join(chance.choices(_LETTERS, k=chance.randint(1, 40))) for _ in range(300)]
+    mixed = ["".join(chance.choices(_CHARACTERS, k=chance.randint(1, 40))) for _ in range(300)]
     return {f"NASTY_{number}": value for number, value in enumerate([*_CHOSEN, *mixed])}

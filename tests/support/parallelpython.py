@@ -86,7 +86,7 @@ def fewer() -> None:
     before = workers()
     server.set_ncpus(1)
     until(lambda: len(workers()) == 1, 5.0)
-    report(before=len(before), after=len(workers()), said=server.get_ncpus())
+    report(before=len(before), after=len(workers()), reported=server.get_ncpus())
 
 
 def balance() -> None:

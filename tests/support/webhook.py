@@ -40,11 +40,11 @@ class Hook:
         self.url = f"http://{lab.gateway}:{self.server.server_port}"
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
-    def assert_notifies(self, cause: Callable[[], object], mend: Callable[[], object], within: float) -> None:
-        """Call ``cause``, then ``mend``; all expected alerts must fire, then resolve, ``within`` seconds."""
-        fired, over = self._after(cause, "firing", within), self._after(mend, "resolved", within)
+    def assert_notifies(self, cause: Callable[[], object], fix: Callable[[], object], within: float) -> None:
+        """Call ``cause``, then ``fix``; all expected alerts must fire, then resolve, ``within`` seconds."""
+        fired, over = self._after(cause, "firing", within), self._after(fix, "resolved", within)
         MEASUREMENTS.extend(
-            f"{name}: told of {fired[name]:.0f} s after the fault, over {over[name]:.0f} s after the mend"
+            f"{name}: fired {fired[name]:.0f} s after the fault, resolved {over[name]:.0f} s after the fix"
             for name in sorted(fired, key=fired.__getitem__)
         )
 

@@ -8,8 +8,8 @@ HEADER = "Traceback (most recent call last):"
 
 
 def shown(lines: list[str]) -> list[str]:
-    message, source, *rest = with_lines("it ended", "a.log", lines).splitlines()
-    assert (message, source) == ("it ended", "From a.log:")
+    message, source, *rest = with_lines("it exited", "a.log", lines).splitlines()
+    assert (message, source) == ("it exited", "From a.log:")
     return [line.removeprefix("  ") for line in rest]
 
 

@@ -84,7 +84,7 @@ def test_passes_on_suitable_host(preflight: Preflight) -> None:
     assert result["programs"] == {"dash": "/bin/sh"}
 
 
-@pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "::"])  # noqa: S104 - this is what is looked for
+@pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "::"])  # noqa: S104 - the address under test
 def test_reports_port_in_use_with_its_process_and_variable(
     preflight: Preflight, listen: Callable[..., Listener], address: str
 ) -> None:
@@ -158,20 +158,20 @@ def test_systemd_backend_requires_systemd(preflight: Preflight) -> None:
     assert any("does not run systemd" in problem["what"] for problem in problems)
 
 
-@pytest.mark.parametrize(("ahead", "said"), [(120, "120 s ahead"), (-90, "90 s behind")])
-def test_reports_clock_skew(preflight: Preflight, ahead: int, said: str) -> None:
+@pytest.mark.parametrize(("ahead", "expected"), [(120, "120 s ahead"), (-90, "90 s behind")])
+def test_reports_clock_skew(preflight: Preflight, ahead: int, expected: str) -> None:
     assert not preflight(clock_ahead=ahead, clock_tolerance=0)["failed"]
     assert not preflight(clock_ahead=ahead / 4, clock_tolerance=60)["failed"]
     (problem,) = preflight(clock_ahead=ahead, clock_tolerance=60)["problems"]
-    assert problem["what"] == f"the clock is {said}"
+    assert problem["what"] == f"the clock is {expected}"
 
 
 @pytest.mark.parametrize(
-    ("date", "said"),
+    ("date", "expected"),
     [("sleep 2; exec /bin/date +%s.%N", "SUCCESS"), ("/bin/date --date=-1hour +%s.%N", "s behind")],
-    ids=["one that is slow to tell its time", "one with another time"],
+    ids=["a slow reply", "a skewed clock"],
 )
-def test_clock_skew_excludes_round_trip_time(tmp_path: Path, date: str, said: str) -> None:
+def test_clock_skew_excludes_round_trip_time(tmp_path: Path, date: str, expected: str) -> None:
     (tmp_path / "date").write_text(f"#!/bin/sh\n{date}\n")
     (tmp_path / "date").chmod(0o755)
     limits = "disk_free_mb=1 memory_free_mb=1 processes_free=1"
@@ -192,7 +192,7 @@ def test_clock_skew_excludes_round_trip_time(tmp_path: Path, date: str, said: st
         text=True,
         check=False,
     )
-    assert said in done.stdout, done.stdout + done.stderr
+    assert expected in done.stdout, done.stdout + done.stderr
 
 
 def test_a_host_of_another_cluster_is_refused(preflight: Preflight, home: Path) -> None:
@@ -224,12 +224,12 @@ def test_reports_all_problems_in_one_numbered_list(
         assert part in what
 
 
-@pytest.mark.parametrize(("letters", "name"), [(" ", "my cluster"), (":", "a:b"), ("%;", "100%;")])
+@pytest.mark.parametrize(("characters", "name"), [(" ", "my cluster"), (":", "a:b"), ("%;", "100%;")])
 def test_rejects_home_with_special_characters(
-    preflight: Preflight, tmp_path: Path, letters: str, name: str
+    preflight: Preflight, tmp_path: Path, characters: str, name: str
 ) -> None:
     (problem,) = preflight(home=str(tmp_path / name))["problems"]
-    assert repr(letters) in problem["what"]
+    assert repr(characters) in problem["what"]
     assert problem["variable"] == "home"
 
 
@@ -342,7 +342,7 @@ def test_reports_unwritable_directory_with_a_command_to_fix_it(
 
 
 @pytest.mark.integration
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can ask for another user")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
 def test_checks_write_access_before_service_user_exists(preflight: Preflight, tmp_path: Path) -> None:
     (problem,) = preflight(writable=[str(tmp_path)], writable_user="no-such-user")["problems"]
     assert problem["what"] == f"worker nodes run as no-such-user, who may not write to {tmp_path}"

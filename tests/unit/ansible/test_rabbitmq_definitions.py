@@ -255,7 +255,7 @@ def broker() -> Iterator[Broker]:
 
 def apply(call: Call, broker: Broker, tmp_path: Path, **more: Any) -> dict[str, Any]:
     (tmp_path / "definitions.json").write_text(json.dumps(definitions()))
-    (tmp_path / "rabbitmq.log").write_text("what the broker says\n")
+    (tmp_path / "rabbitmq.log").write_text("a broker log line\n")
     arguments = {
         "url": f"http://127.0.0.1:{broker.server_address[1]}",
         "username": "operator",
@@ -319,7 +319,7 @@ def test_shows_log_of_node_that_fails_to_start(call: Call, broker: Broker, tmp_p
     broker.unready = 10**6
     message = apply(call, broker, tmp_path, timeout=0)["msg"]
     assert "the broker is not up after 0 s: 503 no listener" in message
-    assert "what the broker says" in message
+    assert "a broker log line" in message
 
 
 def test_fails_at_once_on_wrong_password(call: Call, broker: Broker, tmp_path: Path) -> None:

@@ -74,7 +74,7 @@ def test_adds_missing_queue_members_before_restart(run_gate: Call, broker: Broke
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         (lambda broker: broker.down.add(H2), f"{H2} is not running (start it)"),
         (lambda broker: broker.partitions.append(H2), f"{H2} is partitioned from other nodes"),
@@ -87,10 +87,10 @@ def test_adds_missing_queue_members_before_restart(run_gate: Call, broker: Broke
     ids=["another is down", "a partition", "an alarm", "quorum"],
 )
 def test_refuses_restart_that_the_cluster_cannot_tolerate(
-    run_gate: Call, broker: Broker, change: Callable[[Broker], object], said: str
+    run_gate: Call, broker: Broker, change: Callable[[Broker], object], expected: str
 ) -> None:
     change(broker)
-    assert said in run_gate("restartable")["msg"]
+    assert expected in run_gate("restartable")["msg"]
 
 
 @pytest.mark.parametrize(

@@ -185,12 +185,12 @@ def test_fails_at_once_on_member_missing_from_inventory(run_module: Call, broker
 
 def test_shows_log_of_node_that_fails_to_start(run_module: Call, tmp_path: Path) -> None:
     (tmp_path / "rabbitmq.log").write_text(
-        "what the broker says\n=PROGRESS REPORT====\n    supervisor: tls_dyn_connection_sup\n"
+        "a broker log line\n=PROGRESS REPORT====\n    supervisor: tls_dyn_connection_sup\n"
     )
     message = run_module("joined", url="http://127.0.0.1:9", log_file=str(tmp_path / "rabbitmq.log"))["msg"]
     assert f"{H1}: the broker is not up after 1 s" in message
     assert "name resolution" in message
-    assert "what the broker says" in message
+    assert "a broker log line" in message
     assert "supervisor" not in message
 
 

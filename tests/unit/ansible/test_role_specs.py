@@ -46,7 +46,7 @@ def test_every_option_has_a_type_and_a_description(role: Path) -> None:
         assert option.get("type"), f"{role.name}: {entry}: {name} has no type"
         assert option.get("description"), f"{role.name}: {entry}: {name} has no description"
         if option["type"] == "list":
-            assert option.get("elements"), f"{role.name}: {entry}: {name} does not say what it is a list of"
+            assert option.get("elements"), f"{role.name}: {entry}: {name} does not specify its element type"
 
 
 @pytest.mark.parametrize("role", ROLES, ids=NAMES)

@@ -71,17 +71,17 @@ def plan(found: FakeBackend, *names: str, handover: bool = True) -> dict[str, An
         pytest.param(
             FakeBackend(w=(RETIRED, STOPPED, False), w_b=(ACTIVE, RUNNING, True)),
             {"removed": ["w"]},
-            id="who has ended is swept",
+            id="a stopped service is removed",
         ),
         pytest.param(
             FakeBackend(w=(RETIRED, STOPPING, False), w_b=(ACTIVE, RUNNING, True)),
             {},
-            id="who ends is left alone",
+            id="a stopping service is left alone",
         ),
         pytest.param(
             FakeBackend(w=(RETIRED, RUNNING, False), w_b=(ACTIVE, RUNNING, True)),
             {"retired": ["w"]},
-            id="retired, but never asked to end",
+            id="retired, but never signalled to stop",
         ),
         pytest.param(
             FakeBackend(w=(ACTIVE, RUNNING, False), w_b=(ACTIVE, RUNNING, True)),

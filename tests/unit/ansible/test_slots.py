@@ -40,11 +40,9 @@ def stopped(name: str, mark: str = RETIRED) -> Member:
         pytest.param([member("w")], ("w", ""), id="what is as wanted stays"),
         pytest.param([old("w")], ("w.b", "w"), id="what changed is handed over"),
         pytest.param([old("w.b")], ("w", "w.b"), id="and back to the first slot"),
-        pytest.param([old("w.b"), stopping("w")], ("w.c", "w.b"), id="but not while that still ends"),
-        pytest.param([member("w.b"), stopping("w")], ("w.b", ""), id="who ends is left alone"),
-        pytest.param(
-            [old("w.b"), stopped("w")], ("w", "w.b"), id="the slot of who has ended is free at once"
-        ),
+        pytest.param([old("w.b"), stopping("w")], ("w.c", "w.b"), id="but not while that slot is stopping"),
+        pytest.param([member("w.b"), stopping("w")], ("w.b", ""), id="a stopping service is left alone"),
+        pytest.param([old("w.b"), stopped("w")], ("w", "w.b"), id="a stopped service's slot is free at once"),
         pytest.param([stopped("w.b", ACTIVE)], ("w.b", ""), id="what was stopped starts where it was"),
         pytest.param(
             [old("w"), member("w.b", NEW)], ("w.b", "w"), id="interrupted before it took over, it goes on"

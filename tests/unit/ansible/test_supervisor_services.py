@@ -131,7 +131,7 @@ def test_starts_service_that_is_not_running(supervised: Call, call: Call, home: 
     else:
         supervisord = psutil.Process(int((home / "supervisor" / "supervisord.pid").read_text()))
         supervisord.kill()
-        wait_for(lambda: not supervisord.is_running(), "supervisord ends")
+        wait_for(lambda: not supervisord.is_running(), "supervisord exits")
         call("leftover_processes", home=str(home))
         expected = ["a", "b"]
     result = supervised([service("a"), service("b")])
@@ -317,7 +317,7 @@ def test_new_slot_runs_next_to_old_until_promoted(supervised: Call, call: Call, 
     assert {name: s["state"] for name, s in states(call, home).items()} == {"a": "RUNNING", "a.b": "RUNNING"}
     assert states(call, home)["a"]["pid"] == old
     assert promote(call, home, "a.b")["affected"] == ["a"]
-    wait_for(lambda: list(states(call, home)) == ["a.b"], "the old one has ended")
+    wait_for(lambda: list(states(call, home)) == ["a.b"], "the old one has exited")
     again = supervised([handed_over("a", "/bin/sleep 2000")])
     assert (again["removed"], again["joining"], again["started"]) == (["a"], [], [])
     assert supervised([handed_over("a", "/bin/sleep 2000")])["changed"] is False
@@ -332,7 +332,7 @@ def test_handover_can_return_to_first_slot(supervised: Call, call: Call, home: P
     for command, name, old in [("/bin/sleep 2000", "a.b", "a"), ("/bin/sleep 3000", "a", "a.b")]:
         assert supervised([handed_over("a", command)])["joining"] == [{"name": name, "replaces": old}]
         assert promote(call, home, name)["affected"] == [old]
-        wait_for(functools.partial(only, call, home, name), "the old one has ended")
+        wait_for(functools.partial(only, call, home, name), "the old one has exited")
 
 
 def test_retired_slot_is_not_awaited_or_restarted(supervised: Call, call: Call, home: Path) -> None:
@@ -349,7 +349,7 @@ def test_retired_slot_is_not_awaited_or_restarted(supervised: Call, call: Call, 
         {"name": "a.c", "replaces": "a.b"}
     ]
     os.kill(old, signal.SIGKILL)
-    wait_for(lambda: "a" not in states(call, home), "the old one has ended")
+    wait_for(lambda: "a" not in states(call, home), "the old one has exited")
 
 
 def test_failed_new_slot_is_removed_and_old_keeps_running(supervised: Call, call: Call, home: Path) -> None:
@@ -397,5 +397,5 @@ def test_removed_service_with_slots_stops_in_background(supervised: Call, call: 
     assert (left["retired"], left["removed"]) == (["a"], [])
     assert states(call, home)["a"]["state"] == "RETIRING"
     os.kill(states(call, home)["a"]["pid"], signal.SIGKILL)
-    wait_for(lambda: list(states(call, home)) == ["b"], "it has ended")
+    wait_for(lambda: list(states(call, home)) == ["b"], "it has exited")
     assert supervised([service("b")])["removed"] == ["a"]

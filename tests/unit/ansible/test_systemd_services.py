@@ -33,7 +33,7 @@ class Unit:
     sub: str = "dead"
     pid: int = 0
     since: int = 0
-    ended: int = 0
+    exited: int = 0
     status: int = 0
 
 
@@ -45,7 +45,7 @@ class Systemd:
     units: dict[str, Unit] = field(default_factory=dict)
     calls: list[list[str]] = field(default_factory=list)
     fails: dict[str, int] = field(default_factory=dict)
-    """Unit -> exit status with which its program ends at once."""
+    """Unit -> exit status with which its program exits at once."""
     starts: int = 0
 
     @property
@@ -80,9 +80,9 @@ class Systemd:
                     "NeedDaemonReload=no",
                     f"MainPID={unit.pid}",
                     f"ActiveEnterTimestampMonotonic={unit.since}",
-                    f"ExecMainCode={1 if unit.ended else 0}",
+                    f"ExecMainCode={1 if unit.exited else 0}",
                     f"ExecMainStatus={unit.status}",
-                    f"ExecMainExitTimestampMonotonic={unit.ended}",
+                    f"ExecMainExitTimestampMonotonic={unit.exited}",
                     f"Result={'exit-code' if unit.status else 'success'}",
                 ]
             )
@@ -94,9 +94,9 @@ class Systemd:
             unit = self.known(name)
             self.starts += 1
             if status := self.fails.get(name):
-                unit.active, unit.sub, unit.ended, unit.status = "activating", "auto-restart", now(), status
+                unit.active, unit.sub, unit.exited, unit.status = "activating", "auto-restart", now(), status
                 continue
-            unit.active, unit.sub, unit.ended, unit.status = "active", "running", 0, 0
+            unit.active, unit.sub, unit.exited, unit.status = "active", "running", 0, 0
             unit.pid, unit.since = 1000 + self.starts, now() - 60_000_000
             service = name.removeprefix("clusterkit-").removesuffix(".service")
             environment = (self.place / "env" / f"{service}.env").read_text()
@@ -251,7 +251,7 @@ def test_service_sets_are_independent(apply: Call, systemd: Systemd) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "looks"),
+    ("status", "polls"),
     [
         # systemd restarts the service automatically.
         (3, 3),
@@ -260,7 +260,7 @@ def test_service_sets_are_independent(apply: Call, systemd: Systemd) -> None:
     ],
 )
 def test_shows_log_of_service_that_exits_at_start(
-    apply: Call, systemd: Systemd, status: int, looks: int
+    apply: Call, systemd: Systemd, status: int, polls: int
 ) -> None:
     systemd.fails["clusterkit-a.service"] = status
     result = apply([service("a")])
@@ -268,7 +268,7 @@ def test_shows_log_of_service_that_exits_at_start(
     assert f"a does not stay up: exit-code, exit status {status}" in result["msg"]
     assert "  what is wrong" in result["msg"]
     restart = systemd.verbs.index("restart")
-    assert systemd.verbs[restart + 1 :] == ["show"] * looks
+    assert systemd.verbs[restart + 1 :] == ["show"] * polls
 
 
 def test_later_check_shows_log_of_failed_service_started_without_waiting(

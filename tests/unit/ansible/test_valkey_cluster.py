@@ -98,7 +98,7 @@ def directory(tmp_path: Path) -> Path:
     rules = "user default off ~* &* +@all\nuser worker on #00 ~a* +get (~b* +set)\n"
     for path in (tmp_path / "users.acl", tmp_path / "sentinel" / "users.acl"):
         path.write_text(rules)
-    (tmp_path / "valkey.log").write_text("what the server says\n")
+    (tmp_path / "valkey.log").write_text("a server log line\n")
     return tmp_path
 
 
@@ -172,7 +172,7 @@ def test_shows_log_of_server_that_never_finishes_loading(run_module: Call, serve
     server.answers["INFO"] = ValueError("LOADING it is")
     message = run_module()["msg"]
     assert "is not ready after 0 s: LOADING it is" in message
-    assert "what the server says" in message
+    assert "a server log line" in message
 
 
 def test_fails_at_once_on_foreign_server(run_module: Call, server: Fake, tmp_path: Path) -> None:

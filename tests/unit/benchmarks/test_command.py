@@ -13,7 +13,7 @@ from tests.benchmarks.processes import MeasureError
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (["publsh"], "no benchmark 'publsh'. Did you mean 'publish'"),
         (["drain", "zebra"], "no benchmark 'zebra'. There are"),
@@ -21,11 +21,11 @@ from tests.benchmarks.processes import MeasureError
     ],
 )
 def test_rejects_invalid_arguments(
-    arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
         read_options(arguments)
-    assert said in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
 
 
 def test_accepts_every_benchmark_name() -> None:

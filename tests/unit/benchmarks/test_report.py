@@ -86,6 +86,6 @@ def test_rejects_page_without_markers() -> None:
         report.between_marks("text", "x", "new")
 
 
-@pytest.mark.parametrize(("value", "said"), [(12_345.6, "12,346"), (12.34, "12.3"), (1.234, "1.23")])
-def test_rounds_numbers_to_significant_digits(value: float, said: str) -> None:
-    assert report.number(value) == said
+@pytest.mark.parametrize(("value", "expected"), [(12_345.6, "12,346"), (12.34, "12.3"), (1.234, "1.23")])
+def test_rounds_numbers_to_significant_digits(value: float, expected: str) -> None:
+    assert report.number(value) == expected

@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-#: Parts of others, which ask for the very version that they need.
+#: Components of other packages, which pin the exact version that they need.
 BROUGHT_ALONG = {
     "amqp": "celery",
     "billiard": "celery",
     "kombu": "celery",
     "pydantic-core": "pydantic",
 }
-#: Several distributions have a part of a package named so; this one asks for the others.
+#: Several distributions have a part of a package named so; this one requires the others.
 DISTRIBUTIONS = {**packages_distributions(), "opentelemetry": ["opentelemetry-sdk"]}
 
 

@@ -80,8 +80,8 @@ def test_submit_many_runs_eager_tasks() -> None:
     app.conf.task_always_eager = True
 
     @app.task(shared=False)
-    def note(number: int) -> None:
+    def record(number: int) -> None:
         ran.append(number)
 
-    assert submit_many(note, range(3)).confirmed == 3
+    assert submit_many(record, range(3)).confirmed == 3
     assert ran == [0, 1, 2]

@@ -72,7 +72,7 @@ class Site:
         return int(self.url.rpartition(":")[2])
 
     @property
-    def asked(self) -> list[str]:
+    def requested(self) -> list[str]:
         """The requested paths, in order."""
         return [path for path, _, _ in self.requests]
 
@@ -212,7 +212,7 @@ def test_pages_are_listed_with_title_size_and_links(site: Site) -> None:
     assert answer["pages"][2]["title"] is None
     assert answer["errors"] == answer["skipped"] == answer["redirects"] == []
     assert answer["stopped"] == "nothing left to read"
-    assert site.asked == ["/robots.txt", "/", "/a", "/b?q=1"]
+    assert site.requested == ["/robots.txt", "/", "/a", "/b?q=1"]
     assert site.requests[0][1] == f"127.0.0.1:{site.port}"
 
 
@@ -250,7 +250,7 @@ def test_robots_txt_is_obeyed(site: Site) -> None:
     answer = run(site)
     assert paths(site, answer["pages"]) == ["/", "/open"]
     assert reasons(site, answer) == {"/private/x": "robots.txt"}
-    assert "/private/x" not in site.asked
+    assert "/private/x" not in site.requested
 
 
 @pytest.mark.parametrize(
@@ -432,7 +432,7 @@ def test_the_first_page_may_redirect_to_another_host_and_only_that_one(site: Sit
     site.pages["/away"] = Page("", 301, {"Location": other + "/"})
     answer = run(site, "/start")
     assert [page["url"] for page in answer["pages"]] == [f"http://localhost:{site.port}/"]
-    assert site.asked == ["/robots.txt", "/start", "/robots.txt", "/", "/away"]
+    assert site.requested == ["/robots.txt", "/start", "/robots.txt", "/", "/away"]
     assert reasons(site, answer) == {other + "/": "other host"}
 
 
@@ -442,7 +442,7 @@ def test_a_redirect_to_a_private_address_is_not_followed(site: Site, monkeypatch
     answer = run(site, allow_private=False)
     assert answer["skipped_reasons"] == {"private address": 1}
     assert "127.0.0.2: not a public address" in answer["skipped"][0]["reason"]
-    assert site.asked == ["/robots.txt", "/"]
+    assert site.requested == ["/robots.txt", "/"]
 
 
 def test_robots_txt_is_not_fetched_from_a_private_address(
@@ -452,7 +452,7 @@ def test_robots_txt_is_not_fetched_from_a_private_address(
     site.pages["/robots.txt"] = Page("", 302, {"Location": f"http://127.0.0.2:{site.port}/secret"})
     answer = run(site, allow_private=False)
     assert "private address" in answer["errors"][0]["error"]
-    assert site.asked == ["/robots.txt"]
+    assert site.requested == ["/robots.txt"]
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1/", "http://localhost/", "http://[::1]/", "http://0/"])
@@ -489,10 +489,10 @@ def test_refuses_limits_out_of_range(options: dict[str, Any]) -> None:
 
 def test_dns_rebinding_cannot_change_the_checked_address(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter(["127.0.0.1", *["127.0.0.2"] * 100])
-    asked = []
+    requested = []
 
     def rebinding(host: str, port: int, *_: object, **__: object) -> list[Any]:
-        asked.append(host)
+        requested.append(host)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (next(answers), port))]
 
     real = socket.getaddrinfo
@@ -506,7 +506,7 @@ def test_dns_rebinding_cannot_change_the_checked_address(site: Site, monkeypatch
     site.html("/a")
     answer: dict[str, Any] = crawling.crawl(f"http://rebind.test:{site.port}/", delay=0.1)
     assert len(answer["pages"]) == 2
-    assert asked == ["rebind.test"]
+    assert requested == ["rebind.test"]
     assert {host for _, host, _ in site.requests} == {f"rebind.test:{site.port}"}
 
 

@@ -56,8 +56,8 @@ def test_counts_equal_those_of_sort_and_uniq(text: bytes) -> None:
 
 @pytest.mark.parametrize("size", [16, 17, 31, 64, 1000])
 def test_counts_are_the_same_wherever_the_text_is_cut(size: int) -> None:
-    letters = random.Random(5)  # noqa: S311
-    text = "".join(letters.choice("ab,\nCé ") for _ in range(3000)).encode()
+    chance = random.Random(5)  # noqa: S311
+    text = "".join(chance.choice("ab,\nCé ") for _ in range(3000)).encode()
     assert by_tasks(text, size) == by_pipeline(text)
 
 
@@ -106,10 +106,10 @@ def test_an_invalid_count_is_refused(count: object) -> None:
 
 
 def test_the_worst_text_makes_no_message_of_more_than_a_megabyte() -> None:
-    letters = random.Random(1)  # noqa: S311
+    chance = random.Random(1)  # noqa: S311
     word = "".join
     text = " ".join(
-        word(letters.choices(string.ascii_lowercase, k=4)) for _ in range(pieces.MAX_BYTES // 5 // 256)
+        word(chance.choices(string.ascii_lowercase, k=4)) for _ in range(pieces.MAX_BYTES // 5 // 256)
     )
     parts = list(chunks([io.BytesIO(text.encode())]))[: pieces.PIECES_PER_CHORD]
     assert len(parts) == pieces.PIECES_PER_CHORD

@@ -12,7 +12,7 @@ web = FastAPI()
 waiting = ThreadPoolExecutor(100)  # up to 100 requests wait for a task at once; further ones queue
 
 
-def ask(product: str) -> float:
+def get_price(product: str) -> float:
     """Submit the price task and wait for its result."""
     return float(tasks.price.delay(product).get(timeout=settings.timeout))
 
@@ -21,7 +21,7 @@ def ask(product: str) -> float:
 async def price(product: str) -> float:
     """Return the price of a product."""
     try:
-        return await asyncio.get_running_loop().run_in_executor(waiting, ask, product)
+        return await asyncio.get_running_loop().run_in_executor(waiting, get_price, product)
     except LookupError as error:
         raise HTTPException(404, str(error)) from error
 

@@ -6,7 +6,7 @@ import os
 
 from celery import Celery
 
-from celery_suite.notes import PORT
+from celery_suite.store_port import PORT
 from clusterkit.runtime import configure
 
 os.environ["REDIS_PORT"] = str(PORT)

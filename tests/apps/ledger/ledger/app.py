@@ -19,7 +19,7 @@ VERSION = "one"
 @app.task(bind=True)
 def work(task: celery.Task, run: str, number: int, seconds: float) -> str:
     """Sleep for ``seconds``, recording the start and end under ``run``; return the app's version."""
-    record(task, run, number, "begin")
+    record(task, run, number, "start")
     time.sleep(seconds)
     record(task, run, number, "end")
     return VERSION
@@ -28,7 +28,7 @@ def work(task: celery.Task, run: str, number: int, seconds: float) -> str:
 @app.task(bind=True)
 def again(task: celery.Task, run: str, number: int, countdown: float) -> str:
     """Retry once after ``countdown`` seconds, then succeed."""
-    record(task, run, number, "begin")
+    record(task, run, number, "start")
     if not task.request.retries:
         raise task.retry(countdown=countdown)
     record(task, run, number, "end")

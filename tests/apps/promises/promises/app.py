@@ -62,11 +62,11 @@ def sleep(seconds: float) -> float:
 
 
 @app.task
-def many(letters: int, *, raised: bool = False) -> str:
-    """Return a string of length ``letters``, or raise an error with that message."""
+def many(length: int, *, raised: bool = False) -> str:
+    """Return a string of ``length`` characters, or raise an error with that message."""
     if raised:
-        raise ValueError("x" * letters)
-    return "x" * letters
+        raise ValueError("x" * length)
+    return "x" * length
 
 
 @app.task(bind=True)
@@ -108,15 +108,15 @@ def grow(mebibytes: int) -> int:
 app.task(name="promises.app.ignored", ignore_result=True)(echo.run)
 
 
-def note_time(of: str) -> None:
+def record_time(of: str) -> None:
     """Append the current time to the list of runs named ``of``."""
     started = time.time()
     with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
         store.rpush(f"clusterkit:executions:{of}", str(started))
 
 
-app.task(name="promises.app.limited", rate_limit="60/m")(note_time)
-app.task(name="promises.app.limited_together", rate_limit="60/m", rate_limit_per_cluster=True)(note_time)
+app.task(name="promises.app.limited", rate_limit="60/m")(record_time)
+app.task(name="promises.app.limited_together", rate_limit="60/m", rate_limit_per_cluster=True)(record_time)
 
 
 @app.task(bind=True)
@@ -136,7 +136,7 @@ def hold(task: celery.Task, gate: str) -> str:
     with store_client(app.conf.clusterkit_cluster_file, retry_for=30) as store:
         while not store.exists(f"clusterkit:executions:{gate}"):
             time.sleep(0.2)
-    return "ended"
+    return "finished"
 
 
 @app.task

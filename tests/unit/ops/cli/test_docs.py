@@ -1,4 +1,4 @@
-"""What the documents point at is there: links, paths, modules, functions and the rooms of the code."""
+"""The links, paths, modules, functions and packages that the documentation names exist."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FOLDERS = "ansible|clients|compose|deploy|docs|requirements|tasks|tests"
 REPOSITORY_PATH = re.compile(rf"((?:{FOLDERS})/[\w./-]*)(?:::?[\w:]+)?")
 #: clusterkit.ops.operations.up:up, or without the first word, as in the architecture page.
 MODULE = re.compile(r"(?<![\w./-])(?:clusterkit\.)?((?:ops|runtime)(?:\.\w+)+(?::\w+(?:\.\w+)*)?)(?![\w/])")
-#: In a picture of rooms: one that imports another, or one that stands alone.
+#: A line of a package diagram: a package that imports another, or a package alone.
 ARROW = re.compile(r"^ *(\w+)(?: --> (\w+))?$", re.MULTILINE)
 
 
@@ -57,7 +57,7 @@ def _anchors(page: Path) -> set[str]:
 
 
 def _is_defined(name: str) -> bool:
-    """Tell whether a module of clusterkit, or a name in one, is there; the code is read, not imported."""
+    """Return whether a module of clusterkit, or a name in one, exists. The code is read, not imported."""
     parts = name.replace(":", ".").split(".")
     place = ROOT / "deploy" / "clusterkit"
     while parts and (place / parts[0]).is_dir():
@@ -118,12 +118,12 @@ def test_the_index_links_every_page_once() -> None:
 
 
 @pytest.mark.parametrize("package", ["clusterkit.ops", "clusterkit.runtime"])
-def test_the_architecture_shows_the_rooms_and_the_arrows_that_the_linter_allows(package: str) -> None:
+def test_the_architecture_shows_the_packages_and_the_imports_that_the_linter_allows(package: str) -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
     layers = next(one["layers"] for one in contracts["contracts"] if one.get("containers") == [package])
-    layer_of = {room.strip(): number for number, layer in enumerate(layers) for room in layer.split("|")}
+    layer_of = {name.strip(): number for number, layer in enumerate(layers) for name in layer.split("|")}
     text = (DOCS / "architecture.md").read_text(encoding="utf-8")
     picture = next(block for block in CODE_BLOCK.findall(text) if f"%% {package}\n" in block)
     arrows = ARROW.findall(picture)
-    assert {room for arrow in arrows for room in arrow if room} == set(layer_of)
+    assert {name for arrow in arrows for name in arrow if name} == set(layer_of)
     assert [(one, other) for one, other in arrows if other and layer_of[one] >= layer_of[other]] == []

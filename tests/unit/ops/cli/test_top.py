@@ -20,7 +20,7 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 ROOT = Path(__file__).resolve().parents[4]
 #: Recorded from a real cluster with `make cluster-metrics TEXT=yes`, without counters that are 0.
 RECORDED = (Path(__file__).parent / "metrics.txt").read_text(encoding="utf-8")
-PROBLEM = "worker node cpu@h4: does not answer: make cluster-logs SERVICE=worker-cpu says why"
+PROBLEM = "worker node cpu@h4: does not answer: make cluster-logs SERVICE=worker-cpu shows why"
 
 Use = Callable[[Pilot[None]], Awaitable[None]]
 

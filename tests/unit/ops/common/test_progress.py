@@ -29,8 +29,8 @@ def printed(*, terminal: bool, fail: bool = False) -> str:
             progress.doing("localhost: Write a file")
             progress.done("localhost: Write a file", changed=True)
             progress.start("Second")
-            progress.doing("localhost: Look")
-            progress.done("localhost: Look")
+            progress.doing("localhost: Check")
+            progress.done("localhost: Check")
             if fail:
                 raise RuntimeError("no")
     except RuntimeError:
@@ -45,7 +45,7 @@ def test_prints_plain_lines_without_a_terminal() -> None:
         "First",
         "  changed localhost: Write a file",
         "Second",
-        "  ok      localhost: Look",
+        "  ok      localhost: Check",
     ]
     assert "\x1b" not in "".join(lines)
 

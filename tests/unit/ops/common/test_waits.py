@@ -12,7 +12,7 @@ def reminders(waits: Waits, until: int) -> list[int]:
 
 def test_quick_step_is_not_reported() -> None:
     waits = Waits()
-    waits.start("h1", "Look", 0)
+    waits.start("h1", "Check", 0)
     assert reminders(waits, 2) == []
     waits.finish("h1")
     assert reminders(waits, 500) == []
@@ -28,7 +28,7 @@ def test_groups_hosts_on_the_same_step() -> None:
     waits = Waits()
     waits.start("h4", "Stop", 0)
     waits.start("h5", "Stop", 2)
-    waits.start("h6", "Look", 35)
+    waits.start("h6", "Check", 35)
     assert [str(wait) for wait in waits.pop_due(35)] == ["h4, h5: Stop (35 s)"]
     waits.finish("h4")
     assert [str(wait) for wait in waits.slow(37)] == ["h5: Stop (35 s)"]

@@ -282,7 +282,7 @@ def project_with_data(
 
 
 @pytest.mark.parametrize(
-    ("data", "asked", "made_of"),
+    ("data", "requested", "made_of"),
     [
         ("", None, "trixie"),
         ("", "forky", "forky"),
@@ -295,21 +295,21 @@ def project_with_data(
 )
 def test_images_use_the_debian_release_of_the_existing_data(
     data: str,
-    asked: ComposeRelease | None,
+    requested: ComposeRelease | None,
     made_of: str,
     project_with_data: Callable[[str], compose._Compose],
 ) -> None:
-    assert project_with_data(data).release(asked) == made_of
+    assert project_with_data(data).release(requested) == made_of
 
 
 @pytest.mark.parametrize(
-    ("data", "asked"), [("trixie", "forky"), ("forky", "trixie"), ("forky, by its containers", "trixie")]
+    ("data", "requested"), [("trixie", "forky"), ("forky", "trixie"), ("forky, by its containers", "trixie")]
 )
 def test_rejects_debian_release_that_differs_from_the_data(
-    data: str, asked: ComposeRelease, project_with_data: Callable[[str], compose._Compose]
+    data: str, requested: ComposeRelease, project_with_data: Callable[[str], compose._Compose]
 ) -> None:
-    with pytest.raises(PreflightError, match=f"the servers of {asked} may not read it") as caught:
-        project_with_data(data).release(asked)
+    with pytest.raises(PreflightError, match=f"the servers of {requested} may not read it") as caught:
+        project_with_data(data).release(requested)
     assert "make compose-down VOLUMES=1" in str(caught.value.next_step)
 
 

@@ -14,20 +14,20 @@ if TYPE_CHECKING:
 SECRETS = Secrets(
     broker={"flower": "of-the-broker"},
     results={},
-    flower={"viewer": "looks", "admin": "acts"},
+    flower={"viewer": "views", "admin": "acts"},
     metrics={"prometheus": "scrapes"},
     erlang_cookie="",
 )
 
 
 def users(variables: dict[str, Any]) -> dict[str, set[str]]:
-    return {"looks" if one["read_only"] else "acts": {*one["users"]} for one in variables["instances"]}
+    return {"views" if one["read_only"] else "acts": {*one["users"]} for one in variables["instances"]}
 
 
 def test_viewer_can_access_only_the_read_only_instance(inventory: Inventory) -> None:
     cluster = inventory.load()
     variables = flower.to_ansible(cluster, SECRETS)
-    assert users(variables) == {"looks": {"viewer", "admin"}, "acts": {"admin"}}
+    assert users(variables) == {"views": {"viewer", "admin"}, "acts": {"admin"}}
     assert variables["address"] == "127.0.0.1", "others come through the proxy, which has the certificate"
     assert urls.flower_pages(cluster) == {"viewer": "https://h1/", "admin": "https://h1/admin/"}
 

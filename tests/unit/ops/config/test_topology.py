@@ -217,35 +217,35 @@ FORBIDDEN = {
 
 @pytest.mark.parametrize(("role", "act"), [*dict.fromkeys([*ALLOWED, *FORBIDDEN])])
 def test_permissions_match_only_the_names_a_role_needs(cluster: Cluster, role: str, act: str) -> None:
-    (rights,) = [rights for rights in matrix(cluster) if rights.role == role]
-    pattern = getattr(rights, act)
+    (permissions,) = [permissions for permissions in matrix(cluster) if permissions.role == role]
+    pattern = getattr(permissions, act)
     assert pattern.startswith("^") or role == "operator"
     assert [name for name in ALLOWED.get((role, act), []) if not re.search(pattern, name)] == []
     assert [name for name in FORBIDDEN.get((role, act), []) if re.search(pattern, name)] == []
 
 
 def test_publishers_are_restricted_to_queue_routing_keys(cluster: Cluster) -> None:
-    for rights in matrix(cluster):
-        if rights.role not in {"producer", "revoker", "scheduler"}:
+    for permissions in matrix(cluster):
+        if permissions.role not in {"producer", "revoker", "scheduler"}:
             assert not any(
-                re.search(keys, key) for keys in rights.routing_keys.values() for key in ("", "cpu")
+                re.search(keys, key) for keys in permissions.routing_keys.values() for key in ("", "cpu")
             )
             continue
-        now, later = rights.routing_keys["celery"], rights.routing_keys["celery_delayed_27"]
+        now, later = permissions.routing_keys["celery"], permissions.routing_keys["celery_delayed_27"]
         assert re.search(now, "cpu")
         assert re.search(later, "0." * 25 + "1.0.1.cpu")
         for key in ("", "spare", "x.cpu", "cpu.x", "celery.pidbox"):
             assert not re.search(now, key)
             assert not re.search(later, "0." * 28 + key)
-        assert bool(re.search(now, REVOKES)) == (rights.role == "revoker")
+        assert bool(re.search(now, REVOKES)) == (permissions.role == "revoker")
         assert not re.search(later, "0." * 27 + "cpu")
 
 
 def test_producer_is_restricted_to_its_own_queues(inventory: Inventory) -> None:
     inventory.settings(producers="producers: [{name: web, queues: [cpu]}, {name: desk, revoke: true}]")
-    rights = {one.role: one for one in matrix(inventory.load())}
-    web, desk = (rights[f"producer-{name}"].routing_keys for name in ("web", "desk"))
-    assert (rights["producer-web"].configure, rights["producer-web"].read) == ("^$", "^$")
+    permissions = {one.role: one for one in matrix(inventory.load())}
+    web, desk = (permissions[f"producer-{name}"].routing_keys for name in ("web", "desk"))
+    assert (permissions["producer-web"].configure, permissions["producer-web"].read) == ("^$", "^$")
     for keys, allowed in ((web, {"cpu"}), (desk, {"cpu", "io", "default"})):
         for queue in ("cpu", "io", "default"):
             assert bool(re.search(keys["celery"], queue)) == (queue in allowed)
@@ -254,7 +254,7 @@ def test_producer_is_restricted_to_its_own_queues(inventory: Inventory) -> None:
 
 
 def test_only_administrators_and_monitors_may_use_the_http_api(cluster: Cluster) -> None:
-    assert {rights.role: rights.tags for rights in matrix(cluster)} == {
+    assert {permissions.role: permissions.tags for permissions in matrix(cluster)} == {
         "operator": ("administrator",),
         "worker": (),
         "producer": (),

@@ -27,7 +27,7 @@ def confirmed(number: int, at: float = 50.0) -> Sent:
     return Sent(number, "cpu", at, at + 0.01)
 
 
-def run(number: int, begin: float = 50.1, end: float | None = 50.2, run_id: str = "") -> list[dict[str, Any]]:
+def run(number: int, start: float = 50.1, end: float | None = 50.2, run_id: str = "") -> list[dict[str, Any]]:
     record = {
         "task": task_id(DRILL, number),
         "number": number,
@@ -37,7 +37,7 @@ def run(number: int, begin: float = 50.1, end: float | None = 50.2, run_id: str 
         "release": "r",
         "redelivered": False,
     }
-    records = [{**record, "what": "begin", "at": begin}]
+    records = [{**record, "what": "begin", "at": start}]
     return records if end is None else [*records, {**record, "what": "end", "at": end}]
 
 
@@ -292,7 +292,7 @@ def test_detects_schedule_gap_and_duplicate_scheduler() -> None:
         15.1,
         15.2,
     ]
-    records = [record for index, begin in enumerate(starts) for record in run(-1, begin, None, f"r{index}")]
+    records = [record for index, start in enumerate(starts) for record in run(-1, start, None, f"r{index}")]
     for record in records:
         record["task"] = record["run"]
     found = scheduler_checks.count(executions.collect(records))

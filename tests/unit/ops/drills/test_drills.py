@@ -249,8 +249,8 @@ def test_kills_producer_as_soon_as_a_publish_starts(tmp_path: Path, monkeypatch:
         return is_intent(line)
 
     monkeypatch.setattr(publish_log, "is_intent", spy)
-    with PublishLog(log) as notes:
-        notes.intent(1, "cpu")
+    with PublishLog(log) as writer:
+        writer.intent(1, "cpu")
     options = Options("d", "", str(log), queues=("cpu",), tasks=1, rate=1)
 
     class Stuck(Producer):
@@ -258,9 +258,9 @@ def test_kills_producer_as_soon_as_a_publish_starts(tmp_path: Path, monkeypatch:
             sends = (
                 "import sys, time; from pathlib import Path\n"
                 "from clusterkit.ops.drills.publish_log import PublishLog\n"
-                "with PublishLog(Path(sys.argv[1])) as notes:\n"
+                "with PublishLog(Path(sys.argv[1])) as writer:\n"
                 "    while not Path(sys.argv[2]).exists(): time.sleep(0.05)\n"
-                "    notes.intent(2, 'cpu'); time.sleep(1000)"
+                "    writer.intent(2, 'cpu'); time.sleep(1000)"
             )
             return subprocess.Popen([sys.executable, "-c", sends, options.log, str(watched)], text=True)
 

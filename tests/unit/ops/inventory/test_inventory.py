@@ -358,7 +358,7 @@ MISTAKES = {
         {"stop_timeout": "stop_timeout: 12:30"},
         "7: stop_timeout: YAML reads 12:30 as 750 (base 60): write 750, or '12:30' for a string",
     ),
-    "a number that begins with 0": (
+    "a number that starts with 0": (
         {"port_base": "port_base: 036000"},
         "7: port_base: YAML reads 036000 as 15360 (base 8): write 36000, or '036000' for a string",
     ),
@@ -483,7 +483,7 @@ MISTAKES = {
         {"service_backend": "service_backend: systemd", "home": "home: here"},
         "7: home: only works with service_backend: supervisor; other backends use fixed paths",
     ),
-    "a log level in small letters": (
+    "a log level in lower case": (
         {"log_level": "log_level: info"},
         (
             "7: log_level: must be one of DEBUG, INFO, WARNING, ERROR, CRITICAL; got 'info'."

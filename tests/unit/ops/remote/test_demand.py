@@ -13,8 +13,8 @@ from clusterkit.runtime._config.counters import Counts, Histogram, Report
 
 
 def report(started: int, run_time: float, busy: int = 4) -> Report:
-    ended = started - busy
-    counts = Counts(started=started, succeeded=ended, ran=Histogram(ended * run_time))
+    finished = started - busy
+    counts = Counts(started=started, succeeded=finished, ran=Histogram(finished * run_time))
     return Report("prefork", "", 4, busy, ("cpu",), ended=False, tasks={"work": counts})
 
 

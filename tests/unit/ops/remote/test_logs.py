@@ -38,7 +38,7 @@ def test_warns_about_a_host_whose_logs_cannot_be_read(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = {"h1": {"services": ["worker-cpu"], "logs": []}}
-    away = [Failure("Ask the host", "h2", {"msg": "ssh: connect to host h2 port 22: Connection refused"})]
+    away = [Failure("Query the host", "h2", {"msg": "ssh: connect to host h2 port 22: Connection refused"})]
     monkeypatch.setattr(session, "query", lambda *_: Outcome({Task.READ_LOGS: read}, away))
     file = io.StringIO()
     with pytest.raises(BadInputError):

@@ -74,8 +74,8 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
     facts = {"ansible_facts": {stopping.FACT: ["flower"]}}
     for one in (
         event("runner_on_ok", "Record the services to stop", "ansible.builtin.set_fact", res=facts),
-        event("runner_on_start", "Look at something"),
-        event("runner_on_skipped", "Look at something"),
+        event("runner_on_start", "Check something"),
+        event("runner_on_skipped", "Check something"),
         event("runner_on_skipped", "Stop the other set", "service_control"),
         event("runner_on_start", "Stop the services", "service_control"),
         event("runner_on_failed", "Stop the services", "service_control"),
@@ -84,7 +84,7 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
         listener.handle(one)
     assert watcher.calls == [
         ("finish_step", "h4"),
-        ("start_step", "h4", "Look at something", ""),
+        ("start_step", "h4", "Check something", ""),
         ("finish_step", "h4"),
         ("finish_step", "h4"),
         ("start_step", "h4", "Stop the services", stopping.hint(cluster, ["flower"])),
@@ -104,12 +104,12 @@ def test_task_names_exist_in_the_playbooks() -> None:
 
 
 def with_playbook(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
-    """Return a cluster whose playbook `look` runs ``tasks`` on this machine."""
+    """Return a cluster whose playbook `sample` runs ``tasks`` on this machine."""
     cluster = inventory.load()
     folder = cluster.root / "ansible" / "playbooks"
     folder.mkdir(parents=True)
-    play = {"name": "Look", "hosts": "localhost", "connection": "local", "gather_facts": False}
-    (folder / "look.yml").write_text(json.dumps([{**play, "tasks": tasks}]))
+    play = {"name": "Check", "hosts": "localhost", "connection": "local", "gather_facts": False}
+    (folder / "sample.yml").write_text(json.dumps([{**play, "tasks": tasks}]))
     (folder / "identity.yml").write_text(json.dumps([play]))  # runs first under the lock
     (folder.parent / "ansible.cfg").touch()
     return cluster
@@ -124,7 +124,7 @@ def test_keeps_artifacts_of_recent_and_running_playbooks(inventory: Inventory) -
             (runs / name / "rc").touch()
             os.utime(runs / name / "rc", (number, number))
         os.utime(runs / name, (number, number))
-    playbook.run(cluster, "look", {})
+    playbook.run(cluster, "sample", {})
     there = {path.name for path in runs.iterdir()}
     assert there >= {"under way", *map(str, range(4, 13))}
     assert len(there) == 11, "nine earlier runs, the new one, and the one in progress"
@@ -134,13 +134,13 @@ def test_local_modules_cache_bytecode_despite_the_environment(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-    task = {"name": "Ask", "command": f"{sys.executable} -c 'import sys; print(sys.dont_write_bytecode)'"}
+    task = {"name": "Query", "command": f"{sys.executable} -c 'import sys; print(sys.dont_write_bytecode)'"}
     cluster = with_playbook(inventory, task)
-    assert [result["stdout"] for result in playbook.run(cluster, "look", {}).all()] == ["False"]
+    assert [result["stdout"] for result in playbook.run(cluster, "sample", {}).all()] == ["False"]
 
 
 SECRET = "hunter2-of-this-test"
-#: Runs the playbook `look` as a command does: under the lock, with a secret among its variables.
+#: Runs the playbook `sample` as a command does: under the lock, with a secret among its variables.
 COMMAND = """
 import os, pathlib, sys
 from clusterkit.ops.inventory import loader
@@ -148,7 +148,7 @@ from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import lock
 cluster = loader.load(sys.argv[1], pathlib.Path(sys.argv[2]))
 with lock.cluster_lock(cluster):
-    playbook.run(cluster, "look", {"password": os.environ["PASSWORD"]})
+    playbook.run(cluster, "sample", {"password": os.environ["PASSWORD"]})
 """
 
 
@@ -157,7 +157,7 @@ def files_with_secret(folder: Path) -> list[Path]:
 
 
 def playbook_processes(cluster: Cluster) -> list[psutil.Process]:
-    path = str(cluster.root / "ansible" / "playbooks" / "look.yml")
+    path = str(cluster.root / "ansible" / "playbooks" / "sample.yml")
     return [one for one in psutil.process_iter(["cmdline"]) if path in (one.info["cmdline"] or ())]
 
 
@@ -196,7 +196,7 @@ def test_finished_run_leaves_no_secret_on_disk(inventory: Inventory, monkeypatch
         {"name": "Gather the environment", "setup": {"gather_subset": ["!all", "!min", "env"]}},
         {"name": "Keep the secret", "set_fact": {"kept": "{{ password }}"}},
     )
-    outcome = playbook.run(cluster, "look", {"password": SECRET})
+    outcome = playbook.run(cluster, "sample", {"password": SECRET})
     assert outcome.results["Keep the secret"]["localhost"]["ansible_facts"] == {"kept": SECRET}
     assert files_with_secret(cluster.root) == []
 
@@ -209,7 +209,7 @@ def test_run_removes_the_secrets_that_a_killed_command_of_an_earlier_version_lef
     (work / "artifacts" / "killed").mkdir(parents=True)
     for name in ("variables-killed.json", "artifacts/killed/command"):
         (work / name).write_text(SECRET)
-    playbook.run(cluster, "look", {})
+    playbook.run(cluster, "sample", {})
     assert files_with_secret(cluster.root) == []
 
 
@@ -218,7 +218,10 @@ def test_preloaded_playbook_runs_only_when_it_gets_its_variables(
 ) -> None:
     task = {"name": "Touch", "raw": f"touch {tmp_path}/ran-{{{{ which | default('unused') }}}}"}
     cluster, progress = with_playbook(inventory, task), Progress("", [], Console(quiet=True))
-    with playbook.preloaded(cluster, "look", progress), playbook.preloaded(cluster, "look", progress) as run:
+    with (
+        playbook.preloaded(cluster, "sample", progress),
+        playbook.preloaded(cluster, "sample", progress) as run,
+    ):
         run({"which": "used"})
     assert [path.name for path in tmp_path.glob("ran-*")] == ["ran-used"]
     assert playbook_processes(cluster) == []
@@ -227,7 +230,7 @@ def test_preloaded_playbook_runs_only_when_it_gets_its_variables(
 def test_preloaded_playbook_is_interrupted_by_a_signal(inventory: Inventory) -> None:
     cluster = with_playbook(inventory, {"name": "Interrupt", "raw": f"kill -TERM {os.getpid()}"})
     with (
-        playbook.preloaded(cluster, "look", Progress("", [], Console(quiet=True))) as run,
+        playbook.preloaded(cluster, "sample", Progress("", [], Console(quiet=True))) as run,
         pytest.raises(InterruptedByUserError),
     ):
         run({})
@@ -235,7 +238,9 @@ def test_preloaded_playbook_is_interrupted_by_a_signal(inventory: Inventory) -> 
 
 def test_large_result_is_not_dropped(inventory: Inventory) -> None:
     cluster = with_playbook(inventory, {"name": "Print", "raw": "printf %0800000d 0"})
-    assert [len(result.get("stdout", "")) for result in playbook.run(cluster, "look", {}).all()] == [800_000]
+    assert [len(result.get("stdout", "")) for result in playbook.run(cluster, "sample", {}).all()] == [
+        800_000
+    ]
 
 
 def failure(host: str, task: str, message: str) -> playbook.Failure:
@@ -244,14 +249,14 @@ def failure(host: str, task: str, message: str) -> playbook.Failure:
 
 def test_merges_repeated_failures() -> None:
     failures = [
-        failure("h1", "Start", "it ended, says h1 at 10:20"),
-        failure("h2", "Start", "it ended, says h2 at 10:21"),
-        failure("h1", "Report the failure", "it ended, says h1 at 10:20\nlog"),
-        failure("h2", "Report the failure", "it ended, says h2 at 10:21\nlog"),
+        failure("h1", "Start", "it exited on h1 at 10:20"),
+        failure("h2", "Start", "it exited on h2 at 10:21"),
+        failure("h1", "Report the failure", "it exited on h1 at 10:20\nlog"),
+        failure("h2", "Report the failure", "it exited on h2 at 10:21\nlog"),
         failure("h3", "Report the failure", "another reason"),
     ]
     assert list(map(str, playbook.deduplicate(failures))) == [
-        "h1, h2: Report the failure: it ended, says h1 at 10:20\nlog",
+        "h1, h2: Report the failure: it exited on h1 at 10:20\nlog",
         "h3: Report the failure: another reason",
     ]
 

@@ -22,21 +22,21 @@ def event(task: str, host: str, start: int, end: int, uuid: str = "") -> dict[st
 
 RAN = [
     TaskRun.of(event("Start", "h2", 3, 9)),
-    TaskRun.of(event("Look", "h1", 0, 1)),
-    TaskRun.of(event("Look", "h2", 0, 3)),
+    TaskRun.of(event("Check", "h1", 0, 1)),
+    TaskRun.of(event("Check", "h2", 0, 3)),
     TaskRun.of(event("Start", "h1", 3, 5)),
 ]
 
 
 def test_duration_spans_first_start_to_last_finish() -> None:
     assert timings.by_task(RAN) == [
-        TaskTime("Broker", "Look", 2, 3.0, "h2"),
+        TaskTime("Broker", "Check", 2, 3.0, "h2"),
         TaskTime("Broker", "Start", 2, 6.0, "h2"),
     ]
 
 
 def test_tasks_with_the_same_name_are_kept_apart() -> None:
-    again = [TaskRun.of(event("Look", "h1", 20, 21, "the second"))]
+    again = [TaskRun.of(event("Check", "h1", 20, 21, "the second"))]
     assert [each.seconds for each in timings.by_task([*RAN, *again])] == [3.0, 6.0, 1.0]
 
 

@@ -16,7 +16,7 @@ from dateutil import tz  # type: ignore[import-untyped]
 from clusterkit.runtime._compat.crontabs import next_time, patch_crontab_dst
 
 QUARTER = timedelta(minutes=15)
-BEGIN, END = datetime(2026, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)
+START, END = datetime(2026, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)
 ZONES = [
     "Europe/Berlin",
     "Europe/Dublin",  # negative DST in winter
@@ -40,23 +40,23 @@ def clock(zone: str) -> list[tuple[datetime, datetime, str]]:
 
     Skipped local times are included, shifted by as much as the clock moved forward.
     """
-    noted, seen = [], set()
-    last = BEGIN.astimezone(ZoneInfo(zone)).replace(tzinfo=None)
-    for number in range(1, (END - BEGIN) // QUARTER + 1):
-        time = BEGIN + number * QUARTER
+    times, seen = [], set()
+    last = START.astimezone(ZoneInfo(zone)).replace(tzinfo=None)
+    for number in range(1, (END - START) // QUARTER + 1):
+        time = START + number * QUARTER
         face = time.astimezone(ZoneInfo(zone)).replace(tzinfo=None)
-        noted += [
+        times += [
             (time + (missing - 1) * QUARTER, last + missing * QUARTER, "left out")
             for missing in range(1, (face - last) // QUARTER)
         ]
-        noted.append((time, face, "again" if face in seen else ""))
+        times.append((time, face, "again" if face in seen else ""))
         seen.add(face)
         last = face
-    return noted
+    return times
 
 
 def planned(pattern: crontab, zone: str) -> Iterator[datetime]:
-    time = next_time(pattern, BEGIN, ZoneInfo(zone))
+    time = next_time(pattern, START, ZoneInfo(zone))
     while time <= END:
         yield time
         # The scheduler is always a little late.
@@ -100,7 +100,7 @@ def test_hourly_crontab_runs_in_the_repeated_hour() -> None:
     # What celery #10107 reports.
     pattern = crontab("0", "*", nowfun=lambda: datetime(2026, 11, 1, 9, 0, tzinfo=UTC), app=app)
     assert pattern.is_due(datetime(2026, 11, 1, 8, 0, tzinfo=UTC)) == (True, 3600)
-    assert pattern.is_due(datetime(1, 1, 2, tzinfo=app.timezone)).is_due, "redbeat's way to say never"
+    assert pattern.is_due(datetime(1, 1, 2, tzinfo=app.timezone)).is_due, "redbeat's value for never"
 
 
 def test_crontab_supports_february_29_and_dateutil_zones() -> None:

@@ -42,6 +42,6 @@ def test_too_many_expected_tasks_reserve_no_names() -> None:
 def test_tasks_returns_a_snapshot() -> None:
     counters = Counters()
     counters.succeeded("shop.pay", 1)
-    told = counters.tasks()
+    snapshot = counters.tasks()
     counters.succeeded("shop.pay", 1)
-    assert told["shop.pay"].succeeded == sum(told["shop.pay"].ran.buckets) == 1
+    assert snapshot["shop.pay"].succeeded == sum(snapshot["shop.pay"].ran.buckets) == 1

@@ -101,11 +101,11 @@ def test_redacts_secrets_from_the_output(tmp_path: Path, secret: str, command: s
 
 def test_kills_the_process_group_of_a_command_that_times_out(tmp_path: Path) -> None:
     (result, *others) = run(
-        "echo begun; sleep 1000 & echo $! > child; wait", "echo more", directory=tmp_path, time_limit=1
+        "echo started; sleep 1000 & echo $! > child; wait", "echo more", directory=tmp_path, time_limit=1
     )
     assert not others
     assert result.code == TIMED_OUT
-    assert result.output == "begun\n\nkilled: it took more than 1 s"
+    assert result.output == "started\n\nkilled: it took more than 1 s"
     child = (tmp_path / "child").read_text().strip()
     with contextlib.suppress(psutil.NoSuchProcess):
         assert psutil.Process(int(child)).status() == psutil.STATUS_ZOMBIE
@@ -122,8 +122,8 @@ def test_commands_wait_for_those_of_a_deployment_that_was_killed(tmp_path: Path)
         program.stdin.close()
         return program
 
-    with start("touch begun; until [ -e go ]; do sleep 0.1; done; echo first >> log"):
-        eventually((tmp_path / "begun").exists, what="the first begins")
+    with start("touch started; until [ -e go ]; do sleep 0.1; done; echo first >> log"):
+        eventually((tmp_path / "started").exists, what="the first command starts")
         with start("echo second >> log") as second:
             with pytest.raises(subprocess.TimeoutExpired):
                 second.wait(1)

@@ -86,7 +86,7 @@ def test_entries_of_the_schedule_may_name_a_queue(app: Celery) -> None:
     assert manifest(app)["schedule"] == {"nightly": "nights", "added": "more"}
 
 
-#: An app that says much; what it prints is no part of its manifest.
+#: An app that prints a lot. Its output must not appear in its manifest.
 NOISY_APP = """
 import os
 import subprocess

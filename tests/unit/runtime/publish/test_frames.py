@@ -106,16 +106,16 @@ def test_relative_times_are_at_most_50_ms_off(app: Celery) -> None:
 def test_publish_signals_fire_for_each_message(app: Celery) -> None:
     seen: list[tuple[Any, ...]] = []
 
-    def note(sender: str, headers: dict[str, Any], body: Any, **_: Any) -> None:
+    def record(sender: str, headers: dict[str, Any], body: Any, **_: Any) -> None:
         headers["trace"] = str(len(seen))
         seen.append(body[0])
 
-    signals.before_task_publish.connect(note)
+    signals.before_task_publish.connect(record)
     try:
         maker = Maker(app, app.tasks["unit.take"], {})
         messages = [maker.message(n, uuid(), (n,), {}) for n in range(3)]
     finally:
-        signals.before_task_publish.disconnect(note)
+        signals.before_task_publish.disconnect(record)
     assert seen == [(0,), (1,), (2,)]
     assert [b"trace" in message.head for message in messages] == [True] * 3
 

@@ -72,11 +72,11 @@ class Broker:
     def reply(self, event: str, *args: Any) -> Any:
         """Queue a reply for the next read."""
 
-        def say() -> None:
-            [hear] = self.opened.events[event]
-            hear(*args)
+        def deliver() -> None:
+            [callback] = self.opened.events[event]
+            callback(*args)
 
-        self.answers.append(say)
+        self.answers.append(deliver)
 
     def _set(self, seconds: float | None) -> None:
         self.timeout = seconds
@@ -106,12 +106,12 @@ class Reported:
         self.raises: BaseException | None = None
 
     def confirmed(self, message: Message) -> None:
-        self._note(message, None)
+        self._record(message, None)
 
     def refused(self, message: Message, reason: str) -> None:
-        self._note(message, reason)
+        self._record(message, reason)
 
-    def _note(self, message: Message, reason: str | None) -> None:
+    def _record(self, message: Message, reason: str | None) -> None:
         self.outcomes.append((message.number, reason))
         if self.raises is not None:
             raise self.raises
@@ -153,10 +153,10 @@ def poll_now_and_then(clock: Clock, pipe: Pipeline, times: int, between: Any = N
 
 def test_polling_times_out_without_confirms(clock: Clock, reported: Reported) -> None:
     _, pipe = opened(clock, reported)
-    began = clock.now
+    started = clock.now
     with pytest.raises(PublishTimeoutError):
         poll_now_and_then(clock, pipe, 100)
-    assert clock.now - began == pytest.approx(15, abs=1)
+    assert clock.now - started == pytest.approx(15, abs=1)
 
 
 def test_polling_leaves_a_node_that_confirms_nothing(clock: Clock, reported: Reported) -> None:
@@ -254,9 +254,9 @@ def test_messages_are_resent_to_another_node_if_one_stops_reading(clock: Clock, 
     broker, pipe = opened(clock, reported, nodes=3)
     broker.written.clear()
     broker.stuck = [0]
-    began = clock.now
+    started = clock.now
     pipe.send(message(4))
-    assert clock.now - began == pytest.approx(4, abs=1)
+    assert clock.now - started == pytest.approx(4, abs=1)
     assert broker.node == 1
     broker.reply("basic_ack", 4, True)
     pipe.finish()

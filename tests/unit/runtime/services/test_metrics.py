@@ -52,14 +52,14 @@ def samples(
     info: dict[str, Any] = {"used_memory": 7, "maxmemory": 9, "connected_slaves": 2}
     info |= {"slave0": {"state": "online", "lag": 1}, "slave1": {"state": "online", "lag": 40}}
 
-    def tell(*_: str) -> dict[str, Any]:
+    def get_info(*_: str) -> dict[str, Any]:
         if refusal:
             raise refusal
         return info
 
-    store.info = tell
+    store.info = get_info
     registry = CollectorRegistry()
-    ends = SimpleNamespace(expiries={("h1", "amqp"): 1.8e9})
+    certificates = SimpleNamespace(expiries={("h1", "amqp"): 1.8e9})
     alarmed = {
         "name": "rabbit@h1",
         "running": True,
@@ -70,7 +70,7 @@ def samples(
     broker: Any = SimpleNamespace(
         queues=queues, nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}], query=None
     )
-    collector: Any = Metrics(store, broker, ["io"], ends)
+    collector: Any = Metrics(store, broker, ["io"], certificates)
     registry.register(collector)
     text = generate_latest(registry).decode()
     return {
@@ -140,12 +140,15 @@ def test_members_that_are_down_count_only_on_brokers_that_run(monkeypatch: pytes
 
 
 def test_reports_free_capacity_of_hosts_and_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    room = host_capacity.measure()
-    nodes = {name: replace(report(0), host={**room, "of_a_later_version": 1}) for name in ("io@h1", "cpu@h1")}
+    capacity = host_capacity.measure()
+    nodes = {
+        name: replace(report(0), host={**capacity, "of_a_later_version": 1}) for name in ("io@h1", "cpu@h1")
+    }
     found = samples(monkeypatch, {**nodes, "cpu@h2": report(0)})
-    assert {name: found[f"clusterkit_host_{name}", ("h1",)] for name in room} == room
-    assert 0 < room["disk_free_bytes"] < room["disk_size_bytes"]
-    assert 0 < room["memory_available_bytes"] < room["memory_size_bytes"] == psutil.virtual_memory().total
+    assert {name: found[f"clusterkit_host_{name}", ("h1",)] for name in capacity} == capacity
+    assert 0 < capacity["disk_free_bytes"] < capacity["disk_size_bytes"]
+    assert 0 < capacity["memory_available_bytes"] < capacity["memory_size_bytes"]
+    assert capacity["memory_size_bytes"] == psutil.virtual_memory().total
     assert found["clusterkit_broker_disk_free_bytes", ("rabbit@h1",)] == 5
     assert found["clusterkit_store_memory_bytes", ()] == 7
     assert found["clusterkit_store_replicas_missing", ()] == 1
@@ -167,8 +170,8 @@ def test_ignores_unknown_fields_from_a_newer_worker() -> None:
 
 
 def test_reports_only_the_clusters_queues(monkeypatch: pytest.MonkeyPatch) -> None:
-    figures = {"messages_ready": 2, "messages_delayed": 1, "message_stats": {"ack": 5}}
-    there = [{"name": name, **figures} for name in ("io", "celeryev.x")]
+    stats = {"messages_ready": 2, "messages_delayed": 1, "message_stats": {"ack": 5}}
+    there = [{"name": name, **stats} for name in ("io", "celeryev.x")]
     found = samples(monkeypatch, {}, lambda: there)
     ready = {labels: value for (name, labels), value in found.items() if name.endswith("messages_ready")}
     assert ready == {("io",): 3}

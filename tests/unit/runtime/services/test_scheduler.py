@@ -139,10 +139,10 @@ def test_entries_stored_by_stock_redbeat_keep_running(app: App) -> None:
 class Never(schedule):
     """An interval subclass that is never due."""
 
-    asked = 0
+    checks = 0
 
     def is_due(self, last_run_at: datetime) -> schedstate:
-        self.asked += 1
+        self.checks += 1
         assert last_run_at.tzinfo
         return schedstate(is_due=False, next=600)
 
@@ -170,7 +170,7 @@ def test_custom_schedules_decide_when_they_are_due(app: App) -> None:
     plan(app, broken=Broken(), never=never, half=EachHalfHour(), elsewhere=elsewhere, usual=600)
     for _ in range(2):  # the second scheduler loads them from the store
         run(app, app.time + 6 * HOUR)
-    assert never.asked > 70
+    assert never.checks > 70
     assert "never" not in app.ran
     assert gaps(app.ran["half"]) == {1800}
     assert [time.hour for time in app.ran["elsewhere"]] == [18, 0]

@@ -362,8 +362,8 @@ def test_flower_user_reads_the_metrics_that_workers_write(store: Store) -> None:
     counters = counts.Counters()
     counters.started("shop.pay", 0.5, redelivered=True)
     counters.succeeded("shop.pay", 2)
-    room = {"load": 0.5}
-    report = counts.Report("gevent", "r1", 50, 3, ("io",), ended=False, tasks=counters.tasks(), host=room)
+    capacity = {"load": 0.5}
+    report = counts.Report("gevent", "r1", 50, 3, ("io",), ended=False, tasks=counters.tasks(), host=capacity)
     worker = store.app("worker").backend.client
     assert counts.write(worker, "io@h1", report) == ["io@h1"]
     worker.zadd(counts.INDEX, {"of-yesterday@h1": 1})
@@ -603,7 +603,7 @@ def test_dead_letter_outcome_is_stored_once_and_never_over_a_success_or_replay(s
     assert end("dies", 1), "the notifier died halfway, and another one continues"
     settled.replayed(operator, settled.Death("dies", "dies", 1))
     assert settled.result(operator, "dies") is None
-    assert not end("dies", 1), "the notice came after the replay"
+    assert not end("dies", 1), "the notification came after the replay"
     assert end("dies", 2)
 
     worker.store_result("works", 1, "SUCCESS")

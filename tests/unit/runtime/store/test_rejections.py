@@ -79,7 +79,7 @@ def test_failed_write_is_retried_by_flush(
     store.write(message(), ValueError("no"))
     monkeypatch.setattr(store, "_connected", lambda: server)
     store.flush()
-    assert not server.written, "the store was silent a moment ago"
+    assert not server.written, "the store was unresponsive a moment ago"
     store._backoff = backoff.Backoff()
     store.flush()
     store.flush()
@@ -91,17 +91,17 @@ def test_store_outage_delays_the_worker_only_once(
 ) -> None:
     monkeypatch.setattr(backoff, "_FIRST", 600.0)
     store = recorder("redis://127.0.0.1:1/0")
-    connected, asked = store._connected, list[Any]()
+    connected, clients = store._connected, list[Any]()
 
     def connect() -> Any:
-        asked.append(connected())
-        return asked[-1]
+        clients.append(connected())
+        return clients[-1]
 
     monkeypatch.setattr(store, "_connected", connect)
     for _ in range(1_000):
         store.write(message(), ValueError("no"))
-    assert len(asked) == 1, "it is not asked again for a while"
-    options = asked[0].connection_pool.connection_kwargs
+    assert len(clients) == 1, "it is not queried again for a while"
+    options = clients[0].connection_pool.connection_kwargs
     assert options["socket_connect_timeout"] == options["socket_timeout"] == rejections._TIMEOUT
     assert options["retry"].seconds == 0
 

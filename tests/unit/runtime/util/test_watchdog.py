@@ -177,7 +177,7 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
         monkeypatch.setenv("CLUSTERKIT_STOP_TIMEOUT", "3630")
         monkeypatch.setattr("faulthandler.enable", lambda **_: None)
 
-        def told() -> list[str]:
+        def notifications() -> list[str]:
             lines: list[str] = []
             try:
                 while True:
@@ -185,7 +185,7 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
             except BlockingIOError:
                 return lines
 
-        yield told
+        yield notifications
 
 
 def test_systemd_gets_the_timeout_and_periodic_keepalives(
@@ -213,7 +213,7 @@ def test_stopping_node_extends_the_timeout_up_to_its_limit(systemd: Any) -> None
     watchdog._stop_by = time.monotonic() - 1
     watchdog._sent_at = 0
     watchdog.beat()
-    assert systemd() == ["WATCHDOG=1"], "its time is over: systemd ends it"
+    assert systemd() == ["WATCHDOG=1"], "the timeout has passed: systemd kills the process"
 
 
 def test_pool_process_sends_no_keepalives(systemd: Any) -> None:
@@ -261,13 +261,13 @@ def test_blocked_loop_extends_the_timeout_on_the_stop_signal(
     consumer: Any = Consumer.__new__(Consumer)
     consumer.hub = consumer._drain = None
     consumer._connecting = True
-    asked: list[int] = []
-    monkeypatch.setattr(module.watchdog, "stopping", lambda: asked.append(1))
+    calls: list[int] = []
+    monkeypatch.setattr(module.watchdog, "stopping", lambda: calls.append(1))
     consumer._beat()
-    assert asked == []
+    assert calls == []
     monkeypatch.setattr(state, "should_stop", 0)  # a warm shutdown: the exit code
     consumer._beat()
-    assert asked == [1]
+    assert calls == [1]
 
 
 def test_slow_app_startup_is_not_monitored(

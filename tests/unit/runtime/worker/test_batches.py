@@ -112,7 +112,7 @@ class Worker(Node):
         (self.folder / f"release-{name}").touch()
 
     def next_job(self, after: str = "gate") -> list[str]:
-        """Let the task ``after`` finish, and return the next job."""
+        """Finish the task ``after``, and return the next job."""
         count = len(self.jobs)
         self.release(after)
         self.until(lambda: len(self.jobs) > count)

@@ -138,7 +138,7 @@ def test_a_failure_replaces_the_success_of_an_earlier_call_only(worker: Worker) 
     assert isinstance(worker.result[1], ValueError)
 
 
-def test_a_late_retry_state_keeps_the_success_of_the_retry_whatever_the_clocks_say(worker: Worker) -> None:
+def test_a_late_retry_state_keeps_the_success_of_the_retry_despite_clock_skew(worker: Worker) -> None:
     message = worker.publish("retry")
     message.headers[SENT] += 3_600
     worker.run(worker.retry_of(message))
@@ -264,17 +264,17 @@ def test_a_soft_time_limit_while_waiting_for_the_store_does_not_fail_the_task(
     def fault() -> None:
         with unwritable(admin):
             admin.config_resetstat()
-            began.set()
+            started.set()
             wait_until("a write is refused", lambda: "errorstat_MISCONF" in admin.info("errorstats"))
             os.kill(os.getpid(), signal.SIGUSR1)
             raised.wait(120)
 
-    began, raised = threading.Event(), threading.Event()
+    started, raised = threading.Event(), threading.Event()
     handler = signal.signal(signal.SIGUSR1, on_limit)
     faulty = threading.Thread(target=fault)
     faulty.start()
     try:
-        assert began.wait(120)
+        assert started.wait(120)
         outcome = worker.run(message)
     finally:
         faulty.join()

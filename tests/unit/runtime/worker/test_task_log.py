@@ -35,20 +35,20 @@ def _loggers() -> Iterator[None]:
     task_log.received.message = None
 
 
-@pytest.mark.parametrize(("letters", "logged"), [(5, "'xxxxx'"), (2_000, f"'{'x' * 199}...")])
+@pytest.mark.parametrize(("length", "logged"), [(5, "'xxxxx'"), (2_000, f"'{'x' * 199}...")])
 def test_a_long_result_is_shortened_in_the_log(
-    letters: int, logged: str, caplog: pytest.LogCaptureFixture
+    length: int, logged: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = Celery("unit", set_as_current=False)
     caplog.set_level(logging.INFO, "celery.app.trace")
 
     @app.task(shared=False)
     def many() -> str:
-        """Return a string of ``letters`` characters."""
-        return "x" * letters
+        """Return a string of ``length`` characters."""
+        return "x" * length
 
     task_log.patch_task_log()
-    assert many.apply().get() == "x" * letters
+    assert many.apply().get() == "x" * length
     assert caplog.messages[-1].endswith(f"s: {logged}")
 
 

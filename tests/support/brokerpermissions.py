@@ -43,7 +43,7 @@ ACTS: dict[str, Callable[[amqp.Channel], Any]] = {
     "forge an event": publish("celeryev", "task.succeeded"),
     "forge an answer": publish("reply.celery.pidbox", "x"),
     "forge a dead letter": publish("celery.dead", "cpu"),
-    "look at dead letters": lambda channel: channel.basic_get("celery.dead"),
+    "read dead letters": lambda channel: channel.basic_get("celery.dead"),
     "delete the dead letters": lambda channel: channel.queue_delete("celery.dead"),
 }
 #: The operations of ``ACTS`` that each role is permitted. Some still fail, but not with ACCESS_REFUSED.

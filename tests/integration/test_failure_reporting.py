@@ -68,7 +68,7 @@ def test_unknown_task_raises_dead_letter_error_in_the_caller(app: Celery) -> Non
         result = app.send_task(UNKNOWN, queue=queue)
         error = error_of(result)
         MEASUREMENTS.append(
-            f"told of a dead letter, {queue}: {time.monotonic() - started:.2f} s after it was sent"
+            f"notified of a dead letter, {queue}: {time.monotonic() - started:.2f} s after it was sent"
         )
         assert isinstance(error, DeadLetterError)
         assert f"rejected by the worker {queue}@localhost: NotRegistered" in str(error)
@@ -228,11 +228,11 @@ def test_message_is_kept_until_a_deleted_dead_letter_queue_is_recreated(
         assert isinstance(error_of(result), DeadLetterError)
         eventually(
             lambda: not channel.queue_declare(NOTIFICATIONS, passive=True).message_count,
-            what="the notice was taken",
+            what="the notification is consumed",
         )
         channel.queue_declare(
             DEAD_LETTERS, durable=True, auto_delete=False, arguments={"x-queue-type": "quorum"}
         )
         channel.queue_bind(DEAD_LETTERS, DEAD_LETTERS, "#")
-    eventually(lambda: cluster.waiting(DEAD_LETTERS) == 1, what="the letter is there", cluster=cluster)
+    eventually(lambda: cluster.waiting(DEAD_LETTERS) == 1, what="the dead letter arrives", cluster=cluster)
     cluster.make("dlq-drop", "ALL=1", "YES=1")
