@@ -86,8 +86,8 @@ def measure(count: int) -> Deployment:
 
 
 def _up(*variables: str) -> dict[str, Any]:
-    said = _make("cluster-up", f"CLUSTER={_LAB}", "JSON=1", "TIMES=1", *variables)
-    found: dict[str, Any] = json.loads(said)
+    output = _make("cluster-up", f"CLUSTER={_LAB}", "JSON=1", "TIMES=1", *variables)
+    found: dict[str, Any] = json.loads(output)
     return found
 
 

@@ -154,7 +154,7 @@ def in_turn(
 
 
 @contextlib.contextmanager
-def until_told(command: Sequence[str], environment: dict[str, str], log: Path) -> Iterator[None]:
+def in_background(command: Sequence[str], environment: dict[str, str], log: Path) -> Iterator[None]:
     """Run a background `benchwork` process, which reports readiness and exits when its stdin closes.
 
     Raises:

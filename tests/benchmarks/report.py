@@ -110,8 +110,8 @@ def svg(table: Table) -> str:
         _bars(table, table.unit, lambda row: row.value, _TOP, logarithmic=table.logarithmic),
         _bars(table, f"CPU, microseconds {table.cpu_of}", lambda row: row.cpu, _TOP + panel + _PANEL),
     ]
-    said = "; ".join(f"{row.name} {number(row.value)}" for row in table.rows)
-    label = escape(f"{table.title}, {table.unit}: {said}", quote=True)
+    values = "; ".join(f"{row.name} {number(row.value)}" for row in table.rows)
+    label = escape(f"{table.title}, {table.unit}: {values}", quote=True)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" role="img"'
         f' aria-label="{label}" font-family="system-ui,sans-serif" font-size="12">{"".join(parts)}</svg>\n'
@@ -147,9 +147,9 @@ def between_marks(page: str, name: str, text: str) -> str:
     Raises:
         ValueError: A marker is missing.
     """
-    begin, end = (_MARK.format(word=word, name=name) for word in ("begin", "end"))
-    head, found, rest = page.partition(begin)
+    start, end = (_MARK.format(word=word, name=name) for word in ("start", "end"))
+    head, found, rest = page.partition(start)
     _, found_end, tail = rest.partition(end)
     if not found or not found_end:
-        raise ValueError(f"the page has no marks {begin} and {end}, in this order")
-    return f"{head}{begin}\n{text}\n{end}{tail}"
+        raise ValueError(f"the page has no marks {start} and {end}, in this order")
+    return f"{head}{start}\n{text}\n{end}{tail}"

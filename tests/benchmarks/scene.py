@@ -29,7 +29,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.remote import session
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
-from tests.benchmarks.processes import Measured, MeasureError, in_turn, running, until_told
+from tests.benchmarks.processes import Measured, MeasureError, in_background, in_turn, running
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 _APP: Final = Path(__file__).parent / "app"
@@ -147,8 +147,8 @@ class Scene:
         command, environment = self._deployed(name)
         file = self.directory / "variant.json"
         file.touch(0o600)
-        said = json.loads(Path(environment[CONFIG_VARIABLE]).read_text(encoding="utf-8"))
-        file.write_text(json.dumps(said | settings), encoding="utf-8")
+        current = json.loads(Path(environment[CONFIG_VARIABLE]).read_text(encoding="utf-8"))
+        file.write_text(json.dumps(current | settings), encoding="utf-8")
         environment |= {**variables, CONFIG_VARIABLE: str(file), "PYTHONPATH": str(_APP)}
         arguments = command[command.index("--app") :]
         with running([_command("celery", *arguments)], [environment], self.log) as started:
@@ -162,7 +162,7 @@ class Scene:
         if module == "kit":  # nodes and the event consumer need users with different permissions
             worker = self._deployed("steady")[1][CONFIG_VARIABLE]
             environment = {**environment, CONFIG_VARIABLE: worker, "BENCH_READER": self._operator_file}
-        with until_told(command, environment, self.log):
+        with in_background(command, environment, self.log):
             yield
 
     def measure(

@@ -99,7 +99,7 @@ def _stock(scene: Scene, kind: Kind, *options: str) -> AbstractContextManager[li
     return scene.processes(*((*worker, *green, "--hostname", f"{n}@bench") for n in range(scene.cores)))
 
 
-def _silent(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
+def _no_heartbeat(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
     return _stock(scene, kind, "--without-gossip", "--without-mingle", "--without-heartbeat")
 
 
@@ -184,8 +184,12 @@ PROFILES: Final = tuple(
 #: clusterkit with default settings.
 KIT_DEFAULT: Final = replace(PROFILES[0], name="kit")
 CELERY: Final = System("Celery", "benchwork.stock", "not confirmed", _STOCK_RUNS, _stock)
-CELERY_SILENT: Final = System(
-    "Celery, no heartbeat", "benchwork.stock", "not confirmed", f"{_STOCK_RUNS}; invisible to Flower", _silent
+CELERY_NO_HEARTBEAT: Final = System(
+    "Celery, no heartbeat",
+    "benchwork.stock",
+    "not confirmed",
+    f"{_STOCK_RUNS}; invisible to Flower",
+    _no_heartbeat,
 )
 CELERY_TUNED: Final = System("Celery, tuned", "benchwork.stock", "not confirmed", _LATE, _stock_tuned)
 CELERY_CONFIRMS: Final = System(

@@ -39,13 +39,13 @@ class Workload:
         del quick
         return [contender.name for contender in self.contenders]
 
-    def run(self, scene: Scene, repeats: int, say: Callable[[str], None], *, quick: bool) -> Table:
+    def run(self, scene: Scene, repeats: int, log: Callable[[str], None], *, quick: bool) -> Table:
         """Measure each pair ``repeats`` times, or each system once if ``quick``.
 
         Raises:
             MeasureError: A system could not be measured, or some of its tasks did not run.
         """
-        began = time.monotonic()
+        started = time.monotonic()
         reference, *peers = self.contenders
         by_name = {contender.name: contender for contender in self.contenders}
         pairs = []
@@ -54,7 +54,7 @@ class Workload:
             for name in turn.order:
                 if quick and name in found:
                     continue
-                say(f"{self.name}: {name}")
+                log(f"{self.name}: {name}")
                 found[name] = by_name[name].measure(scene, quick)
             pairs.append(Pair(turn.peer, found[reference.name], found[turn.peer]))
         return Table(
@@ -64,7 +64,7 @@ class Workload:
             rows=samples.rows(reference.name, pairs),
             notes=self.notes,
             guarantees={contender.name: contender.guarantees for contender in self.contenders},
-            seconds=time.monotonic() - began,
+            seconds=time.monotonic() - started,
         )
 
 
@@ -86,18 +86,18 @@ class Series:
         """Return the row names."""
         return [contender.name for contender in (self.least if quick else self.contenders)]
 
-    def run(self, scene: Scene, repeats: int, say: Callable[[str], None], *, quick: bool) -> Table:
+    def run(self, scene: Scene, repeats: int, log: Callable[[str], None], *, quick: bool) -> Table:
         """Measure each contender once, ignoring ``repeats``.
 
         Raises:
             MeasureError: A contender could not be measured.
         """
         del repeats
-        began = time.monotonic()
+        started = time.monotonic()
         contenders = self.least if quick else self.contenders
         rows = []
         for contender in contenders:
-            say(f"{self.name}: {contender.name}")
+            log(f"{self.name}: {contender.name}")
             rows.append(samples.row(contender.name, [contender.measure(scene, quick)]))
         return Table(
             bench=self.name,
@@ -106,7 +106,7 @@ class Series:
             rows=tuple(rows),
             notes=self.notes,
             guarantees={contender.name: contender.guarantees for contender in contenders},
-            seconds=time.monotonic() - began,
+            seconds=time.monotonic() - started,
             logarithmic=self.logarithmic,
             cpu_of=self.cpu_of,
         )

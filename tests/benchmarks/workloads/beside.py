@@ -23,7 +23,7 @@ def _alone(scene: Scene, quick: bool) -> Sample:
 
 def _with_long_ones(scene: Scene, quick: bool) -> Sample:
     found = drain.measure(KIT, "mixed", _COUNT, (_STRETCH,), scene, quick)
-    if quick:  # it ends before the first long one
+    if quick:  # a quick run finishes before the first long task
         return found
     counted, taken = _COUNT - _COUNT // drain.WARM, sum(work.LONG.values()) / _NODES
     return replace(found, value=counted / (counted / found.value - taken))

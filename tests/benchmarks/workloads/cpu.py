@@ -24,9 +24,9 @@ def loops() -> int:
     sample = 20_000
 
     def once() -> float:
-        began = time.perf_counter()
+        started = time.perf_counter()
         work.spin(sample)
-        return time.perf_counter() - began
+        return time.perf_counter() - started
 
     return round(sample * _SECONDS / min(once() for _ in range(50)))
 

@@ -31,7 +31,7 @@ class Flags:
     module: str
     """The `benchwork` module."""
     place: Place
-    says: str
+    description: str
     options: tuple[str, ...] = ()
 
 
@@ -60,7 +60,7 @@ class Crowd:
     def contender(self) -> Contender:
         """The table row for these nodes."""
         name = f"{self.flags.name}, {self.count:,}{' simulated' if self.simulated else ''}"
-        return Contender(name, self.flags.says, self.measure)
+        return Contender(name, self.flags.description, self.measure)
 
     @contextlib.contextmanager
     def there(self, scene: Scene) -> Iterator[list[psutil.Process]]:
@@ -89,10 +89,10 @@ class Crowd:
         with self.there(scene) as workers:
             time.sleep(_QUICK_SETTLE if quick else _SETTLE)
             watch = Watch({"workers": workers, "broker": scene.broker})
-            before, began = scene.traffic(), time.monotonic()
+            before, started = scene.traffic(), time.monotonic()
             time.sleep(_QUICK_MEASURE if quick else _MEASURE)
             used, after = watch.used(), scene.traffic()
-            seconds = time.monotonic() - began
+            seconds = time.monotonic() - started
             memory = mebibytes(scene.broker)
             if (there := scene.consumers(self.flags.place)) != self.count:
                 scene.lost(f"{there} of {self.count} worker nodes were still consuming")

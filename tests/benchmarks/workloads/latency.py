@@ -48,7 +48,7 @@ def waits(  # noqa: PLR0913, PLR0917 - what varies between workloads
     )
     scene.all_ran(marks, numbers.stop)
     times = zip(marks.when()[numbers.start : numbers.stop], found.answer["submitted"], strict=True)
-    return [(begin - due) * _MILLI for begin, due in times], found.used
+    return [(start - due) * _MILLI for start, due in times], found.used
 
 
 def measure(system: System, scene: Scene, quick: bool) -> Sample:

@@ -22,7 +22,7 @@ WORKLOAD = Workload(
     unit="tasks/s",
     contenders=tuple(
         drain.contender(system, "slow", _COUNT)
-        for system in (systems.KIT, systems.CELERY_SILENT, systems.DRAMATIQ, _TASKIQ)
+        for system in (systems.KIT, systems.CELERY_NO_HEARTBEAT, systems.DRAMATIQ, _TASKIQ)
     ),
     notes=(
         (

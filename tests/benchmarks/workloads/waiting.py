@@ -23,7 +23,7 @@ WORKLOAD = Workload(
             (_DEFAULT, _MANY),
             (replace(systems.KIT, name="kit, throughput"), _MANY),
             (systems.CELERY, _FEW),
-            (systems.CELERY_SILENT, _MANY),
+            (systems.CELERY_NO_HEARTBEAT, _MANY),
             (systems.DRAMATIQ, _MANY),
             (systems.TASKIQ, _MANY),
         )

@@ -75,10 +75,10 @@ def test_systems_without_pairs_have_no_ratio() -> None:
 
 
 def test_replaces_only_the_text_between_markers() -> None:
-    begin = "<!-- begin of bench x: written by make bench WRITE=1 -->"
+    start = "<!-- start of bench x: written by make bench WRITE=1 -->"
     end = "<!-- end of bench x: written by make bench WRITE=1 -->"
-    page = f"before\n{begin}\nold\n{end}\nafter\n"
-    assert report.between_marks(page, "x", "new") == f"before\n{begin}\nnew\n{end}\nafter\n"
+    page = f"before\n{start}\nold\n{end}\nafter\n"
+    assert report.between_marks(page, "x", "new") == f"before\n{start}\nnew\n{end}\nafter\n"
 
 
 def test_rejects_page_without_markers() -> None:

@@ -1,4 +1,4 @@
-"""dramatiq over pika, on quorum queues; with confirms for a publisher that asks for them."""
+"""dramatiq over pika, on quorum queues; publisher confirms are optional."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def slow(number: int) -> None:
 
 @dramatiq.actor(queue_name="dramatiq")
 def paced(number: int) -> None:
-    """Wait 10 ms, and note when that began."""
-    marks.here().begins(number)
+    """Record the start time, then wait 10 ms."""
+    marks.here().started(number)
     time.sleep(work.NAP)
     marks.here().ran(number)
 

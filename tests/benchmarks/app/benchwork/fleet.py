@@ -2,7 +2,7 @@
 
 python -m benchwork.fleet kit|stock NODES [--gossip]     NODES 0: nothing but the reader of events
 
-It says when all are there, and ends with its standard input. What a node declares and sends is made by the
+It prints "ready" once all are connected, and exits at EOF. What a node declares and sends is made by the
 libraries that a real one uses (kombu, Celery's dispatcher and receiver, the kit's mailbox); what it
 receives is read and thrown away, so that the broker's work can be measured and the workers' cannot. One more
 connection reads all events, as Flower's does.
@@ -72,7 +72,7 @@ def connected(app: Celery, heartbeat: int = 30) -> kombu.Connection:
 
 
 def hear(app: Celery, connection: kombu.Connection, key: str) -> None:
-    """Have the events under ``key`` delivered."""
+    """Consume the events with the routing key ``key``."""
     channel = connection.channel()
     receiver = app.events.Receiver(channel, routing_key=key)
     for consumer in receiver.get_consumers(functools.partial(kombu.Consumer, channel), channel):
@@ -92,7 +92,7 @@ class Fleet:
         self._selector.register(connection.connection.transport.sock, selectors.EVENT_READ)
 
     def add(self, node: Node) -> None:
-        """Let a node begin to send."""
+        """Read from the node's connections, and schedule its heartbeats."""
         self.listen(node.receives)
         self.listen(node.sends)
         self._due.append((time.monotonic(), node))
@@ -111,7 +111,7 @@ class Fleet:
 
 
 def main() -> None:
-    """Be the nodes that the command line asks for."""
+    """Simulate the nodes that the command line specifies."""
     parser = argparse.ArgumentParser()
     parser.add_argument("app", choices=_QUEUES)
     parser.add_argument("nodes", type=int)

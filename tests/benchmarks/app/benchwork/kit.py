@@ -20,8 +20,8 @@ app.conf.task_ignore_result = True  # as with the others, none of which stores a
 app.conf.clusterkit_callables = ["benchwork.work"]
 configure(app)
 if os.environ.get(sampler.DIRECTORY):
-    signals.worker_ready.connect(sampler.begin)
-    signals.worker_process_init.connect(sampler.begin)
+    signals.worker_ready.connect(sampler.start)
+    signals.worker_process_init.connect(sampler.start)
 
 
 @app.task(queue="drain")
@@ -46,8 +46,8 @@ def slow(number: int) -> None:
 
 @app.task(queue="steady")
 def paced(number: int) -> None:
-    """Wait 10 ms, and note when that began."""
-    marks.here().begins(number)
+    """Record the start time, then wait 10 ms."""
+    marks.here().started(number)
     time.sleep(work.NAP)
     marks.here().ran(number)
 

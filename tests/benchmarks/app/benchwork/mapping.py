@@ -33,7 +33,7 @@ def function(loops: int) -> Callable[[int], int]:
 @contextmanager
 def cluster(_: int) -> Iterator[Mapper]:
     """Call on the cluster's worker nodes."""
-    from benchwork.kit import app  # noqa: PLC0415 - only who measures it
+    from benchwork.kit import app  # noqa: PLC0415 - only this variant needs it
     from clusterkit.runtime.executor import ClusterExecutor  # noqa: PLC0415
 
     with ClusterExecutor(app=app) as executor:
@@ -52,7 +52,7 @@ def processes(count: int) -> Iterator[Mapper]:
 @contextmanager
 def parallel_python(count: int) -> Iterator[Mapper]:
     """Call in ``count`` processes of Parallel Python, a job a chunk."""
-    import ppft  # noqa: PLC0415 - only who measures it
+    import ppft  # noqa: PLC0415 - only this variant needs it
 
     server = ppft.Server(ncpus=count, ppservers=())
     try:
@@ -81,19 +81,19 @@ EXECUTORS = {"cluster": cluster, "multiprocessing": processes, "ppft": parallel_
 
 
 def main() -> None:
-    """Call as the command line says."""
+    """Run the calls that the command line specifies."""
     name, *rest = sys.argv[1:]
     count, calls, chunk, loops = map(int, rest)
     numbers = range(calls)
     with EXECUTORS[name](count) as mapper:
         mapper(loops, numbers[: max(calls // 20, count)], chunk and max(chunk // 20, 1))
         turn.wait()
-        began = time.perf_counter()
+        started = time.perf_counter()
         results = mapper(loops, numbers, chunk)
-        seconds = time.perf_counter() - began
+        seconds = time.perf_counter() - started
         right = results == list(range(1, calls + 1))
         print(json.dumps({"count": calls, "seconds": seconds, "right": right}), flush=True)  # noqa: T201
-        sys.stdin.readline()  # its processes are looked at before they end
+        sys.stdin.readline()  # the benchmark measures the processes before they exit
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Where every task notes that it ran: a file in memory, mapped by every process of every system.
+"""Records of task runs, in memory-mapped files that every process of every system shares.
 
-A task's note is a byte of its own number, its end, and its begin when asked for: no connection, the same for
-all, and whoever measures sees what is missing and what ran twice while it goes on.
+Each task has a run count, a finish time and optionally a start time. Recording needs no connection and costs
+the same for all systems, and the benchmark sees missing and repeated runs while it is in progress.
 """
 
 from __future__ import annotations
@@ -14,37 +14,37 @@ from typing import Final
 
 #: Names the directory of the files; a worker node of the kit has them below its cluster's home.
 DIRECTORY: Final = "BENCH_DIRECTORY"
-#: Bytes of the note of a time: seconds, as a double.
+#: Bytes per recorded time: seconds, as a double.
 _TIME: Final = 8
 
 
 class Marks:
-    """The notes of ``count`` tasks, numbered from 0."""
+    """The records of ``count`` tasks, numbered from 0."""
 
     def __init__(self, directory: Path) -> None:
         self.count = (directory / "ran").stat().st_size
         self._ran = _mapped(directory / "ran")
-        self._begins = memoryview(_mapped(directory / "begins")).cast("d")
-        self._ends = memoryview(_mapped(directory / "ends")).cast("d")
+        self._start_times = memoryview(_mapped(directory / "started")).cast("d")
+        self._finish_times = memoryview(_mapped(directory / "finished")).cast("d")
 
     @classmethod
     def new(cls, directory: Path, count: int) -> Marks:
-        """Make the files anew: no task ran."""
+        """Create empty files, replacing any existing ones."""
         directory.mkdir(parents=True, exist_ok=True)
-        for name, size in (("begins", count * _TIME), ("ends", count * _TIME), ("ran", count)):
+        for name, size in (("started", count * _TIME), ("finished", count * _TIME), ("ran", count)):
             unfinished = directory / f"{name}.part"
             unfinished.write_bytes(bytes(size))
-            unfinished.rename(directory / name)  # who still has the old file does not write into the new one
+            unfinished.rename(directory / name)  # processes that map the old file keep writing there
         return cls(directory)
 
     def ran(self, number: int) -> None:
-        """Note that task ``number`` ran; a third run and more count as the second."""
-        self._ends[number] = self._ends[number] or time.monotonic()
+        """Record that task ``number`` ran. The run count is capped at 2."""
+        self._finish_times[number] = self._finish_times[number] or time.monotonic()
         self._ran[number] = min(self._ran[number] + 1, 2)
 
-    def begins(self, number: int) -> None:
-        """Note when task ``number`` began."""
-        self._begins[number] = time.time()
+    def started(self, number: int) -> None:
+        """Record the start time of task ``number``."""
+        self._start_times[number] = time.time()
 
     def done(self) -> int:
         """Return how many tasks ran."""
@@ -55,17 +55,16 @@ class Marks:
         return self._ran[:].count(2)
 
     def when(self) -> list[float]:
-        """Return when each task began, by number; 0.0 where none did."""
-        return [float(begin) for begin in self._begins]
+        """Return each task's start time, by number; 0.0 if the task has not started."""
+        return [float(start) for start in self._start_times]
 
     def pace(self, warm: int, until: int = 0) -> float:
-        """Return how many tasks a second ran after the first ``warm``, which only got the workers going.
+        """Return tasks per second, from the end of ``warm`` warm-up tasks to task ``until`` or the last task.
 
-        Up to the last, or until so many had run.
-        By the tasks' own clocks, so that it does not matter when whoever measures gets to look.
+        The rate uses the times that the tasks recorded, so it does not depend on when the benchmark polls.
         """
-        ends = sorted(self._ends)[: until or None]
-        return (len(ends) - warm) / (ends[-1] - ends[warm - 1])
+        times = sorted(self._finish_times)[: until or None]
+        return (len(times) - warm) / (times[-1] - times[warm - 1])
 
 
 def _mapped(path: Path) -> mmap.mmap:
@@ -81,7 +80,7 @@ _opened: Marks | None = None
 
 
 def here() -> Marks:
-    """Return the notes of this process's tasks, opened when the first of them runs."""
+    """Return this process's `Marks`, opening the files on the first call."""
     global _opened  # noqa: PLW0603 - one per process
     if _opened is None:
         _opened = Marks(_directory())

@@ -1,6 +1,6 @@
 """A publisher as a process of its own: publishes tasks of one system and prints what that cost, as JSON.
 
-When it is warm it says "ready" and waits for a line: whoever measures looks at the broker meanwhile.
+After warming up, it prints "ready" and waits for a line, while the benchmark measures the broker.
 
 python -m benchwork.produce MODULE TASK COUNT [ARGUMENT ...]       as fast as it goes
 python -m benchwork.produce MODULE TASK COUNT --rate R --seed S    at random, R a second on average
@@ -21,7 +21,7 @@ from benchwork import turn
 
 
 def main() -> None:
-    """Publish as the command line says."""
+    """Publish the tasks that the command line specifies."""
     parser = argparse.ArgumentParser()
     parser.add_argument("module")
     parser.add_argument("task")
@@ -39,7 +39,7 @@ def main() -> None:
         else:
             found = _flat_out(sender, options, [(number, *options.arguments) for number in numbers])
         print(json.dumps(found), flush=True)  # noqa: T201 - the answer
-        sys.stdin.readline()  # the broker is looked at before anything is closed
+        sys.stdin.readline()  # the benchmark measures the broker before the connection closes
     finally:
         sender.close()
 

@@ -20,7 +20,7 @@ QUEUE: Final = os.environ.get("BENCH_QUEUE") or "raw"
 #: Words for what is other than the cheapest way to a quorum queue: topic, policy, each, classic.
 _WAY: Final = os.environ.get("BENCH_WAY", "").split()
 _EXCHANGE: Final = "amq.topic" if "topic" in _WAY else ""
-#: What the kit's policy says of a queue, on every version of RabbitMQ.
+#: The queue arguments that the kit's policy sets on every version of RabbitMQ.
 _POLICY: Final = {
     "x-dead-letter-exchange": "amq.fanout",
     "x-dead-letter-strategy": "at-least-once",
@@ -30,7 +30,7 @@ _POLICY: Final = {
 }
 #: Messages under way without a confirm.
 WINDOW: Final = 1_000
-#: Messages taken in advance, and how many are acknowledged at a time.
+#: The prefetch count, and how many messages are acknowledged at a time.
 PREFETCH, _TOGETHER = 64, 1 if "each" in _WAY else 16
 
 
@@ -106,7 +106,7 @@ class Sender:
 
 
 def consume() -> None:
-    """Take messages until told to stop, and acknowledge sixteen at a time, after they ran."""
+    """Consume messages until SIGTERM, and acknowledge sixteen at a time, after they ran."""
     connection = connect()
     channel = connection.channel(1)
     last = held = 0

@@ -1,7 +1,7 @@
-"""What a worker node of the kit spends its processor time on: a look at the stack at each tick of it.
+"""A sampling profiler that shows where a worker node of the kit spends its CPU time.
 
-The clock is the process's own (``ITIMER_PROF``), so waiting does not count and calls to the system do. A
-profiler that traces calls would make small functions look dear.
+The timer counts the process's CPU time (``ITIMER_PROF``): system calls count, and waiting does not. A
+tracing profiler would overstate the cost of small functions.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 #: Names the directory in which each process has a file; without it nothing is sampled.
 DIRECTORY: Final = "BENCH_SAMPLES"
-#: Seconds of processor time between two looks, and between two writes of the file.
+#: Seconds of processor time between two samples, and between two writes of the file.
 _TICK, _WRITE = 0.002, 0.02
 #: Each step, and how the files or functions that do it end. The innermost frame that is named decides.
 STEPS: Final = {
@@ -40,31 +40,31 @@ STEPS: Final = {
 def step(frame: FrameType | None) -> str:
     """Return the step that ``frame`` belongs to."""
     while frame:
-        for name, ends in STEPS.items():
-            if frame.f_code.co_name in ends or frame.f_code.co_filename.endswith(ends):
+        for name, suffixes in STEPS.items():
+            if frame.f_code.co_name in suffixes or frame.f_code.co_filename.endswith(suffixes):
                 return name
         frame = frame.f_back
     return "loop"
 
 
-def begin(**_: Any) -> None:
+def start(**_: Any) -> None:
     """Sample this process from now on."""
     file = Path(os.environ[DIRECTORY]) / f"{os.getpid()}.json"
     seconds = dict.fromkeys(STEPS, 0.0)
-    looked = written = time.process_time()
+    sampled = written = time.process_time()
 
-    def look(_: int, frame: FrameType | None) -> None:
-        nonlocal looked, written
+    def sample(_: int, frame: FrameType | None) -> None:
+        nonlocal sampled, written
         now = time.process_time()
-        seconds[step(frame)] += now - looked
+        seconds[step(frame)] += now - sampled
         if now - written > _WRITE:
             written = now
             file.with_suffix(".part").write_text(json.dumps(seconds), encoding="utf-8")
             file.with_suffix(".part").rename(file)
-        looked = time.process_time()  # the look itself does not count
+        sampled = time.process_time()  # the sampling itself does not count
         signal.setitimer(signal.ITIMER_PROF, _TICK)
 
-    signal.signal(signal.SIGPROF, look)
+    signal.signal(signal.SIGPROF, sample)
     signal.setitimer(signal.ITIMER_PROF, _TICK)
 
 

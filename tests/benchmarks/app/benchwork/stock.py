@@ -1,4 +1,4 @@
-"""Celery as it comes: its own defaults on quorum queues, with confirms for a publisher that asks for them."""
+"""Stock Celery with its defaults, on quorum queues; publisher confirms are optional."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def slow(number: int) -> None:
 
 @app.task
 def paced(number: int) -> None:
-    """Wait 10 ms, and note when that began."""
-    marks.here().begins(number)
+    """Record the start time, then wait 10 ms."""
+    marks.here().started(number)
     time.sleep(work.NAP)
     marks.here().ran(number)
 

@@ -42,8 +42,8 @@ async def slow(number: int) -> None:
 
 @broker.task(task_name="paced")
 async def paced(number: int) -> None:
-    """Wait 10 ms, and note when that began."""
-    marks.here().begins(number)
+    """Record the start time, then wait 10 ms."""
+    marks.here().started(number)
     await asyncio.sleep(work.NAP)
     marks.here().ran(number)
 

@@ -1,4 +1,4 @@
-"""How a measured process tells that it is warm, and waits for its turn; and how it does things at once."""
+"""Helpers for a measured process: wait for the start of the measurement, and publish from threads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ THREADS: Final = 8
 
 
 def wait() -> None:
-    """Say that all is ready, and wait for the line that begins the measurement."""
+    """Print "ready", and wait for the line that starts the measurement."""
     print("ready", flush=True)  # noqa: T201 - a word to the process that measures
     sys.stdin.readline()
 

@@ -14,13 +14,13 @@ LONG: Final = {170: 1.0, 420: 3.0}
 
 
 def noop(number: int) -> None:
-    """Do nothing but leave the note."""
+    """Record the run, and do nothing else."""
     marks.here().ran(number)
 
 
 def mixed(number: int, stretch: int = 1) -> None:
-    """Wait 1 ms, or seconds, and note when that began; the long ones come ``stretch`` times as late."""
-    marks.here().begins(number)
+    """Record the start time, then wait 1 ms, or seconds if in `LONG`. ``stretch`` multiplies its numbers."""
+    marks.here().started(number)
     time.sleep(0.001 if number % stretch else LONG.get(number // stretch, 0.001))
     marks.here().ran(number)
 
@@ -34,7 +34,7 @@ def spin(loops: int) -> int:
 
 
 def compute(number: int, loops: int) -> None:
-    """Spin, and leave the note."""
+    """Keep a core busy, then record the run."""
     spin(loops)
     marks.here().ran(number)
 
