@@ -2,12 +2,12 @@
 # ansible-core 2.22.0: what one task was given as a password is blanked out in the results of all later tasks, however short it is.
 #
 # A module's options with `no_log` are now registered for the whole run, and callbacks get every later result with each occurrence
-# replaced by $REDACTED$, in numbers, too. `password: "*"` is the usual way to say that a user has none: from then on no asterisk is
+# replaced by $REDACTED$, in numbers, too. `password: "*"` is the usual way to specify that a user has none: from then on no asterisk is
 # shown. A program that reads results, from ansible-runner or a callback of its own, gets text that is no longer JSON. Up to
 # ansible-core 2.21 only the result of the task itself was changed. A module of one's own is safe when `no_log` is on nothing but
 # passwords, not on the content of files.
 #
-# Needs Linux and python3 3.13 or later with venv. Changes nothing: the user is only looked at. Takes a minute. Ends with 0 while
+# Needs Linux and python3 3.13 or later with venv. Changes nothing: the user is only checked. Takes a minute. Exits with 0 while
 # the behaviour is as described.
 set -eu
 folder=$(mktemp -d)

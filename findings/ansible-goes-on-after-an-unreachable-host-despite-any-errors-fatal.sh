@@ -1,5 +1,5 @@
 #!/bin/sh
-# ansible-core 2.19.15: with `serial` and `any_errors_fatal: true`, a host that fails ends the run, but an unreachable host does not.
+# ansible-core 2.19.15: with `serial` and `any_errors_fatal: true`, a host that fails stops the run, but an unreachable host does not.
 #
 # Three hosts are updated one at a time, and a second play follows. When h2's task fails, the output is "batch-h1". When SSH cannot
 # connect to h2, it is "batch-h1 batch-h3 after-h1": the remaining batch and the next play run. A rolling update that relies on

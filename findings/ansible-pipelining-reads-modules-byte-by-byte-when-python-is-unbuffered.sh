@@ -6,7 +6,7 @@
 # byte by byte. Where modules run on the control machine itself (connection: local), they inherit the variable from the shell. The
 # module here reads its own count of read calls from /proc/self/io. Without the variable, or without pipelining, it is about 400.
 #
-# Needs Linux, python3 3.11 or later with venv. Takes 30 s. Ends with 0 while the behaviour is as described.
+# Needs Linux, python3 3.11 or later with venv. Takes 30 s. Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

@@ -8,7 +8,7 @@
 # Seen: sent by send_task, delay, queue=; delivered [('queue=', None), ('send_task', 0), ('delay', 0)]
 #
 # Needs root, debootstrap, unshare, and python3 with venv; nothing is installed but in a folder of its own. Takes some minutes.
-# Ends with 0 while the behaviour is as described.
+# Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d /var/tmp/finding.XXXXXX)
 server=
@@ -27,7 +27,7 @@ unshare --pid --kill-child --mount-proc="$folder/root/proc" chroot "$folder/root
     /usr/lib/rabbitmq/bin/rabbitmq-server >"$folder/out" 2>&1 &
 server=$!
 
-cat >"$folder/look.py" <<'PYTHON'
+cat >"$folder/reproduce.py" <<'PYTHON'
 import sys
 import celery, kombu
 
@@ -51,4 +51,4 @@ print(f"sent by send_task, delay, queue=; delivered {delivered}")
 as_described = delivered == [("queue=", None), ("send_task", 0), ("delay", 0)]
 sys.exit(0 if version == "4.3.6" and as_described else "the version or the behaviour has changed")
 PYTHON
-"$folder/venv/bin/python" "$folder/look.py"
+"$folder/venv/bin/python" "$folder/reproduce.py"

@@ -7,13 +7,13 @@
 #
 # Seen: "without OpenTelemetry: parent" and "with OpenTelemetry: child parent".
 #
-# Needs python3 3.10 or later with venv. Takes 10 s. Ends with 0 while the behaviour is as described.
+# Needs python3 3.10 or later with venv. Takes 10 s. Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
 "$folder/venv/bin/pip" install --quiet --disable-pip-version-check gevent==26.9.0 opentelemetry-sdk==1.46.2
-cat >"$folder/look.py" <<'PYTHON'
+cat >"$folder/reproduce.py" <<'PYTHON'
 from gevent import monkey
 
 monkey.patch_all()
@@ -34,8 +34,8 @@ greenlet = gevent.spawn(lambda: os.write(1, b"parent\n" if os.getpid() == parent
 subprocess.run(["true"], check=True)
 greenlet.join()
 PYTHON
-without=$("$folder/venv/bin/python" "$folder/look.py" without | sort | xargs)
-with=$("$folder/venv/bin/python" "$folder/look.py" with | sort | xargs)
+without=$("$folder/venv/bin/python" "$folder/reproduce.py" without | sort | xargs)
+with=$("$folder/venv/bin/python" "$folder/reproduce.py" with | sort | xargs)
 echo "without OpenTelemetry: $without"
 echo "with OpenTelemetry: $with"
 [ "$without" = parent ] && [ "$with" = "child parent" ] || { echo "the behaviour has changed" >&2; exit 1; }

@@ -2,14 +2,14 @@
 # kombu 5.7.0 with RabbitMQ: a mailbox with durable queues (Celery's control_queue_durable) loses answers after a pause.
 #
 # Its queue for answers expires when it is not used, by default after 10 s. kombu remembers for each connection what it has
-# declared, and knows that a queue which expires must not be remembered; but it looks for `x-expires` among the queue's
-# arguments, and the mailbox says `expires=`. So the next command leaves without the queue, which is declared only when the
-# caller begins to read. An answer that comes before that has nowhere to go. Here the caller lets the node answer first.
+# declared, and knows that a queue which expires must not be remembered; but it checks for `x-expires` among the queue's
+# arguments, and the mailbox passes `expires=`. So the next command leaves without the queue, which is declared only when the
+# caller starts to read. An answer that comes before that has nowhere to go. Here the caller lets the node answer first.
 #
 # Seen: answered before the pause: True, after it: False
 #
 # Needs Debian's rabbitmq-server (seen with 3.10.8) and python3 with venv; it runs a broker of its own, on loopback.
-# Ends with 0 while the behaviour is as described.
+# Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d)
 servers=
@@ -29,7 +29,7 @@ env -i PATH=/usr/bin:/bin HOME="$folder" LANG=C.UTF-8 RABBITMQ_MNESIA_BASE="$fol
     /usr/lib/rabbitmq/bin/rabbitmq-server >"$folder/out" 2>&1 &
 servers="$! $servers"
 
-cat >"$folder/look.py" <<'PYTHON'
+cat >"$folder/reproduce.py" <<'PYTHON'
 import sys, time
 import kombu
 from kombu.pidbox import Mailbox
@@ -55,4 +55,4 @@ print("kombu", kombu.__version__, "RabbitMQ", far.connection.server_properties["
 print(f"answered before the pause: {before}, after it: {after}")
 sys.exit(0 if before and not after else "the behaviour has changed")
 PYTHON
-"$folder/venv/bin/python" "$folder/look.py"
+"$folder/venv/bin/python" "$folder/reproduce.py"

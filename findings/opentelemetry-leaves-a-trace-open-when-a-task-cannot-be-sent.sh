@@ -1,19 +1,19 @@
 #!/bin/sh
 # opentelemetry-instrumentation-celery 0.66b2: after a task that cannot be sent, what comes next belongs to its trace.
 #
-# The instrumentation begins a span at Celery's signal before_task_publish, makes it the current one, and ends it at
+# The instrumentation starts a span at Celery's signal before_task_publish, makes it the current one, and ends it at
 # after_task_publish. Celery 5.7 sends that only when the message was published. With an argument that cannot be serialised,
 # or a broker that does not answer, the span stays the current one of its thread: the next web request there, and all that it
 # does, becomes a child of a span that never ends and is never exported.
 #
-# Needs python3 3.10 or later with venv. Takes 10 s. Ends with 0 while the behaviour is as described.
+# Needs python3 3.10 or later with venv. Takes 10 s. Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
 "$folder/venv/bin/pip" install --quiet --disable-pip-version-check celery==5.7.0 opentelemetry-instrumentation-celery==0.66b2 \
     opentelemetry-sdk==1.45.2
-cat >"$folder/look.py" <<'PYTHON'
+cat >"$folder/reproduce.py" <<'PYTHON'
 import sys
 
 from celery import Celery
@@ -37,4 +37,4 @@ with trace.get_tracer("web").start_as_current_span("the next request") as reques
     print("its parent:", request.parent)
 sys.exit(0 if request.parent else "the behaviour has changed")
 PYTHON
-"$folder/venv/bin/python" "$folder/look.py"
+"$folder/venv/bin/python" "$folder/reproduce.py"

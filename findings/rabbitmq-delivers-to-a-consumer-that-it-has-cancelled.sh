@@ -1,7 +1,7 @@
 #!/bin/sh
 # RabbitMQ 4.3.6 with py-amqp 5.4.2: after one late acknowledgement, a message that no program has seen becomes a dead letter.
 #
-# A consumer holds a message for longer than the consumer timeout. The broker takes it back and sends basic.cancel, so py-amqp
+# A consumer holds a message for longer than the consumer timeout. The broker requeues it and sends basic.cancel, so py-amqp
 # forgets the consumer. When the program acknowledges at last, the broker takes that as a sign of life and delivers to the same
 # consumer again. py-amqp rejects, with requeue, what comes for a consumer that it does not know. Each of these counts as a
 # delivery, so the queue's messages reach their delivery limit one after the other. Without a dead-letter exchange they are gone.
@@ -9,7 +9,7 @@
 # Seen: the program got ['late'], then basic.cancel; dead letters: [('late', 'delivery_limit'), ('innocent', 'delivery_limit')]
 #
 # Needs root, debootstrap, unshare, and python3 with venv; nothing is installed but in a folder of its own. Takes some minutes.
-# Ends with 0 while the behaviour is as described.
+# Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d /var/tmp/finding.XXXXXX)
 server=
@@ -28,7 +28,7 @@ unshare --pid --kill-child --mount-proc="$folder/root/proc" chroot "$folder/root
     /usr/lib/rabbitmq/bin/rabbitmq-server >"$folder/out" 2>&1 &
 server=$!
 
-cat >"$folder/look.py" <<'PYTHON'
+cat >"$folder/reproduce.py" <<'PYTHON'
 import contextlib, sys, time
 import amqp
 
@@ -62,9 +62,9 @@ read_until(lambda: cancelled)
 channel.basic_ack(got[0].delivery_tag)
 read_until(lambda: len(dead) == 2)
 seen = [message.body for message in got]
-letters = [(message.body, message.headers["x-first-death-reason"]) for message in dead]
-print(f"the program got {seen}, then {'basic.cancel' if cancelled else 'nothing'}; dead letters: {letters}")
-as_described = seen == ["late"] and ("innocent", "delivery_limit") in letters
+dead_letters = [(message.body, message.headers["x-first-death-reason"]) for message in dead]
+print(f"the program got {seen}, then {'basic.cancel' if cancelled else 'nothing'}; dead letters: {dead_letters}")
+as_described = seen == ["late"] and ("innocent", "delivery_limit") in dead_letters
 sys.exit(0 if version == "4.3.6" and as_described else "the version or the behaviour has changed")
 PYTHON
-"$folder/venv/bin/python" "$folder/look.py"
+"$folder/venv/bin/python" "$folder/reproduce.py"

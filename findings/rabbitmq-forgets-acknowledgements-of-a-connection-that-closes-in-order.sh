@@ -1,5 +1,5 @@
 #!/bin/sh
-# RabbitMQ 3.10.8, quorum queues: a client acknowledges 300 messages, closes its connection in order, and many come back.
+# RabbitMQ 3.10.8, quorum queues: a client acknowledges 300 messages, closes its connection in order, and many are requeued.
 #
 # AMQP 0-9-1 is handled in the order it is sent, so a client that waits for the answer to connection.close may think that the
 # broker has its acknowledgements. The channel has them; the queue does not. While 33 commands of a channel are not yet written
@@ -9,7 +9,7 @@
 # Known upstream as rabbitmq-server issue 10327 (open); in the source of 4.3 the channel does the same.
 #
 # Needs apt-get with Debian 12 (bookworm) among its sources, dpkg, and python3 with venv; nothing is installed but in a folder of
-# its own. Takes a minute or two. Ends with 0 while the behaviour is as described.
+# its own. Takes a minute or two. Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d)
 server=
@@ -40,7 +40,7 @@ echo '[].' >"$folder/data/plugins"
 "$folder"/root/usr/lib/rabbitmq/lib/rabbitmq_server-*/sbin/rabbitmq-server >"$folder/data/out" 2>&1 &
 server=$!
 
-cat >"$folder/look.py" <<'PYTHON'
+cat >"$folder/reproduce.py" <<'PYTHON'
 import sys, time
 import amqp
 
@@ -64,8 +64,8 @@ channel.queue_declare(QUEUE, durable=True, auto_delete=False, arguments={"x-queu
 def ready():
     return channel.queue_declare(QUEUE, passive=True).message_count
 
-def come_back(*, cancel_again):
-    """Have a client take and acknowledge all messages; return how many are in the queue when it has gone."""
+def requeued(*, cancel_again):
+    """Consume and acknowledge all messages; return how many are in the queue after the client disconnects."""
     channel.queue_purge(QUEUE)
     for _ in range(MESSAGES):
         channel.basic_publish(amqp.Message("a task"), routing_key=QUEUE)
@@ -85,9 +85,9 @@ def come_back(*, cancel_again):
     time.sleep(2)
     return ready()
 
-plain = [come_back(cancel_again=False) for _ in range(8)]
-again = [come_back(cancel_again=True) for _ in range(8)]
-print(f"of {MESSAGES} acknowledged messages come back: {plain}; with another consumer cancelled after them: {again}")
+plain = [requeued(cancel_again=False) for _ in range(8)]
+again = [requeued(cancel_again=True) for _ in range(8)]
+print(f"of {MESSAGES} acknowledged messages, these were requeued: {plain}; with another consumer cancelled after them: {again}")
 sys.exit(0 if any(plain) and not any(again) else "the behaviour has changed")
 PYTHON
-"$folder/venv/bin/python" "$folder/look.py"
+"$folder/venv/bin/python" "$folder/reproduce.py"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# celery-redbeat 2.4.2: in the night in which clocks are put back, an interval goes silent for an hour, or is due all the time.
+# celery-redbeat 2.4.2: in the night in which clocks are put back, an interval schedule pauses for an hour, or is due all the time.
 #
 # RedBeatSchedulerEntry.due_at adds the time that is left to a local time. Python adds to such a time what a clock shows, not
 # what passes: ten minutes after 02:55 CEST become 03:05 CET, which is 70 minutes later. And a time is stored as year, month, ...,
@@ -7,13 +7,13 @@
 # early, so that what just ran is due once more. Times in UTC have neither fault: `timezone` not set, or an entry of one's own
 # whose `default_now` returns UTC.
 #
-# Needs python3 3.10 or later with venv, and no server. Takes 15 s. Ends with 0 while the behaviour is as described.
+# Needs python3 3.10 or later with venv, and no server. Takes 15 s. Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
 "$folder/venv/bin/pip" install --quiet --disable-pip-version-check celery==5.7.0 celery-redbeat==2.4.2 redis==8.1.0 tzdata
-cat >"$folder/look.py" <<'PYTHON'
+cat >"$folder/reproduce.py" <<'PYTHON'
 import importlib.metadata, json, platform, sys
 from datetime import datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
@@ -43,4 +43,4 @@ print("stored", second, "read", read)
 early = second.astimezone(timezone.utc) - read.astimezone(timezone.utc)
 sys.exit(0 if (wait, early) == (timedelta(minutes=70), timedelta(hours=1)) else "the behaviour has changed")
 PYTHON
-"$folder/venv/bin/python" "$folder/look.py"
+"$folder/venv/bin/python" "$folder/reproduce.py"
