@@ -113,7 +113,7 @@ def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
 
 
 def cached(packages: dict[str, str], report: Callable[[str], None]) -> Servers:
-    """Return the RabbitMQ and Valkey installation in the user's cache; install ``packages`` if missing.
+    """Install the conda ``packages`` (path -> hash) into the user's cache, once. Return the servers' paths.
 
     Raises:
         conda.UnavailableError: the servers cannot be installed, or do not run on this machine.

@@ -213,7 +213,7 @@ class _TaskChanges:
 
     @property
     def only_gone(self) -> bool:
-        """Whether the release removes tasks and adds none, so that schedulers can switch before workers."""
+        """Whether the release removes tasks and adds none: old workers can run all that it schedules."""
         return self.gone and self.new.keys() <= self.old.keys()
 
     def staying(self) -> dict[str, str | None]:

@@ -133,7 +133,9 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
         module,
         name,
     ):
-        raise NotCallableError(f"workers do not call {function}: it is not defined in {module}")
+        raise NotCallableError(
+            f"workers do not call {function}: it is only imported, or not defined in {module} as a function"
+        )
     call: Callable[..., Any] = maybe_evaluate(found)
     return call
 

@@ -25,7 +25,7 @@ _built: Final[dict[Any, Callable[..., Any]]] = {}
 
 
 def patch_tracer_builder() -> None:
-    """Patch Celery's ``build_tracer`` so that `replace` can wrap a task that defines ``__call__``."""
+    """Make Celery's tracer call ``task.run``, which this module wraps, even if the task has ``__call__``."""
 
     def task_has_custom(task: Any, attr: str) -> Any:
         return not (attr == "__call__" and task in _building) and _task_has_custom(task, attr)
