@@ -1,18 +1,19 @@
-"""A worker node without a broker: Celery's or clusterkit's consumer, with real requests and a real pool."""
+"""A worker node without a broker: Celery's worker and pool, with Celery's or clusterkit's consumer."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
+import billiard.pool
 from celery import Celery, _state, bootsteps
+from celery.result import allow_join_result
 from celery.worker import state
 from fuzz import Fuzzed
-from kombu.asynchronous import Hub
-from kombu.asynchronous.timer import Timer
+from kombu.asynchronous import get_event_loop, set_event_loop
 from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 
@@ -39,46 +40,43 @@ class Channel:
 class Node:
     """A worker node of the given ``pool`` and ``consumer`` classes. Register the tasks of ``app`` first."""
 
-    def __init__(self, app: Celery, pool: type, consumer: type) -> None:
+    def __init__(self, app: Celery, pool: Any, consumer: type, concurrency: int = 2) -> None:
         self.app = app
         self.app.finalize()
-        self.pool = pool(limit=2, app=app)
-        self.pool.start()
-        self.hub = Hub(timer=Timer())
-        self.consumer: Any = consumer(
-            self.process,
-            app=app,
-            pool=self.pool,
-            hub=self.hub,
-            timer=self.hub.timer,
-            controller=SimpleNamespace(
-                state=state, use_eventloop=True, semaphore=None, consumer=None, _process_task=self.process
-            ),
-            hostname="unit@localhost",
-        )
-        self.consumer.blueprint.state = bootsteps.RUN
-        self.consumer.event_dispatcher = None
+        self._cleanup = ExitStack()  # a worker changes the globals of its process
+        self._cleanup.callback(set_event_loop, get_event_loop())
+        self._cleanup.callback(setattr, billiard.pool, "Lock", billiard.pool.Lock)
+        set_event_loop(None)
+        with allow_join_result():  # restores the flag that would forbid `get()` in a test
+            worker = app.WorkController(
+                hostname="unit@localhost",
+                pool_cls=pool,
+                consumer_cls=consumer,
+                concurrency=concurrency,
+                use_eventloop=not pool.is_green,
+            )
+        self.pool, self.hub, self.consumer = worker.pool, worker.hub, worker.consumer
+        self._cleanup.callback(self.hub.close if self.hub else worker.timer.clear)
         self.consumer.qos = SimpleNamespace(increment_eventually=int, decrement_eventually=int)
-        self.consumer.update_strategies()
         self.channel = Channel()
         self.number = 0
 
     @contextmanager
     def activated(self) -> Iterator[None]:
-        """Make the node's app the current app, as in a worker process; stop the pool on exit."""
-        before, default = _state.get_current_app(), _state.default_app
-        self.app.set_current()
-        self.app.set_default()
-        try:
+        """Start the node and make its app the current app, as in a worker process; stop the pool on exit."""
+        with self._cleanup:
+            self._cleanup.callback(_state.set_default_app, _state.default_app)
+            self._cleanup.callback(_state.get_current_app().set_current)
+            self.app.set_current()
+            self.app.set_default()
+            self.start()
+            self._cleanup.callback(self.pool.terminate if self.pool.uses_semaphore else self.pool.stop)
+            self.consumer.blueprint.state = bootsteps.RUN
+            self.consumer.update_strategies()
             yield
-        finally:
-            before.set_current()
-            _state.set_default_app(default)
-            self.pool.stop()
-            self.hub.close()
 
-    def process(self, request: Any) -> None:
-        request.execute_using_pool(self.pool)
+    def start(self) -> None:
+        self.pool.start()
 
     def message(self, fuzzed: Fuzzed) -> Message:
         """Return ``fuzzed`` as a message delivered by the broker."""

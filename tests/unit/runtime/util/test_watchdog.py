@@ -11,17 +11,13 @@ import textwrap
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import psutil
 import pytest
-from celery.worker import state
 
 from clusterkit.runtime._util import watchdog as module
 from clusterkit.runtime._util.watchdog import Watchdog
-from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.notifier_launcher import Notifier
 
 #: The watchdog timeout of these processes, in seconds.
 SECONDS = "4"
@@ -235,76 +231,3 @@ def test_watchdog_is_off_without_the_variable(monkeypatch: pytest.MonkeyPatch) -
     watchdog.arm()
     watchdog.beat()
     assert watchdog._socket is None
-
-
-@pytest.mark.parametrize(
-    ("hub", "drain", "beats"),
-    [(True, None, 1), (None, None, 0), (None, object(), 1)],
-    ids=["a loop fires timers", "a greenlet does", "it stops"],
-)
-def test_timer_sends_keepalives_only_where_it_reflects_the_loop(
-    monkeypatch: pytest.MonkeyPatch, hub: Any, drain: Any, beats: int
-) -> None:
-    consumer: Any = Consumer.__new__(Consumer)
-    consumer.hub, consumer._drain = hub, drain
-    consumer._connecting = False
-    spoken: list[int] = []
-    monkeypatch.setattr(module.watchdog, "beat", lambda: spoken.append(1))
-    consumer._beat()
-    assert len(spoken) == beats
-
-
-def test_blocked_loop_extends_the_timeout_on_the_stop_signal(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Its loop waits for a broker, and may not see the signal for long."""
-    consumer: Any = Consumer.__new__(Consumer)
-    consumer.hub = consumer._drain = None
-    consumer._connecting = True
-    calls: list[int] = []
-    monkeypatch.setattr(module.watchdog, "stopping", lambda: calls.append(1))
-    consumer._beat()
-    assert calls == []
-    monkeypatch.setattr(state, "should_stop", 0)  # a warm shutdown: the exit code
-    consumer._beat()
-    assert calls == [1]
-
-
-def test_slow_app_startup_is_not_monitored(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    order: list[str] = []
-    monkeypatch.setattr("celery.worker.consumer.Consumer.on_ready", lambda _: order.append("worker_ready"))
-    monkeypatch.setattr(module.watchdog, "arm", lambda: order.append("watched"))
-    consumer: Any = Consumer.__new__(Consumer)
-    consumer.task_consumer, consumer.initial_prefetch_count, consumer.pool = SimpleNamespace(), 1, None
-    consumer._notifier = Notifier("default@h1")
-    consumer.reporter = SimpleNamespace(report=lambda: None)
-    consumer.on_ready()
-    assert order == ["worker_ready", "watched"]
-
-
-def test_each_connection_attempt_sends_a_keepalive(monkeypatch: pytest.MonkeyPatch) -> None:
-    consumer: Any = Consumer.__new__(Consumer)
-    spoken: list[str] = []
-    monkeypatch.setattr(module.watchdog, "beat", lambda: spoken.append("beat"))
-
-    class Connection:
-        transport = SimpleNamespace(driver_type="memory")
-
-        def ensure_connection(self, *_: Any, callback: Callable[[], None], **__: Any) -> Any:
-            for _try in range(3):
-                callback()
-            return self
-
-    connection = Connection()
-    monkeypatch.setattr(
-        "celery.worker.consumer.consumer.maybe_shutdown", lambda: spoken.append("shall it stop?")
-    )
-    consumer.first_connection_attempt = True
-    consumer.reporter = SimpleNamespace(report=lambda: None)
-    consumer.app = SimpleNamespace(
-        conf=SimpleNamespace(broker_connection_retry_on_startup=True, broker_connection_max_retries=None)
-    )
-    assert consumer.ensure_connected(connection) is connection
-    assert spoken == ["beat", "shall it stop?"] * 3

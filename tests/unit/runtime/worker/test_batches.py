@@ -2,179 +2,36 @@
 
 from __future__ import annotations
 
-import json
 import os
-import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
-import billiard.pool
 import pytest
-from celery import Celery, bootsteps
-from celery.app import trace
+from celery import bootsteps
 from celery.exceptions import Reject
 from celery.worker import state
-from fuzz import Fuzzed
-from kombu.asynchronous import get_event_loop, set_event_loop
-from workernode import Channel, Node
+from steppedworker import TASKS, Start, Worker
 
 from clusterkit.runtime._compat import prefork
-from clusterkit.runtime._config.profiles import FIXED_VARIABLE, WAIT_VARIABLE
-from clusterkit.runtime._setup import protect
+from clusterkit.runtime._config.profiles import WAIT_VARIABLE
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._worker import batches
 from clusterkit.runtime._worker.batches import Progress
 
-TIMEOUT = 60
-#: Task name -> its options. All tasks run `step`.
-TASKS: dict[str, dict[str, Any]] = {
-    **{name: {} for name in ("short", "long", "new", "gate")},
-    "soft limit": {"soft_time_limit": 50},
-    "limited": {"time_limit": 2},
-    "early ack": {"acks_late": False},
-}
-
-
-class KeywordError(Exception):
-    """Can be pickled, but not unpickled."""
-
-    def __init__(self, *, status: int) -> None:
-        super().__init__(status)
-
-
-def step(folder: str, name: str, action: str) -> None:
-    with Path(folder, "runs").open("a", encoding="utf-8") as file:
-        file.write(f"{name}\n")
-    while action == "block" and not Path(folder, f"release-{name}").exists():
-        time.sleep(0.002)
-    if action == "die":
-        os.kill(os.getpid(), signal.SIGKILL)
-    if action == "reject":
-        raise Reject("no")
-    if action == "unpicklable":
-        raise Reject(KeywordError(status=503), requeue=True)
-
-
-class Worker(Node):
-    """Celery's worker with clusterkit's consumer. Its event loop runs only inside `until`."""
-
-    def __init__(self, folder: Path, processes: int) -> None:
-        self.folder, self.channel, self.number = folder, Channel(), 0
-        (folder / "runs").touch()
-        self.app = protect(
-            Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False)
-        )
-        self.app.conf.update(task_ignore_result=True, worker_lost_wait=0.01, worker_send_task_events=False)
-        for name, options in TASKS.items():
-            self.app.task(step, name=name, shared=False, **options)
-        worker = self.app.WorkController(pool_cls="prefork", concurrency=processes, use_eventloop=True)
-        self.pool, self.hub, self.consumer = worker.pool, worker.hub, worker.consumer
-        self.batches = self.consumer.batches
-        self.batches._seconds = dict.fromkeys(TASKS.keys() - {"new", "gate"}, 0.001) | {"long": 1_000.0}
-        self.tags: dict[str, int] = {}
-        #: The task ids of each job that was sent to the pool.
-        self.jobs: list[list[str]] = []
-        apply = self.consumer.boundary.apply_unguarded
-
-        def record(target: Any, args: Any, *more: Any, **options: Any) -> Any:
-            self.jobs.append([job[1] for job in args[1]] if target is batches.run else [args[1]])
-            return apply(target, args, *more, **options)
-
-        self.consumer.boundary.apply_unguarded = record
-
-    def start(self) -> None:
-        trace.setup_worker_optimizations(self.app)
-        self.pool.start()
-        self.pool.register_with_event_loop(self.hub)
-        self.hub.call_repeatedly(0.005, self.pool.maintain_pool)  # Celery finds lost jobs only every 5 s
-        self.consumer.blueprint.state = bootsteps.RUN
-        self.consumer.update_strategies()
-
-    def send(self, names: str, task: str = "short", *, again: bool = False, **actions: str) -> None:
-        """Deliver one message for each of the space-separated ``names``, which are the task ids."""
-        for name in names.split():
-            body = json.dumps([[str(self.folder), name, actions.get(name, "")], {}, {}]).encode()
-            headers = {"task": task, "id": name}
-            if actions.get(name) == "own limit":
-                headers["timelimit"] = [50, None]  # type: ignore[assignment]
-            self.tags[name] = self.receive(Fuzzed(headers, body), again=again).delivery_tag
-
-    def occupy(self, names: str = "gate") -> None:
-        """Block one process for each of ``names``, so that later messages wait."""
-        self.send(names, "gate", again=False, **dict.fromkeys(names.split(), "block"))
-        self.until(lambda: set(names.split()) <= set(self.runs))
-
-    def release(self, name: str = "gate") -> None:
-        (self.folder / f"release-{name}").touch()
-
-    def next_job(self, after: str = "gate") -> list[str]:
-        """Finish the task ``after``, and return the next job."""
-        count = len(self.jobs)
-        self.release(after)
-        self.until(lambda: len(self.jobs) > count)
-        return self.jobs[count]
-
-    def batch(self, names: str, task: str = "short", **actions: str) -> list[str]:
-        """Queue tasks behind the only process, and return the first job that is made of them."""
-        self.occupy()
-        self.send(names, task, again=False, **actions)
-        return self.next_job()
-
-    def until(self, condition: Callable[[], Any]) -> None:
-        deadline = time.monotonic() + TIMEOUT
-        while not condition():
-            assert time.monotonic() < deadline, (self.jobs, self.runs, self.channel.settled)
-            self.hub.run_once()
-
-    def run_for(self, seconds: float) -> None:
-        end = time.monotonic() + seconds
-        self.until(lambda: time.monotonic() > end)
-
-    def fate(self, name: str) -> str | None:
-        return self.channel.settled.get(self.tags[name])
-
-    def settled(self, names: str) -> list[str | None]:
-        """Wait until these messages are settled, and return how."""
-        self.until(lambda: all(map(self.fate, names.split())))
-        return [self.fate(name) for name in names.split()]
-
-    @property
-    def runs(self) -> list[str]:
-        return (self.folder / "runs").read_text().split()
-
-    @property
-    def waiting(self) -> list[str]:
-        return [request.id for request in self.consumer.waiting]
-
-
-Start = Callable[..., Worker]
-
 
 @pytest.fixture
-def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+def start(start_worker: Start, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Start a worker. By default no time span expires, so a busy machine cannot change the batches."""
-    monkeypatch.setenv(FIXED_VARIABLE, "1")
-    monkeypatch.setattr(billiard.pool, "Lock", billiard.pool.Lock)  # Celery replaces it
-    with ExitStack() as stack:
-        stack.callback(set_event_loop, get_event_loop())
-        stack.callback(state.reset_state)
 
-        def start(processes: int = 1, span: float = 100.0, max_wait: float = 3_600) -> Worker:
-            monkeypatch.setenv(WAIT_VARIABLE, str(max_wait))
-            monkeypatch.setattr(batches, "SPAN", span)
-            set_event_loop(None)
-            worker = Worker(tmp_path, processes)
-            monkeypatch.setattr(worker.pool, "stop", worker.pool.terminate)
-            stack.enter_context(worker.activated())
-            stack.callback(trace.reset_worker_optimizations, worker.app)
-            worker.start()
-            return worker
+    def start(processes: int = 1, span: float = 100.0, max_wait: float = 3_600) -> Worker:
+        monkeypatch.setenv(WAIT_VARIABLE, str(max_wait))
+        monkeypatch.setattr(batches, "SPAN", span)
+        worker = start_worker("prefork", processes)
+        worker.batches._seconds = dict.fromkeys(TASKS.keys() - {"new", "gate"}, 0.001) | {"long": 1_000.0}
+        return worker
 
-        yield start
+    return start
 
 
 def test_sends_a_task_at_once_while_a_process_is_idle(start: Start) -> None:

@@ -4,55 +4,67 @@ from __future__ import annotations
 
 import errno
 import socket
+from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Any
 
 import amqp
 import pytest
+from amqp.method_framing import frame_handler
 from amqp.transport import TCPTransport
 
 from clusterkit.runtime._compat import wire
 
-FRAME = b"\x01\x00\x01\x00\x00\x00\x02ab\xce"
+#: connection.unblocked: a method frame on channel 0 that has no arguments.
+FRAME = b"\x01\x00\x00\x00\x00\x00\x04\x00\x0a\x00\x3d\xce"
 
 
-class Connection:
-    """A connection with buffered data, in which each frame is one event."""
+class Wire:
+    """A py-amqp connection with buffered reads, which counts the frames that it has dispatched."""
 
-    connected = True
+    def __init__(self, broker: socket.socket, worker: socket.socket) -> None:
+        self.broker, self.dispatched = broker, 0
+        self.connection = amqp.Connection(on_unblocked=self._count)
+        self.connection.transport = transport = TCPTransport("localhost")
+        self.connection.frame_writer = print
+        self.connection.on_inbound_frame = frame_handler(self.connection, self.connection.on_inbound_method)
+        transport.sock, transport.connected = worker, True
+        transport._setup_transport()
+        self.closes = False
+        self._kombu = SimpleNamespace(connection=self.connection, transport=SimpleNamespace())
+        wire.buffer_reads(self._kombu)
 
-    def __init__(self, read: bytes) -> None:
-        self.transport = SimpleNamespace(_read_buffer=read)
-        self.waits: list[float | None] = []
+    def _count(self) -> None:
+        self.dispatched += 1
+        self.connection.transport.connected = not self.closes
 
-    def drain_events(self, timeout: float | None) -> None:
-        self.waits.append(timeout)
-        self.transport._read_buffer = self.transport._read_buffer[len(FRAME) :]
-
-    def blocking_read(self) -> None:
-        self.drain_events(None)
-
-
-def drain(read: bytes, **state: Any) -> Connection:
-    connection = Connection(read)
-    vars(connection).update(state)
-    wire._drain_events(connection, timeout=2)
-    return connection
-
-
-def test_dispatches_all_complete_buffered_frames() -> None:
-    connection = drain(FRAME * 3 + FRAME[:-1])
-    assert connection.waits == [2, None, None]
-    assert connection.transport._read_buffer == FRAME[:-1]
+    def drain(self, sent: bytes) -> int:
+        """Run one iteration of the loop after the broker has ``sent`` data; return the frames so far."""
+        self.broker.sendall(sent)
+        self._kombu.transport.drain_events(self.connection, timeout=60)
+        return self.dispatched
 
 
-def test_stops_dispatching_when_the_connection_closes() -> None:
-    assert drain(FRAME * 3, connected=False).waits == [2]
+@pytest.fixture
+def line(monkeypatch: pytest.MonkeyPatch) -> Iterator[Wire]:
+    monkeypatch.setattr(wire, "_MAX_DRAIN_TIME", 60.0)
+    broker, worker = socket.socketpair()
+    with broker, worker:
+        yield Wire(broker, worker)
 
 
-def test_stops_dispatching_at_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dispatches_all_complete_buffered_frames(line: Wire) -> None:
+    assert line.drain(FRAME * 3 + FRAME[:-1]) == 3
+    assert line.drain(FRAME[-1:]) == 4
+
+
+def test_stops_dispatching_when_the_connection_closes(line: Wire) -> None:
+    line.closes = True
+    assert line.drain(FRAME * 3) == 1
+
+
+def test_stops_dispatching_at_the_time_limit(line: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "_MAX_DRAIN_TIME", 0.0)
-    assert drain(FRAME * 3).waits == [2]
+    assert line.drain(FRAME * 3) == 1
 
 
 @pytest.mark.parametrize(

@@ -1,148 +1,194 @@
-"""The consumer's handling of connections, heartbeats, event flushes and consumer timeouts."""
+"""The consumer's handling of connections, the watchdog, event flushes and consumer timeouts."""
 
 from __future__ import annotations
 
-import time
+import select
+import socket
 from types import SimpleNamespace
 from typing import Any
 
-import celery.worker.consumer.consumer
+import gevent.socket
 import pytest
 from amqp.exceptions import RecoverableConnectionError
 from celery import Celery
-from celery.concurrency import solo, thread
+from celery.concurrency import solo
+from celery.exceptions import WorkerShutdown
+from celery.worker import state
 from fuzz import Fuzzed
-from kombu.asynchronous import Hub
-from kombu.asynchronous.timer import Timer
+from kombu import Connection
+from steppedworker import Start, Worker
 from workernode import Node
 
 from clusterkit.runtime._compat.events import FLUSH_DELAY
+from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime._worker import consumer as consumer_module
+from clusterkit.runtime._worker import lifecycle
 from clusterkit.runtime._worker.consumer import Consumer
 
+#: Seconds between the timer's notifications of the watchdog, in these tests.
+INTERVAL = 0.005
 
-@pytest.mark.parametrize(("pool", "expected"), [(solo.TaskPool, 0), (thread.TaskPool, 30)])
+
+def connect(worker: Worker) -> Any:
+    """Connect the worker's consumer to kombu's in-memory transport, as its bootsteps would; return it."""
+    consumer = worker.consumer
+    consumer.connection = consumer.connect()
+    consumer.task_consumer = TaskConsumer(consumer.connection.channel())
+    consumer.loop_args()
+    return consumer
+
+
+@pytest.fixture
+def notified(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names of the watchdog's methods that the worker has called."""
+    calls: list[str] = []
+    monkeypatch.setattr(consumer_module, "WATCHDOG_INTERVAL", INTERVAL)
+    for name in ("arm", "beat", "stopping"):
+        monkeypatch.setattr(watchdog, name, lambda name=name: calls.append(name))
+    return calls
+
+
+@pytest.mark.parametrize(("pool", "expected"), [("solo", 0), ("threads", 30)])
 def test_disables_heartbeats_only_for_the_solo_pool(
-    pool: Any, expected: int, monkeypatch: pytest.MonkeyPatch
+    start_worker: Start, pool: str, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app = protect(Celery("unit", broker="memory://", set_as_current=False))
-    hub, controller = Hub(timer=Timer()), SimpleNamespace(use_eventloop=True, _process_task=None)
-    consumer = Consumer(None, app=app, pool=pool(app=app), hub=hub, timer=hub.timer, controller=controller)
+    worker = start_worker(pool)
     heartbeats: list[Any] = []
 
     def connection_for_read(heartbeat: float) -> Any:
         heartbeats.append(heartbeat)
-        return app.connection()
+        return worker.app.connection()
 
-    monkeypatch.setattr(app, "connection_for_read", connection_for_read)
-    consumer.connect()
+    monkeypatch.setattr(worker.app, "connection_for_read", connection_for_read)
+    worker.consumer.connect()
     assert heartbeats == [expected]
-    hub.close()
 
 
 def test_a_gevent_worker_keeps_its_broker_connection_timeout(
-    monkeypatch: pytest.MonkeyPatch,
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(celery.worker.consumer.consumer, "_detect_environment", lambda: "gevent")
-    app = protect(Celery("unit", broker="memory://", set_as_current=False))
-    hub, controller = Hub(timer=Timer()), SimpleNamespace(use_eventloop=True, _process_task=None)
-    Consumer(None, app=app, pool=thread.TaskPool(app=app), hub=hub, timer=hub.timer, controller=controller)
-    assert app.conf.broker_connection_timeout == 4
-    hub.close()
+    monkeypatch.setattr(socket, "socket", gevent.socket.socket)  # the patch by which Celery detects gevent
+    assert start_worker("gevent").app.conf.broker_connection_timeout == 4
 
 
-def green_consumer(**connection: Any) -> Consumer:
-    """Return a gevent worker's consumer whose loop started on the connection `first`."""
-    consumer: Consumer = Consumer.__new__(Consumer)
-    consumer.hub = None
-    consumer._drain = None
-    consumer._pending_operations = []
-    consumer._loop_connection = "first"
-    consumer._last_timer_tick = time.monotonic()
-    consumer.event_dispatcher = None
-    consumer.connection = SimpleNamespace(**{"connected": True, "connection": "first", **connection})
-    return consumer
-
-
-def test_a_gevent_loop_continues_on_its_original_connection() -> None:
-    green_consumer().perform_pending_operations()
-
-
-def test_stops_notifying_the_watchdog_when_no_greenlet_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop spins, as it does on a connection where every read fails at once."""
-    beats: list[int] = []
-    monkeypatch.setattr(watchdog, "beat", lambda: beats.append(1))
-    consumer: Any = green_consumer()
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_gevent_loop_restarts_only_when_its_connection_is_lost_or_replaced(
+    start_worker: Start, replaced: bool
+) -> None:
+    consumer = connect(start_worker("gevent"))
     consumer.perform_pending_operations()
-    assert beats == [1]
-    consumer._last_timer_tick -= 60
-    consumer.perform_pending_operations()
-    assert beats == [1]
-
-
-@pytest.mark.parametrize("lost", [{"connected": False}, {"connection": "reconnected, without consumers"}])
-def test_a_gevent_loop_restarts_when_its_connection_is_lost_or_replaced(lost: dict[str, Any]) -> None:
+    consumer.connection.collect()
+    if replaced:  # by another greenlet, without the consumers
+        assert consumer.connection.ensure_connection().connected
     with pytest.raises(RecoverableConnectionError):
-        green_consumer(**lost).perform_pending_operations()
+        consumer.perform_pending_operations()
 
 
-def prefork_consumer(hub: Hub, flushed: list[str]) -> Consumer:
-    """Return a prefork worker's consumer on ``hub`` that records its event flushes in ``flushed``."""
-    consumer: Consumer = Consumer.__new__(Consumer)
-    consumer._drain, consumer._flush_scheduled = None, False
-    consumer.hub, consumer.timer, consumer.batches, consumer.slots = hub, hub.timer, None, None
-    consumer.controller = consumer.pool = None
-    consumer.boundary = SimpleNamespace(withdraw=list)  # type: ignore[assignment]
-    consumer.task_buckets, consumer._too_late = {}, []
-    consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))
-    return consumer
+def test_stops_notifying_the_watchdog_when_no_greenlet_runs(start_worker: Start, notified: list[str]) -> None:
+    """The loop spins, as it does on a connection where every read fails at once."""
+    worker = start_worker("gevent")
+
+    def iteration_notifies() -> bool:
+        notified.clear()
+        worker.consumer.perform_pending_operations()
+        return notified == ["beat"]
+
+    worker.until(iteration_notifies)
+    select.select([], [], [], 4 * INTERVAL)  # blocks all greenlets
+    assert not iteration_notifies()
+    worker.until(iteration_notifies)
 
 
-def run_once(hub: Hub) -> None:
-    """Run one iteration of ``hub``: the ready callbacks, then the due timers."""
-    next(hub.create_loop())
+def test_the_timer_of_an_event_loop_notifies_the_watchdog(start_worker: Start, notified: list[str]) -> None:
+    start_worker("threads").until(lambda: "beat" in notified)
 
 
-def test_events_resume_after_a_connection_error_dropped_the_scheduled_flush() -> None:
+def test_a_gevent_timer_notifies_the_watchdog_only_once_the_loop_has_stopped(
+    start_worker: Start, notified: list[str]
+) -> None:
+    worker = start_worker("gevent")
+    worker.run_for(4 * INTERVAL)
+    assert notified == [], "a timer's greenlet also runs while the loop hangs"
+    worker.consumer.stop()
+    worker.until(lambda: "beat" in notified)
+
+
+def test_a_blocked_loop_extends_the_watchdog_timeout_on_the_stop_signal(
+    start_worker: Start, notified: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = start_worker("gevent")
+    worker.run_for(4 * INTERVAL)
+    assert "stopping" not in notified
+    monkeypatch.setattr(state, "should_stop", 0)  # a warm shutdown: the exit code
+    worker.until(lambda: "stopping" in notified)
+
+
+def test_the_watchdog_starts_after_the_apps_startup(start_worker: Start, notified: list[str]) -> None:
+    consumer = connect(start_worker("threads"))
+    consumer.init_callback = lambda _: notified.append("worker_ready")
+    consumer.on_ready()
+    assert notified == ["worker_ready", "arm"]
+
+
+def test_each_connection_attempt_notifies_the_watchdog_until_the_stop_signal(
+    start_worker: Start, notified: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = start_worker("threads")
+
+    def wait(_seconds: float) -> None:
+        if len(notified) >= 3:
+            monkeypatch.setattr(state, "should_stop", 0)
+
+    monkeypatch.setattr("kombu.utils.functional.sleep", wait)
+    with socket.socket() as refuses, pytest.raises(WorkerShutdown):  # noqa: PT012 - the port is needed first
+        refuses.bind(("127.0.0.1", 0))
+        worker.consumer.ensure_connected(Connection(f"amqp://127.0.0.1:{refuses.getsockname()[1]}"))
+    assert notified == ["beat"] * 4
+
+
+def record_flushes(worker: Worker) -> list[str]:
+    flushed: list[str] = []
+    worker.consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))
+    return flushed
+
+
+def test_events_resume_after_a_connection_error_dropped_the_scheduled_flush(start_worker: Start) -> None:
     """An acknowledgement hits a dead connection just before the flush would have been scheduled."""
-    hub, flushed = Hub(timer=Timer()), list[str]()
-    consumer = prefork_consumer(hub, flushed)
+    worker = start_worker("threads")
+    flushed = record_flushes(worker)
 
     def acknowledge(number: int) -> None:
         raise ConnectionResetError(number)
 
     for number in range(9_999):  # the hub calls them in any order: one of these is the first
-        hub.call_soon(acknowledge, number)
-    consumer.on_send_event_buffered()
+        worker.hub.call_soon(acknowledge, number)
+    worker.consumer.on_send_event_buffered()
     with pytest.raises(ConnectionResetError):
-        run_once(hub)
-    consumer.on_close()
-    consumer.on_send_event_buffered()
-    run_once(hub)
-    time.sleep(FLUSH_DELAY * 2)
-    run_once(hub)
+        worker.hub.run_once()
+    worker.consumer.on_close()
+    worker.consumer.on_send_event_buffered()
+    worker.until(lambda: flushed)
     assert flushed == ["all"]
-    hub.close()
 
 
-def test_flushes_task_events_together_after_a_short_delay() -> None:
-    consumer: Consumer = Consumer.__new__(Consumer)
-    soon: list[Any] = []
-    flushed: list[str] = []
-    consumer._drain, consumer._flush_scheduled = None, False
-    consumer.call_soon = lambda act, *args: act(*args)
-    consumer.timer = SimpleNamespace(call_after=lambda seconds, act: soon.append((seconds, act)))
-    consumer.event_dispatcher = SimpleNamespace(flush=lambda: flushed.append("all"))
+def test_flushes_task_events_together_after_a_short_delay(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = start_worker("threads")
+    flushed = record_flushes(worker)
     for _ in range(3):
-        consumer.on_send_event_buffered()
-    [(seconds, flush)] = soon
-    assert seconds == FLUSH_DELAY
-    flush()
+        worker.consumer.on_send_event_buffered()
+    worker.until(lambda: flushed)
+    worker.run_for(2 * FLUSH_DELAY)
     assert flushed == ["all"]
-    consumer.on_send_event_buffered()
-    assert len(soon) == 2
+    worker.consumer.on_send_event_buffered()
+    worker.until(lambda: len(flushed) == 2)
+    monkeypatch.setattr(lifecycle, "FLUSH_DELAY", 3_600)
+    worker.consumer.on_send_event_buffered()
+    worker.run_for(2 * FLUSH_DELAY)
+    assert len(flushed) == 2, "the flush waits for the delay"
 
 
 @pytest.mark.parametrize(
@@ -172,34 +218,20 @@ def test_requeues_once_for_each_delivery_that_the_broker_did_not_count(
         assert node.outcome(1) == ("requeue" if requeued else "ack")
 
 
-def test_a_consumer_timeout_cancels_the_tasks_that_were_delivered_first(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cancelled: list[str] = []
-
-    def request(
-        name: str, tag: str, arrived: float, *, started: float | None = 2_000.0, acknowledged: bool = False
-    ) -> Any:
-        message = SimpleNamespace(delivery_info={"consumer_tag": tag}, arrived=arrived)
-        return SimpleNamespace(
-            id=name,
-            name="unit.late",
-            message=message,
-            time_start=started,
-            acknowledged=acknowledged,
-            cancel=lambda _: cancelled.append(name),
-        )
-
-    requests = [
-        request("done", "1", 90.0, acknowledged=True),
-        request("late", "1", 100.0),
-        request("arrived with it, started later", "1", 100.5, started=2_900.0),
-        request("arrived later, started first", "1", 110.0, started=1_000.0),
-        request("waits", "1", 99.0, started=None),
-        request("other consumer", "2", 95.0),
-    ]
-    monkeypatch.setattr(consumer_module, "snapshot", lambda _: requests)
-    consumer: Any = green_consumer()
-    consumer.pool = consumer.batches = None
-    consumer._cancel_timed_out("1")
-    assert cancelled == ["late", "arrived with it, started later"]
+def test_a_consumer_timeout_cancels_the_tasks_that_were_delivered_first(start_worker: Start) -> None:
+    worker = start_worker("unbatched", 5)
+    consumer = connect(worker)
+    consumer.on_ready()
+    worker.send("acked", "early ack", acked="block")
+    worker.occupy("recent late with-late other")  # in another order than they arrived
+    worker.send("waits")
+    worker.until(lambda: len(state.active_requests) == 5 and worker.fate("acked"))
+    ages = {"acked": 910, "other": 905, "waits": 901, "late": 900, "with-late": 899.5, "recent": 890}
+    for name, age in ages.items():
+        message = state.requests[name].message
+        message.arrived, message.delivery_info["consumer_tag"] = -age, "2" if name == "other" else "1"
+    consumer.task_consumer.on_stopped("1")
+    assert {request.id for request in state.active_requests} == {"acked", "recent", "other"}
+    for name in ages:
+        worker.release(name)
+    assert worker.settled("recent other waits") == ["ack"] * 3

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from amqp.exceptions import RecoverableConnectionError
 from celery import Celery
+from steppedworker import Start
 
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker import control
@@ -50,43 +51,23 @@ def test_replaces_celerys_control_bootstep() -> None:
     assert "celery.worker.consumer.control:Control" not in steps
 
 
-class FakeConsumer:
-    """A consumer whose connection for control commands fails ``failures`` times."""
-
-    connection_errors = (ConnectionError,)
-    channel_errors = ()
-    connection: Any = True
-
-    def __init__(self, failures: int) -> None:
-        self.failures = failures
-        self.loops = 0
-
-
-@pytest.fixture
-def pidbox(monkeypatch: pytest.MonkeyPatch) -> control.ReconnectingPidbox:
-    monkeypatch.setattr(control, "_RECONNECT_DELAY", 0)
-    box = control.ReconnectingPidbox.__new__(control.ReconnectingPidbox)
-
-    def loop(self: control.ReconnectingPidbox, c: FakeConsumer) -> None:
-        self._node_shutdown = threading.Event()
-        c.loops += 1
-        if c.loops <= c.failures:
-            raise ConnectionError("the broker went away")
-
-    monkeypatch.setattr("celery.worker.pidbox.gPidbox.loop", loop)
-    return box
-
-
-def test_the_control_listener_reconnects_after_a_lost_connection(pidbox: control.ReconnectingPidbox) -> None:
-    consumer: Any = FakeConsumer(failures=3)
-    pidbox.loop(consumer)
-    assert consumer.loops == 4
-
-
-def test_the_control_listener_exits_when_the_worker_has_disconnected(
-    pidbox: control.ReconnectingPidbox,
+@pytest.mark.parametrize(("connected", "attempts"), [(True, 4), (False, 1)])
+def test_the_control_listener_reconnects_unless_the_worker_has_disconnected(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch, connected: bool, attempts: int
 ) -> None:
-    consumer: Any = FakeConsumer(failures=1_000)
-    consumer.connection = None
+    monkeypatch.setattr(control, "_RECONNECT_DELAY", 0)
+    consumer = start_worker("gevent").consumer
+    connect, made = consumer.connection_for_read, list[int]()
+    consumer.connection = connect() if connected else None
+
+    def connect_at_the_fourth_attempt() -> Any:
+        made.append(1)
+        if len(made) < 4:
+            raise RecoverableConnectionError("the broker went away")
+        consumer.connection = None  # ends the loop once it listens
+        return connect()
+
+    monkeypatch.setattr(consumer, "connection_for_read", connect_at_the_fourth_attempt)
+    pidbox = control.ReconnectingPidbox(consumer)
     pidbox.loop(consumer)
-    assert consumer.loops == 1
+    assert (len(made), pidbox.consumer is not None) == (attempts, connected)

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import gevent
 import pytest
 from billiard.einfo import ExceptionInfo
-from celery import Celery, bootsteps
+from celery import Celery
+from celery.concurrency import gevent as gevent_pool
 from celery.concurrency import solo, thread
 from celery.exceptions import Reject
 from celery.worker import state
 from fuzz import Fuzzed, messages
-from greenlet import GreenletExit, greenlet
+from greenlet import GreenletExit
 from hypothesis import HealthCheck, given, settings
 from redis.exceptions import ConnectionError as StoreAwayError
 from workernode import Node
@@ -24,7 +25,6 @@ from clusterkit.runtime._compat.prefork import _LoggedHandler, _lower_limit_firs
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.error_boundary import Run, capture_errors
-from clusterkit.runtime._worker.leaks import LeakFinder
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -130,20 +130,31 @@ def test_returns_the_exception_of_a_thread_or_greenlet() -> None:
 
 def test_a_greenlet_that_is_terminated_early_does_not_start_its_task() -> None:
     """The greenlet terminates itself in the accept callback, which must continue and settle the message."""
-    terminated: list[int] = []
-    pool = SimpleNamespace(terminate_job=lambda pid, signal: terminated.append(pid))
+    pool = gevent_pool.TaskPool(limit=2)
     mark_terminated_greenlets(pool)
+    pool.start()
     started: list[str] = []
+    accepted: list[int] = []
+
+    def terminate_itself(job: int, _when: float) -> None:
+        pool.terminate_job(job)
+        gevent.sleep(0.001)  # as when it writes to the broker; a kill would arrive here
+        accepted.append(job)
+
+    pool.apply_async(capture_errors, (started.append, "early"), callback=id, accept_callback=terminate_itself)
+    pool.on_stop()
+    assert (len(accepted), started) == (1, [])
 
     def run() -> None:
-        pool.terminate_job(1)
-        capture_errors(started.append, "started")
+        started.append("running")
+        gevent.sleep(60)
+        started.append("not terminated")
 
-    pool._pool_map = {1: greenlet(run), 2: greenlet(run)}
-    pool._pool_map[1].switch()
-    assert (terminated, started) == ([], [])
-    pool.terminate_job(2)
-    assert terminated == [2]
+    pool.apply_async(run, callback=id, accept_callback=lambda job, _: accepted.append(job))
+    gevent.sleep(0)
+    pool.terminate_job(accepted[1])
+    pool.stop()
+    assert started == ["running"]
 
 
 @pytest.mark.parametrize(
@@ -164,72 +175,6 @@ def test_an_error_in_a_pool_result_handler_does_not_stop_the_event_loop() -> Non
         _LoggedHandler(failing(KeyError()), ())(5)
     with pytest.raises(ConnectionError):
         _LoggedHandler(failing(ConnectionResetError()), (ConnectionError,))(5)
-
-
-class Held:
-    """A reserved request."""
-
-    name, id, acknowledged = "shop.ping", "1", False
-
-    def __init__(self) -> None:
-        self.requeued: list[bool] = []
-
-    def reject(self, *, requeue: bool) -> None:
-        self.acknowledged = True
-        self.requeued.append(requeue)
-
-
-@pytest.fixture
-def held() -> Iterator[Held]:
-    request = Held()
-    state.task_reserved(request)
-    yield request
-    state.task_ready(request)
-
-
-def finder(runs: set[int], slots: Any = None, jobs: int = 0) -> LeakFinder:
-    return LeakFinder(
-        SimpleNamespace(
-            blueprint=SimpleNamespace(state=bootsteps.RUN),
-            boundary=SimpleNamespace(is_in_pool=lambda request: id(request) in runs),
-            batches=None,
-            waiting=(),
-            controller=SimpleNamespace(semaphore=slots),
-            pool=SimpleNamespace(
-                uses_semaphore=slots is not None, _pool=SimpleNamespace(_cache=dict.fromkeys(range(jobs)))
-            ),
-        )
-    )
-
-
-def test_requeues_and_reports_a_leaked_message_after_two_checks(held: Held) -> None:
-    leaks = finder(set())
-    leaks.check()
-    assert held.requeued == []
-    leaks.check()
-    assert held.requeued == [True]
-    assert held not in state.reserved_requests
-    stats = leaks.to_json()
-    assert (stats["messages"], stats["last"][0]["task"], stats["last"][0]["id"]) == (1, "shop.ping", "1")
-
-
-def test_a_running_or_waiting_message_is_not_a_leak(held: Held) -> None:
-    waiting = SimpleNamespace(initial_value=2, value=0, _waiting=[(None, (held,), {})])
-    for leaks in (finder({id(held)}), finder(set(), waiting, jobs=2)):
-        leaks.check()
-        leaks.check()
-        assert held.requeued == []
-        assert leaks.to_json()["messages"] == 0
-
-
-def test_releases_a_leaked_slot_after_two_checks() -> None:
-    released: list[int] = []
-    slots = SimpleNamespace(initial_value=4, value=1, _waiting=[], release=lambda: released.append(1))
-    leaks = finder(set(), slots, jobs=2)
-    leaks.check()
-    assert not released
-    leaks.check()
-    assert len(released) == leaks.to_json()["slots"] == 1
 
 
 def test_a_run_is_over_when_its_greenlet_finishes_or_is_collected() -> None:

@@ -10,7 +10,7 @@ import gevent
 import pytest
 from celery.concurrency.gevent import TaskPool
 
-from clusterkit.runtime._compat.green_pools import Greenlets
+from clusterkit.runtime._compat.green_pools import Greenlets, mark_terminated_greenlets
 
 SEEN: contextvars.ContextVar[str] = contextvars.ContextVar("seen", default="nothing")
 
@@ -21,6 +21,7 @@ class Pool:
     def __init__(self) -> None:
         self.celerys = TaskPool(limit=2)
         Greenlets(self.celerys)
+        mark_terminated_greenlets(self.celerys)
         self.celerys.start()
         self.started: list[int] = []
         self.finished: list[Any] = []
@@ -32,11 +33,6 @@ class Pool:
             callback=self.finished.append,
             accept_callback=lambda number, _: self.started.append(number),
         )
-
-    def terminate(self, number: int) -> None:
-        """Terminate a job as the worker does."""
-        self.celerys._pool_map[number].terminated_by_worker = True
-        self.celerys.terminate_job(number)
 
 
 @pytest.fixture
@@ -79,7 +75,7 @@ def test_terminating_a_job_affects_no_other_job(pool: Pool) -> None:
     gevent.sleep(0)
     finished = tuple(pool.started)
     for number in finished:
-        pool.terminate(number)
+        pool.celerys.terminate_job(number)
     for number in range(4):
         pool.run(int, number)
     pool.celerys.terminate_job(finished[0])

@@ -6,13 +6,27 @@ import os
 from types import SimpleNamespace
 from typing import Any
 
+import amqp
 import pytest
-from amqp import spec
+from amqp import serialization, spec
 
 from clusterkit.runtime._util import memory
 from clusterkit.runtime._worker import workload
 from clusterkit.runtime._worker.queue_depth import QueueDepths
 from clusterkit.runtime._worker.workload import Host, measure
+
+
+def open_channel(write: Any = lambda *_: None) -> amqp.Channel:
+    """Return a py-amqp channel that passes each outgoing frame to ``write``."""
+    connection = amqp.Connection()
+    connection.frame_writer = write
+    return amqp.Channel(connection, 1)
+
+
+def reply(channel: amqp.Channel, queue: str, ready: int, consumers: int) -> None:
+    """Deliver the broker's queue.declare-ok."""
+    payload = serialization.dumps("BBsll", (*spec.Queue.DeclareOk, queue, ready, consumers))
+    channel.dispatch_method(spec.Queue.DeclareOk, payload, None)
 
 
 def worker(channel: Any, *peers: str) -> Any:
@@ -31,30 +45,28 @@ def worker(channel: Any, *peers: str) -> Any:
 
 def test_counts_the_queue_length_once_the_broker_has_replied() -> None:
     queried: list[Any] = []
-    channel = SimpleNamespace(
-        _callbacks={}, send_method=lambda method, _, arguments: queried.append(arguments[1])
-    )
+    channel = open_channel(lambda *frame: queried.append(serialization.loads("Bs", frame[3], 0)[0][1]))
     node = worker(channel)
     assert (measure(node).busy, measure(node).waiting) == (3, 0)
-    channel._callbacks[spec.Queue.DeclareOk]("cpu", 12, 1)
+    reply(channel, "cpu", 12, 1)
     assert measure(node).waiting == 12
     assert queried == ["cpu"] * 3
 
 
 def test_ignores_the_backlog_of_a_cancelled_queue() -> None:
-    channel = SimpleNamespace(_callbacks={}, send_method=lambda *_: None)
+    channel = open_channel()
     node = worker(channel)
     measure(node)
-    channel._callbacks[spec.Queue.DeclareOk]("cpu", 12, 1)
+    reply(channel, "cpu", 12, 1)
     node.task_consumer.queues.clear()
     assert measure(node).waiting == 0
 
 
 def test_counts_only_this_workers_share_of_the_backlog() -> None:
-    channel = SimpleNamespace(_callbacks={}, send_method=lambda *_: None)
+    channel = open_channel()
     node = worker(channel, "cpu@h1", "cpu@h2", "cpu@h3")
     measure(node)
-    channel._callbacks[spec.Queue.DeclareOk]("cpu", 12, 3)
+    reply(channel, "cpu", 12, 3)
     assert measure(node).waiting == 4
 
 
@@ -62,7 +74,7 @@ def test_ignores_connection_errors_when_querying_queue_lengths() -> None:
     def send(*_: Any) -> None:
         raise BrokenPipeError
 
-    assert measure(worker(SimpleNamespace(_callbacks={}, send_method=send))).waiting == 0
+    assert measure(worker(open_channel(send))).waiting == 0
 
 
 @pytest.mark.parametrize(

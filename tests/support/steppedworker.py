@@ -1,0 +1,150 @@
+"""A worker node without a broker, whose tasks block and whose event loop runs only when a test says so."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from celery import Celery
+from celery.app import trace
+from celery.concurrency import get_implementation
+from celery.exceptions import Reject
+from fuzz import Fuzzed
+from workernode import Node
+
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._worker import batches
+from clusterkit.runtime._worker.consumer import Consumer
+
+TIMEOUT = 60
+#: Task name -> its options. All tasks run `step`.
+TASKS: dict[str, dict[str, Any]] = {
+    **{name: {} for name in ("short", "long", "new", "gate")},
+    "soft limit": {"soft_time_limit": 50},
+    "limited": {"time_limit": 2},
+    "early ack": {"acks_late": False},
+}
+
+
+class KeywordError(Exception):
+    """Can be pickled, but not unpickled."""
+
+    def __init__(self, *, status: int) -> None:
+        super().__init__(status)
+
+
+def step(folder: str, name: str, action: str) -> None:
+    with Path(folder, "runs").open("a", encoding="utf-8") as file:
+        file.write(f"{name}\n")
+    while action == "block" and not Path(folder, f"release-{name}").exists():
+        time.sleep(0.002)
+    if action == "die":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if action == "reject":
+        raise Reject("no")
+    if action == "unpicklable":
+        raise Reject(KeywordError(status=503), requeue=True)
+
+
+class Worker(Node):
+    """Celery's worker with clusterkit's consumer. Its event loop runs only inside `until`."""
+
+    def __init__(self, folder: Path, pool: str, concurrency: int) -> None:
+        self.folder = folder
+        (folder / "runs").touch()
+        self.app = protect(
+            Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False)
+        )
+        self.app.conf.update(task_ignore_result=True, worker_lost_wait=0.01, worker_send_task_events=False)
+        for name, options in TASKS.items():
+            self.app.task(step, name=name, shared=False, **options)
+        super().__init__(self.app, get_implementation(pool), Consumer, concurrency)
+        self.batches = self.consumer.batches
+        self.tags: dict[str, int] = {}
+        #: The task ids of each job that was sent to the pool.
+        self.jobs: list[list[str]] = []
+        apply = self.consumer.boundary.apply_unguarded
+
+        def record(target: Any, args: Any, *more: Any, **options: Any) -> Any:
+            self.jobs.append([job[1] for job in args[1]] if target is batches.run else [args[1]])
+            return apply(target, args, *more, **options)
+
+        self.consumer.boundary.apply_unguarded = record
+
+    def start(self) -> None:
+        trace.setup_worker_optimizations(self.app)
+        self._cleanup.callback(trace.reset_worker_optimizations, self.app)
+        super().start()
+        if self.pool.uses_semaphore:
+            self.pool.register_with_event_loop(self.hub)
+            self.hub.call_repeatedly(0.005, self.pool.maintain_pool)  # Celery finds lost jobs only every 5 s
+        elif self.hub:
+            self.hub.call_repeatedly(0.005, int)  # without sockets, the loop sleeps until its next timer
+
+    def send(self, names: str, task: str = "short", *, again: bool = False, **actions: str) -> None:
+        """Deliver one message for each of the space-separated ``names``, which are the task ids."""
+        for name in names.split():
+            body = json.dumps([[str(self.folder), name, actions.get(name, "")], {}, {}]).encode()
+            headers = {"task": task, "id": name}
+            if actions.get(name) == "own limit":
+                headers["timelimit"] = [50, None]  # type: ignore[assignment]
+            self.tags[name] = self.receive(Fuzzed(headers, body), again=again).delivery_tag
+
+    def occupy(self, names: str = "gate") -> None:
+        """Block one process for each of ``names``, so that later messages wait."""
+        self.send(names, "gate", again=False, **dict.fromkeys(names.split(), "block"))
+        self.until(lambda: set(names.split()) <= set(self.runs))
+
+    def release(self, name: str = "gate") -> None:
+        (self.folder / f"release-{name}").touch()
+
+    def next_job(self, after: str = "gate") -> list[str]:
+        """Finish the task ``after``, and return the next job."""
+        count = len(self.jobs)
+        self.release(after)
+        self.until(lambda: len(self.jobs) > count)
+        return self.jobs[count]
+
+    def batch(self, names: str, task: str = "short", **actions: str) -> list[str]:
+        """Queue tasks behind the only process, and return the first job that is made of them."""
+        self.occupy()
+        self.send(names, task, again=False, **actions)
+        return self.next_job()
+
+    def until(self, condition: Callable[[], Any]) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while not condition():
+            assert time.monotonic() < deadline, (self.jobs, self.runs, self.channel.settled)
+            if self.hub:
+                self.hub.run_once()
+            else:
+                time.sleep(0.001)  # gevent's
+
+    def run_for(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        self.until(lambda: time.monotonic() > end)
+
+    def fate(self, name: str) -> str | None:
+        return self.channel.settled.get(self.tags[name])
+
+    def settled(self, names: str) -> list[str | None]:
+        """Wait until these messages are settled, and return how."""
+        self.until(lambda: all(map(self.fate, names.split())))
+        return [self.fate(name) for name in names.split()]
+
+    @property
+    def runs(self) -> list[str]:
+        return (self.folder / "runs").read_text().split()
+
+    @property
+    def waiting(self) -> list[str]:
+        return [request.id for request in self.consumer.waiting]
+
+
+#: The fixture `start_worker`.
+Start = Callable[..., Worker]
