@@ -17,6 +17,7 @@ from supervisor.xmlrpc import Faults, SupervisorTransport
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.dev.launcher import SLOT
+from clusterkit.ops.state.dev_session import APP_SERVICES
 from clusterkit.runtime._deploy import environment as app_environment
 
 if TYPE_CHECKING:
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Prefixes of the names of the services that import the app.
-_APP_SERVICES: Final = ("worker-", "scheduler", "outbox")
 #: Faults that mean that a program is already in the requested state.
 _ALREADY: Final = {Faults.NOT_RUNNING, Faults.ALREADY_STARTED}
 
@@ -104,7 +103,7 @@ class Supervisor:
         return [
             service(name, options, inherited, root)
             for section, options in self._files.items()
-            if (name := section.removeprefix("program:")).startswith(_APP_SERVICES)
+            if (name := section.removeprefix("program:")).startswith(APP_SERVICES)
             and options.get("clusterkit_slot") != "retired"
         ]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import topology
@@ -11,6 +11,7 @@ from clusterkit.ops.remote.management import ALARM_ADVICE
 from clusterkit.ops.remote.models import NO_ANSWER, RETIRING, TIMED_OUT, UNREACHABLE, UNRESPONSIVE
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import lock, releases
+from clusterkit.ops.state.dev_session import APP_SERVICES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,6 +45,8 @@ class Problem:
 
     what: str
     next_step: str
+    in_app: bool = field(default=False, compare=False)
+    """Whether the cause is a process that runs the app: a worker node, the scheduler or the outbox relay."""
 
     def __str__(self) -> str:
         return f"{self.what}: {self.next_step}"
@@ -147,14 +150,16 @@ def of_node(cluster: Cluster, node: NodeStatus) -> Problem:
         advice = f"{_IF_PERSISTENT}, {advice}"
     else:
         advice = f"if the inventory changed, run `{up(cluster)}`; otherwise {advice}"
-    return Problem(f"worker node {node.name}: {node.problem}", advice)
+    return Problem(f"worker node {node.name}: {node.problem}", advice, in_app=True)
 
 
 def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Problem]:
     """Return a problem for each service that is not running. Ignore old services that are being replaced."""
     return [
         Problem(
-            f"service {service.name} on {service.host}: {service.state}", _service_advice(cluster, service)
+            f"service {service.name} on {service.host}: {service.state}",
+            _service_advice(cluster, service),
+            in_app=service.name.startswith(APP_SERVICES),
         )
         for service in services
         if service.state not in {"running", RETIRING}
@@ -209,6 +214,15 @@ def of_dev(source: str) -> list[Problem]:
     """Return a notice if `make dev` is running the app. ``source`` is the app's folder, or else empty."""
     what = f"make dev runs the worker nodes and the scheduler from {source}"
     return [Problem(what, "see its terminal for errors, and press Ctrl-C there to stop it")] if source else []
+
+
+def under_dev(cluster: Cluster, problem: Problem) -> Problem:
+    """Return ``problem`` with advice that works while `make dev` runs the app and holds the cluster lock."""
+    if problem.in_app:
+        return Problem(problem.what, "fix the error that `make dev` shows in its terminal, and save the file")
+    if up(cluster) in problem.next_step:
+        return Problem(problem.what, f"first stop `make dev` with Ctrl-C; {problem.next_step}")
+    return problem
 
 
 def of_unreachable(
@@ -274,4 +288,4 @@ def of_outbox(cluster: Cluster, waiting: Backlog | None) -> list[Problem]:
         what = f"{waiting.tasks} tasks wait in the outbox, the oldest for {waiting.oldest:.0f} s"
         return [Problem(what, f"check the relay's log with `{logs}`")]
     what = "no outbox relay is reporting the backlog"
-    return [Problem(what, f"{_IF_PERSISTENT}, {restart(cluster, 'outbox')}")]
+    return [Problem(what, f"{_IF_PERSISTENT}, {restart(cluster, 'outbox')}", in_app=True)]

@@ -109,9 +109,8 @@ def _task_queues(cluster: Cluster, queues: dict[str, Queue], consumed: Collectio
             )
         # The broker's consumer count is up to 5 s old, and 0 just after a restart, so trust the workers.
         elif queue.counted and not queue.consumers and queue.name not in consumed:
-            problems.append(
-                Problem(f"queue {queue.name} has no consumer", _consumer_advice(cluster, queue.name))
-            )
+            advice = _consumer_advice(cluster, queue.name)
+            problems.append(Problem(f"queue {queue.name} has no consumer", advice, in_app=True))
     return problems
 
 
@@ -139,6 +138,7 @@ def _notifier(cluster: Cluster, queues: dict[str, Queue]) -> list[Problem]:
             f"the callers of {notifications.ready} dead-lettered tasks are still waiting: no worker node is"
             " running the dead-letter notifier",
             restart(cluster, *nodes) if nodes else _undrain_command(cluster, cluster.default_queue),
+            in_app=True,
         )
     ]
 

@@ -37,7 +37,7 @@ def check(cluster: Cluster, store: Any) -> list[Problem]:
         names = list_names([bytes_to_str(key).removeprefix(PREFIX) for key, _ in late])
         minutes = (now.timestamp() - late[0][1]) / 60
         what = f"the schedule is overdue by {minutes:.0f} min ({names}), and no scheduler is active"
-        found.append(Problem(what, restart(cluster, "scheduler")))
+        found.append(Problem(what, restart(cluster, "scheduler"), in_app=True))
     if future := last_run_in_future(store, now):
         what = (
             f"the schedule has last runs in the future ({list_names(future)}), so these entries are not sent"

@@ -152,6 +152,8 @@ def collect(
         *(problems.of_outbox(cluster, replies.store.outbox) if replies.store else ()),
         *(replies.store.schedule if replies.store else ()),
     ]
+    if replies.hosts.dev_source:
+        all_problems = [problems.under_dev(cluster, problem) for problem in all_problems]
     parts = {"brokers": replies.brokers, "worker nodes": replies.nodes, "queues": contents}
     remarks = [*findings.remarks, *problems.of_logs(cluster, replies.hosts.unsent)]
     remarks += problems.of_dev(replies.hosts.dev_source)

@@ -12,6 +12,8 @@ from clusterkit.ops.state import lock
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
+#: Prefixes of the names of the services that import the app, which `make dev` replaces.
+APP_SERVICES: Final = ("worker-", "scheduler", "outbox")
 _FILE: Final = "dev.json"
 
 

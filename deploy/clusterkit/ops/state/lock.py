@@ -170,10 +170,16 @@ def _locked_error(cluster: Cluster, other: AuditEntry | None) -> PreflightError:
             f"another command has just started to change cluster {cluster.name!r}",
             next_step="wait for it to finish",
         )
+    details = f"{other.who} since {other.since}, process {other.pid}: clusterkit {other.command}"
+    stop = f"stop it with Ctrl-C in its terminal or kill -INT {other.pid}"
+    if other.command.partition(" ")[0] == "dev":  # it never finishes by itself
+        return PreflightError(
+            f"`make dev` is running on cluster {cluster.name!r}: {details}",
+            next_step=f"to restart its workers, save a source file; to run this command, first {stop}",
+        )
     return PreflightError(
-        f"another command is changing cluster {cluster.name!r}: {other.who} since {other.since},"
-        f" process {other.pid}: clusterkit {other.command}",
-        next_step=f"wait for it to finish, or stop it with Ctrl-C in its terminal or kill -INT {other.pid}",
+        f"another command is changing cluster {cluster.name!r}: {details}",
+        next_step=f"wait for it to finish, or {stop}",
     )
 
 

@@ -415,6 +415,24 @@ def test_log_shipping_error_is_only_a_remark() -> None:
     assert [remark for remark in found.remarks if "is not accepting logs" in remark]
 
 
+def test_advice_under_make_dev_names_it_instead_of_commands_that_it_blocks() -> None:
+    class Silent(Control):
+        def stats(self) -> dict[str, Any]:
+            return {}
+
+    app: Any = App(Silent())
+    broker: Any = FakeBroker({**QUEUES, "cpu": Queue("cpu", "quorum", 0, 0, 0)}, (NODE,), DECLARED)
+    store: Any = Store()
+    down = (ServiceStatus("localhost", name, "exited", 0, 0) for name in ("scheduler", "flower"))
+    hosts = Hosts(tuple(down), dev_source="/project")
+    found = status.collect(CLUSTER, app, broker, store, lambda: hosts).problems
+    save = ": fix the error that `make dev` shows in its terminal, and save the file"
+    for what in ("worker node cpu@", "service scheduler ", "queue cpu has no consumer"):
+        assert [problem for problem in found if problem.startswith(what) and problem.endswith(save)]
+    [flower] = [problem for problem in found if not problem.endswith(save)]
+    assert flower.startswith("service flower on localhost: exited: first stop `make dev` with Ctrl-C; check")
+
+
 def test_missing_metrics_are_unknown_rather_than_zero() -> None:
     """Just after a broker node stops, RabbitMQ reports no consumers although the workers still consume."""
     control = Control()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import json
 import os
 import signal
@@ -69,6 +70,22 @@ def test_second_command_is_refused_with_the_holders_details(cluster: Cluster, in
     assert running
     assert (running.pid, running.outcome) == (process.pid, "running")
     assert audit.entries(cluster, 10) == [], "a refused command is not audited"
+
+
+def test_a_command_is_not_advised_to_wait_for_make_dev(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def second_command() -> None:
+        with lock.cluster_lock(cluster):
+            pass
+
+    monkeypatch.setattr(sys, "argv", ["clusterkit", "dev", "--allow-missing"])
+    with lock.cluster_lock(cluster), pytest.raises(PreflightError, match="`make dev` is running") as refused:
+        contextvars.Context().run(second_command)  # the lock is re-entrant within one context
+    assert refused.value.next_step == (
+        "to restart its workers, save a source file; to run this command, first stop it with Ctrl-C in its"
+        f" terminal or kill -INT {os.getpid()}"
+    )
 
 
 def test_a_killed_command_leaves_no_lock_and_the_next_one_records_it(
