@@ -94,12 +94,17 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
         save("VERSION = = 3")
         printed("the app cannot be imported")
         assert output.read_text().count("SyntaxError") == 1
+        assert output.read_text().count('File "') == 1, "the traceback has only the app's frames"
+        assert "celery beat v" not in output.read_text(), "the stopped scheduler's banner is not shown"
+        problems = cluster.status()["problems"]
+        assert problems
+        assert all("`make dev` shows" in problem for problem in problems), problems
         waiting = app.send_task("tasks.probes.version")
         save("VERSION = 4")
         assert waiting.get(timeout=WAIT_TIMEOUT) == 4
         children = [one["pid"] for one in cluster.healthy()["services"] if "worker-" in one["name"]]
 
-    assert "the deployed release is running again" in output.read_text()
+    assert "the deployed release is running again, without your edits; `make cluster-up" in output.read_text()
     assert [pid for pid in children if psutil.pid_exists(pid)] == []
     assert not any("make dev" in remark for remark in cluster.healthy()["remarks"])
     assert app.send_task(PROBE).get(timeout=WAIT_TIMEOUT)["release"] == release

@@ -49,11 +49,21 @@ def check(name: str, source: str) -> None:
         except ClusterkitError as error:
             sys.exit(report(error))
         except Exception as error:  # noqa: BLE001 - the app's code may raise anything
-            frames = error.__traceback__
-            while frames and not frames.tb_frame.f_code.co_filename.startswith(source):
-                frames = frames.tb_next
-            traceback.print_exception(type(error), error, frames)
-            sys.exit(1)
+            sys.exit(_app_traceback(error, source))
+
+
+def _app_traceback(error: Exception, source: str) -> str:
+    """Format ``error`` and its causes with only the frames of the app in the folder ``source``."""
+
+    def is_own(file: str) -> bool:  # the folder may also contain clusterkit and virtual environments
+        return file.startswith(source + os.sep) and file != __file__ and "/site-packages/" not in file
+
+    whole = traceback.TracebackException.from_exception(error)
+    link: traceback.TracebackException | None = whole
+    while link:
+        link.stack[:] = [frame for frame in link.stack if is_own(frame.filename)]
+        link = link.__cause__ or link.__context__
+    return "".join(whole.format()).rstrip()
 
 
 def main() -> None:

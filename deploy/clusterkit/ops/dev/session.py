@@ -254,7 +254,8 @@ class _Session:
             self._poll()
             time.sleep(_POLL_INTERVAL)
         dev_session.remove(self._cluster)
-        self._log("the deployed release is running again")
+        deploy = self._cluster.make("cluster-up")
+        self._log(f"the deployed release is running again, without your edits; `{deploy}` deploys them")
 
     def _kill_all(self) -> None:
         for process in self._running:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -92,6 +94,28 @@ def test_a_process_exits_when_its_parent_is_killed(environment: dict[str, str]) 
             return True
 
     eventually(has_exited, what="the child exits")
+
+
+def test_an_import_error_shows_only_the_apps_frames(tmp_path: Path) -> None:
+    """As with the example app, the source folder also contains the launcher and a virtual environment."""
+    packages = tmp_path / ".venv" / "site-packages"
+    packages.mkdir(parents=True)
+    (packages / "library.py").write_text("raise OSError('in a library')")
+    (tmp_path / "shop.py").write_text("try: import library\nfinally: import orders")
+    (tmp_path / "orders.py").write_text("x = = 1")
+    done = subprocess.run(
+        [sys.executable, "-P", shutil.copy(launcher.__file__, tmp_path), "check", "shop:app", tmp_path],
+        env={"PYTHONPATH": f"{tmp_path}:{packages}", "CLUSTERKIT_SERVICE": "import"},
+        input="\n",
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (1, "")
+    files = [Path(file).name for file in re.findall(r'File "(.*?)"', done.stderr)]
+    assert files == ["shop.py", "shop.py", "orders.py"]
+    assert "OSError: in a library" in done.stderr
+    assert done.stderr.endswith("SyntaxError: invalid syntax\n")
 
 
 def test_tail_returns_complete_new_lines_also_after_rotation(tmp_path: Path) -> None:
