@@ -19,7 +19,7 @@ from clusterkit.runtime import client, script
 
 
 def main() -> None:
-    """Submit the task; print its id, or with --wait its result as JSON (the id goes to stderr)."""
+    """Submit the task; print only its id on stdout, or with --wait only its result as JSON."""
     parser = script.argument_parser(__doc__)
     parser.add_argument("task", nargs="?", help="the task's name")
     parser.add_argument("args", nargs="?", default="[]", help="JSON: a list of args or an object of kwargs")
@@ -39,9 +39,8 @@ def main() -> None:
     queue = client.queue_of(app, options.task)
     countdown = options.countdown
     result = app.send_task(options.task, args, kwargs, queue=options.queue or queue, countdown=countdown)
-    print(result.id, file=sys.stderr if options.wait else sys.stdout)
-    if options.wait:
-        print(json.dumps(client.wait(result, timeout=options.timeout)))
+    print(f"submitted task {result.id}", file=sys.stderr)
+    print(json.dumps(client.wait(result, timeout=options.timeout)) if options.wait else result.id)
 
 
 if __name__ == "__main__":

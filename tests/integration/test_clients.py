@@ -35,20 +35,30 @@ def test_make_submit_prints_the_result(cluster: LocalCluster) -> None:
         text=True,
         check=True,
     )
-    assert "832040" in done.stdout
+    assert done.stdout == "832040\n"
+    assert re.search(r"^submitted task [0-9a-f-]{36}$", done.stderr, re.MULTILINE)
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "expected"),
     [
         (("tasks.compute.fibonaci", "[30]"), 10, "tasks.compute.fibonacci"),
+        (("nothing",), 10, "LIST=yes lists the tasks\n"),
         (("tasks.compute.fibonacci", "[30"), 2, "not JSON"),
         (("tasks.compute.fibonacci", "[30]", "--queue", "cpuu"), 16, "Did you mean 'cpu'?"),
         (("tasks.probes.fail", '["on purpose"]', "--wait"), 9, "on purpose"),
         (("tasks.compute.fibonacci", "[-1]", "--wait"), 9, "greater than or equal to 0"),
         (("tasks.probes.sleep", "[10]", "--wait", "--timeout", "0.5"), 11, "result.py"),
     ],
-    ids=["unknown task", "bad JSON", "unknown queue", "failing task", "argument out of range", "not in time"],
+    ids=[
+        "misspelt task",
+        "unknown task",
+        "bad JSON",
+        "unknown queue",
+        "failing task",
+        "argument out of range",
+        "not in time",
+    ],
 )
 def test_each_error_has_a_message_and_an_exit_code(
     arguments: tuple[str, ...], code: int, expected: str, cluster: LocalCluster
@@ -157,7 +167,7 @@ def test_ctrl_c_prints_how_to_get_the_result_later(cluster: LocalCluster) -> Non
         cwd=ROOT,
     )
     assert script.stderr is not None
-    task_id = script.stderr.readline().strip()  # printed once the task is submitted
+    task_id = script.stderr.readline().split()[-1]  # printed once the task is submitted
     waiting = psutil.Process(script.pid)
     eventually(lambda: waiting.status() == psutil.STATUS_SLEEPING, every=0.01, what="it waits")
     script.send_signal(signal.SIGINT)

@@ -61,7 +61,6 @@ __all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "queue_of", "rest
 POLL_INTERVAL = 0.1
 #: Seconds between checks for a failed task that precedes a group in a chain.
 _PREDECESSOR_INTERVAL = 1.0
-_LIST_TASKS = "clients/submit.py --list" if IN_CHECKOUT else "client.known_tasks(app)"
 
 
 class ScriptApp(Celery):
@@ -117,7 +116,7 @@ def _check_tasks(app: Celery, file: ClusterFile) -> None:
         raise UnknownTaskError(
             f"cluster {file.cluster!r} runs the app {file.celery_app}, which has none of the tasks"
             f" of this script ({', '.join(sorted(own)[:3])}, ...)",
-            next_step=f"check the cluster name, or deploy this app; {_LIST_TASKS} lists the deployed tasks",
+            next_step=f"check the cluster name, or deploy this app; {_list_advice(file)}",
         )
 
 
@@ -216,6 +215,13 @@ def _make(target: str, app: Celery) -> str:
     return f"make {target}" + (f" CLUSTER={file.cluster}" if file and file.cluster != DEFAULT_CLUSTER else "")
 
 
+def _list_advice(file: ClusterFile) -> str:
+    if not IN_CHECKOUT:
+        return "client.known_tasks(app) lists the tasks; a cluster file copied before a release is outdated"
+    cluster = "" if file.cluster == DEFAULT_CLUSTER else f" CLUSTER={file.cluster}"
+    return f"make submit{cluster} LIST=yes lists the tasks"
+
+
 def known_tasks(app: Celery) -> dict[str, str]:
     """Return a mapping of each deployed task's name to its queue name. `app` must come from `connect`."""
     file: ClusterFile = app.conf.clusterkit_cluster_file
@@ -235,7 +241,7 @@ def queue_of(app: Celery, task: str) -> str:
     hint = f"did you mean {near}? " if near else ""
     raise UnknownTaskError(
         f"the cluster's release has no task {task!r}",
-        next_step=f"{hint}{_LIST_TASKS} lists the tasks; a cluster file copied before a release is outdated",
+        next_step=hint + _list_advice(app.conf.clusterkit_cluster_file),
     )
 
 
