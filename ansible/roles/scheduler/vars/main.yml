@@ -20,8 +20,7 @@ __scheduler_beat:
     CLUSTERKIT_CONFIG: "{{ __scheduler_config }}"
     CLUSTERKIT_SERVICE: scheduler
     CLUSTERKIT_RELEASE: "{{ scheduler_release }}"
-    # Celery beat does not flush its start-up banner, which would reach the log only when beat exits.
-    PYTHONUNBUFFERED: "1"
+    PYTHONUNBUFFERED: "1" # otherwise the start-up banner reaches the log only when beat exits
   secret_environment: "{{ {'CLUSTERKIT_ENVIRONMENT': scheduler_app_environment} if scheduler_app_environment else {} }}"
   stop_timeout: 15
   start_seconds: 2
