@@ -10,6 +10,7 @@ from pathlib import Path
 import gevent
 import pytest
 from celery.worker import state
+from kombu.transport import memory, virtual
 from steppedworker import Start, Worker
 
 from clusterkit.runtime._config.profiles import FIXED_VARIABLE, PROFILE_VARIABLE, WAIT_VARIABLE
@@ -20,6 +21,8 @@ def start_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[St
     """Start a worker with a pool: prefork, threads, gevent, solo, or unbatched (prefork without batches)."""
     monkeypatch.setenv(FIXED_VARIABLE, "1")
     monkeypatch.setenv(WAIT_VARIABLE, "3600")
+    # The in-memory broker is shared by the process, and other tests declare the exchange with another type.
+    monkeypatch.setattr(memory.Transport, "global_state", virtual.BrokerState())
     with ExitStack() as stack:
         stack.callback(state.reset_state)
         gc.freeze()  # Celery runs a full collection before each fork, which is slow with pytest's large heap
