@@ -11,7 +11,7 @@
     - name: Download the new version and check disk space
       ansible.builtin.include_role:
         name: rabbitmq
-        tasks_from: provide
+        tasks_from: prepare_full_stop
       vars:
         rabbitmq_package_version: "{{ broker_version }}"
         rabbitmq_package_release: "{{ broker_release }}"

@@ -18,5 +18,5 @@
     - name: Apply the users, policies and queues for the new version
       ansible.builtin.include_role:
         name: rabbitmq
-        tasks_from: settle
+        tasks_from: definitions
       when: broker_upgraded

@@ -34,14 +34,14 @@
     - name: Query the remaining brokers
       ansible.builtin.include_role:
         name: rabbitmq
-        tasks_from: spare
+        tasks_from: check_removal
 
     - name: Check that the broker exists
       ansible.builtin.assert:
         quiet: true
-        that: groups.broker_that_leaves | default([]) | length > 0 or rabbitmq_spared.member or rabbitmq_spared.queues | length > 0
+        that: groups.broker_that_leaves | default([]) | length > 0 or rabbitmq_removal.member or rabbitmq_removal.queues | length > 0
         fail_msg: Cluster {{ cluster.name }} has no broker {{ broker_host }} and no member {{ rabbitmq_leaving }}.
-      when: rabbitmq_speaks
+      when: rabbitmq_coordinator
 
 - name: Stop the broker
   hosts: broker_that_leaves

@@ -44,4 +44,4 @@
     - name: Enable the remaining feature flags and rebalance queue leaders
       ansible.builtin.include_role:
         name: rabbitmq
-        tasks_from: spread
+        tasks_from: rebalance

@@ -13,7 +13,7 @@
     # The progress display reads this fact.
     - name: Record the services to stop
       ansible.builtin.set_fact:
-        service_ending: "{{ service_status | selectattr('set', 'equalto', 'workers') | map(attribute='name') }}"
+        service_stopping: "{{ service_status | selectattr('set', 'equalto', 'workers') | map(attribute='name') }}"
 
     - name: Stop the worker nodes of the host
       ansible.builtin.include_role:

@@ -34,7 +34,7 @@
     - name: Fail over to another server
       ansible.builtin.include_role:
         name: valkey
-        tasks_from: yield
+        tasks_from: failover
       when:
         - inventory_hostname == host_upgraded
         - service_status | selectattr('name', 'equalto', 'valkey') | map(attribute='state') | list == ['RUNNING']

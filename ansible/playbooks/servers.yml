@@ -104,4 +104,4 @@
     - name: Declare queues and users, and give each queue a member on every node
       ansible.builtin.include_role:
         name: rabbitmq
-        tasks_from: settle
+        tasks_from: definitions

@@ -222,10 +222,10 @@ argument_specs:
     description: The first step of C(restart). The node transfers queue leadership and closes client connections until it
       restarts.
     options: *options
-  provide:
+  prepare_full_stop:
     short_description: Prepare a full-stop upgrade
     description:
-      - For a version that cannot run beside the current one. Follow with C(close), C(count), C(khepri), C(exchange), C(count)
+      - For a version that cannot run beside the current one. Follow with C(close), C(count), C(khepri), C(upgrade_all), C(count)
         and C(open), each in a play over all members (C(count) on one).
       - Downloads the package. Fails if the disk has no space for a copy of the data, a node is down or in alarm, or a queue
         member lags.
@@ -242,7 +242,7 @@ argument_specs:
     short_description: Migrate the metadata from Mnesia to Khepri
     description: Requires RabbitMQ 4.0 or later and all nodes up. It cannot be undone.
     options: *options
-  exchange:
+  upgrade_all:
     short_description: Stop all nodes, replace the package, and start them
     description: Copies the data to C(data-before-upgrade) first. Afterwards all nodes have joined, and clients are still
       blocked.
@@ -257,20 +257,20 @@ argument_specs:
   describe:
     short_description: Query a running node's versions and disabled feature flags
     options: *options
-  spread:
+  rebalance:
     short_description: Enable feature flags, and give each queue a member on every node
     description: Run on one member while all are up. Also rebalances the queue leaders if necessary.
     options: *options
-  settle:
+  definitions:
     short_description: Apply the cluster-wide definitions
-    description: Run on one member after C(main) and C(restart). Applies the definitions, then does what C(spread) does.
+    description: Run on one member after C(main) and C(restart). Applies the definitions, then does what C(rebalance) does.
       C(rabbitmq_result) lists the changed definitions.
     options: *options
-  spare:
+  check_removal:
     short_description: Check that a node is safe to remove
     description:
       - Run on all other members before C(leave). Fails if they are no majority, or a queue would lose its quorum or messages.
-      - C(rabbitmq_speaks) is true on the host that was queried. There, C(rabbitmq_spared) is the result of C(rabbitmq_gate).
+      - C(rabbitmq_coordinator) is true on the host that was queried. There, C(rabbitmq_removal) is the result of C(rabbitmq_gate).
     options: &leaving
       rabbitmq_leaving:
         description: Erlang name of the node to remove.
@@ -283,7 +283,7 @@ argument_specs:
     options: *options
   forget:
     short_description: Remove a node from the cluster
-    description: Run after C(spare). Removes the node's queue members, then the node.
+    description: Run after C(check_removal). Removes the node's queue members, then the node.
     options: *leaving
   clean:
     short_description: Remove the files of a node

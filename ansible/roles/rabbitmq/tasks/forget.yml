@@ -1,18 +1,18 @@
 ---
 - name: Remove the node {{ rabbitmq_leaving }}
-  when: rabbitmq_speaks and (rabbitmq_spared.member or rabbitmq_spared.queues | length > 0)
+  when: rabbitmq_coordinator and (rabbitmq_removal.member or rabbitmq_removal.queues | length > 0)
   block:
     - name: Remove the node's queue members
       ansible.builtin.command:
         argv: ["{{ rabbitmq_home }}/bin/rabbitmq-queues", --quiet, shrink, "{{ rabbitmq_leaving }}"]
       changed_when: true
-      when: rabbitmq_spared.shrink
+      when: rabbitmq_removal.shrink
 
     - name: Run forget_cluster_node
       ansible.builtin.command:
         argv: ["{{ rabbitmq_home }}/bin/rabbitmqctl", --quiet, forget_cluster_node, "{{ rabbitmq_leaving }}"]
       changed_when: true
-      when: rabbitmq_spared.member
+      when: rabbitmq_removal.member
 
     # `shrink` succeeds even if it could not remove a member, and the HTTP API is seconds behind.
     - name: Wait until the node and its queue members are gone

@@ -30,7 +30,7 @@
   # Another host's failure also sends a node that has joined here.
   rescue:
     - name: Stop a new node that is not in its cluster
-      ansible.builtin.include_tasks: apart.yml
+      ansible.builtin.include_tasks: stop_unjoined.yml
       when: __rabbitmq_joined is failed and not __rabbitmq_found.data and rabbitmq_members | length > 1
 
     - name: Report the failure

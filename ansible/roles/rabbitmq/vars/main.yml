@@ -9,7 +9,7 @@ __rabbitmq_epmd_address: "-address {{ __rabbitmq_address }} "
 __rabbitmq_log: "{{ rabbitmq_log_directory }}/rabbitmq.log"
 
 # Every message is written once per node.
-__rabbitmq_nodes_at_most: 7
+__rabbitmq_max_nodes: 7
 # Seconds until an unresponsive node counts as down. Must be the same for all nodes and CLI tools.
 __rabbitmq_net_ticktime: 30
 

@@ -2,7 +2,7 @@
 # The progress display reads this fact.
 - name: Record the services to stop
   ansible.builtin.set_fact:
-    service_ending: "{{ service_names }}"
+    service_stopping: "{{ service_names }}"
 
 - name: Restart {{ service_names | join(', ') or 'all services' }}
   service_control:

@@ -1,5 +1,5 @@
 ---
-# A worker node exits only after its running tasks. The progress display reads service_ending.
+# A worker node exits only after its running tasks. The progress display reads service_stopping.
 - name: List the services
   ansible.builtin.import_tasks: status.yml
   when: service_names | length == 0
@@ -9,7 +9,7 @@
     __running: "{{ service_status | default([]) | rejectattr('state', 'equalto', 'STOPPED') }}"
     __set: "{{ service_set | default('', true) }}"
   ansible.builtin.set_fact:
-    service_ending: >-
+    service_stopping: >-
       {{ service_names or (__running | selectattr('set', 'in', [__set] if __set else __running | map(attribute='set'))
                            | map(attribute='name') | list) }}
 

@@ -105,10 +105,10 @@ argument_specs:
         description: Seconds the server may need to stop before it is killed.
         type: int
         default: 30
-  yield:
+  failover:
     short_description: Fail over if this server is the master
     description: Run before stopping the server. Does nothing with a single server.
-    options: &yield
+    options: &failover
       valkey_home: *home
       valkey_log_directory: *log_directory
       valkey_address: *address
@@ -125,7 +125,7 @@ argument_specs:
     description: Use in two plays with C(serial) 1, the first with O(valkey_replicas_only), so that the master restarts last,
       after a failover.
     options:
-      <<: *yield
+      <<: *failover
       valkey_replicas_only:
         description: Whether to skip the current master.
         type: bool

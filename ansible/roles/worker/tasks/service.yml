@@ -18,11 +18,11 @@
 
     - name: Wait until the new nodes are ready
       service_handover:
-        argv: "{{ worker_handover_command + [inventory_hostname, __worker_unproved | to_json, __worker_queues | to_json] }}"
+        argv: "{{ worker_handover_command + [inventory_hostname, __worker_unverified | to_json, __worker_queues | to_json] }}"
         backend: "{{ service_backend }}"
         home: "{{ service_home }}"
         pids: "{{ service_result.pids }}"
-      when: __worker_unproved | length > 0 and __worker_replacing
+      when: __worker_unverified | length > 0 and __worker_replacing
   rescue:
     # Empty if the failure was on another host.
     - name: Record the failure

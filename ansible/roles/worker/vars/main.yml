@@ -24,14 +24,14 @@ __worker_slot: "{slot}"
 # connection after two missed heartbeats (60 s). Not for the solo pool, whose main process runs the tasks.
 __worker_watchdog: 40
 # Stock Celery and releases of kits without a watchdog send no notifications.
-__worker_speaks: "{{ __worker_resources.files | length > 0 and not worker_cluster_file.stock | default(false) }}"
+__worker_has_watchdog: "{{ __worker_resources.files | length > 0 and not worker_cluster_file.stock | default(false) }}"
 # Gossip and mingle cost N x N messages and one second per reconnect, and the kit uses neither.
 __worker_common: >-
   --without-gossip --without-mingle --task-events --loglevel {{ worker_log_level }}
 # New nodes that run beside the ones they replace.
 __worker_joining: "{{ service_result.joining | default([]) }}"
 # Includes nodes that were down, which may also take over a queue.
-__worker_unproved: >-
+__worker_unverified: >-
   {{ __worker_joining
   + dict(service_result.started | default([]) | product([''])) | dict2items(key_name='name', value_name='replaces') }}
 # Whether a running node on any host will be stopped. If not, nothing depends on the new nodes yet.

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.broker_versions import Offer
 
-_CLOSE, _KHEPRI, _EXCHANGE, _OPEN = "broker_close", "broker_khepri", "broker_exchange", "broker_open"
+_CLOSE, _KHEPRI, _UPGRADE, _OPEN = "broker_close", "broker_khepri", "broker_upgrade_all", "broker_open"
 _MAX_BACKUP_AGE: Final = 86_400  # seconds
 _MAX_LISTED: Final = 10
 _DOCS: Final = "docs/howto/brokers.md#from-debian-13-to-14"
@@ -114,7 +114,7 @@ def upgrade(
         ClusterUnhealthyError: data is missing after the upgrade; clients stay blocked.
     """
     cluster = addresses.resolved(cluster)
-    names = [name for one in (_CLOSE, _KHEPRI, _EXCHANGE, _OPEN) for name in playbook.phases(cluster, one)]
+    names = [name for one in (_CLOSE, _KHEPRI, _UPGRADE, _OPEN) for name in playbook.phases(cluster, one)]
     phases = list(dict.fromkeys(names))
     with (
         cluster_lock(cluster),
@@ -165,7 +165,7 @@ class _Run:
 
     def exchange(self, *, force: bool) -> None:
         """Replace the RabbitMQ package: stop all brokers, upgrade, start them and check for missing data."""
-        outcome = self._play(_EXCHANGE, broker_messages=self.state.held.total)
+        outcome = self._play(_UPGRADE, broker_messages=self.state.held.total)
         held = self._holdings(outcome)
         lost = missing(self.state.held, held)
         if force and self.state.left and not missing(self.state.left, held):

@@ -261,7 +261,7 @@ def _processes(
     found = []
     for _, use, host in measured:
         others = sum(other.cores for other in host.nodes if other.name != use.name)
-        cores = min(max(host.cores - round(others), 1), node.most_cores or host.cores)
+        cores = min(max(host.cores - round(others), 1), node.max_cores or host.cores)
         # On a saturated host, tasks that wait for a core are indistinguishable from I/O-bound tasks.
         full = use.cores >= FULL * cores or host.busy >= FULL * host.host_cores
         memory = use.memory / max(use.processes, 1)

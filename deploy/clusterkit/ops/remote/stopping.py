@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 #: Ansible modules that stop or restart services.
 ACTIONS: Final = {"services", "service_control"}
 #: The fact in which the role `service` lists the services it will stop (tasks/stop.yml, restart.yml).
-FACT: Final = "service_ending"
+FACT: Final = "service_stopping"
 
 
 def hint(cluster: Cluster, services: Sequence[str]) -> str:

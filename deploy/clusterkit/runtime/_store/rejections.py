@@ -41,7 +41,7 @@ _TIMEOUT = 1.0
 #: Records buffered during an outage; older ones are dropped.
 _MAX_BUFFERED = 100
 #: Records per node and hour, so that a flood of bad messages cannot fill the store.
-MOST_PER_HOUR: Final = 1_000
+MAX_PER_HOUR: Final = 1_000
 _HOUR = 3_600.0
 
 
@@ -129,7 +129,7 @@ class Recorder:
         if now - self._hour >= _HOUR:
             self._hour, self._written = now, 0
         self._written += 1
-        return self._written <= MOST_PER_HOUR
+        return self._written <= MAX_PER_HOUR
 
     def _connected(self) -> redis.Redis:
         if self._store is None:

@@ -116,7 +116,7 @@ def test_auto_concurrency_counts_the_cores_a_node_may_use(
 ) -> None:
     inventory.nodes(f"name: n, queues: [cpu, io, default]{limits}")
     node = inventory.load().worker_nodes[0]
-    assert node.most_cores == most
+    assert node.max_cores == most
     assert node.concurrency_on(8) == auto
 
 

@@ -106,7 +106,7 @@ def test_runs_the_stages_in_order_and_clears_its_state(
     cluster: Cluster, handed: Handed, holdings: list[Holdings]
 ) -> None:
     result = broker_full_stop.upgrade(cluster, WANTED, QUIET, gate_timeout=9)
-    assert handed.names == ["broker_close", "broker_khepri", "broker_exchange", "broker_open"]
+    assert handed.names == ["broker_close", "broker_khepri", "broker_upgrade_all", "broker_open"]
     assert handed.runs[2][1]["broker_messages"] == 4
     assert (result.before, result.after, result.messages, result.declared) == ("4.0.5", "4.3.6-1", 4, 2)
     assert BrokerUpgrade.load(cluster) is None
@@ -146,7 +146,7 @@ def test_missing_data_keeps_clients_blocked_and_prevents_restarts(
     assert (left.stage, left.held) == ("exchange", HELD)
     holdings[:] = [HELD]
     broker_full_stop.upgrade(cluster, left, QUIET, gate_timeout=9)
-    assert handed.names[-2:] == ["broker_exchange", "broker_open"]
+    assert handed.names[-2:] == ["broker_upgrade_all", "broker_open"]
 
 
 def test_force_accepts_only_the_reported_losses(

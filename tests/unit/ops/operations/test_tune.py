@@ -39,10 +39,10 @@ def ran(count: int, seconds: float) -> tune.Durations:
 
 
 def proposed(
-    durations: tune.Durations, of: HostResources, pool: str = "prefork", most_cores: int | None = None
+    durations: tune.Durations, of: HostResources, pool: str = "prefork", max_cores: int | None = None
 ) -> tune.Proposal:
     node: Any = SimpleNamespace(
-        name="cpu", pool=pool, concurrency="auto", prefetch_multiplier=1, most_cores=most_cores
+        name="cpu", pool=pool, concurrency="auto", prefetch_multiplier=1, max_cores=max_cores
     )
     return tune.propose(node, [(durations, of.nodes[0], of)], PROFILES["default"])
 
@@ -74,7 +74,7 @@ def test_cpu_contention_is_not_mistaken_for_io_wait() -> None:
 
 
 def test_respects_the_nodes_core_limit() -> None:
-    assert proposed(ran(200, 0.1), host(use(cores=2.0)), most_cores=2).better_concurrency == 2
+    assert proposed(ran(200, 0.1), host(use(cores=2.0)), max_cores=2).better_concurrency == 2
 
 
 def test_memory_limits_the_process_count() -> None:

@@ -113,9 +113,9 @@ def test_nothing_is_written_without_a_cluster() -> None:
 def test_a_flood_of_bad_messages_does_not_fill_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     store, server = recorder("redis://127.0.0.1:1/0"), Store()
     monkeypatch.setattr(store, "_connected", lambda: server)
-    for number in range(rejections.MOST_PER_HOUR + 100):
+    for number in range(rejections.MAX_PER_HOUR + 100):
         store.write(message(id=str(number)), ValueError("no"))
-    assert len(server.written) == rejections.MOST_PER_HOUR
+    assert len(server.written) == rejections.MAX_PER_HOUR
     assert all(key.startswith(rejections.PREFIX) for key in server.written)
 
 

@@ -176,7 +176,7 @@ class Cluster(Settings):
                 {
                     **node.model_dump(mode="json", exclude=set(APP_VARIABLES)),
                     "auto_concurrency": node.auto_concurrency.model_dump(),
-                    "most_cores": node.most_cores,
+                    "max_cores": node.max_cores,
                     # Releases built by clusterkit 0.2 know the default profile only as `latency`.
                     "profile": {"default": "latency"}.get(self.profile_of(node), self.profile_of(node)),
                     "prefetch_fixed": any(

@@ -203,7 +203,7 @@ class WorkerNode(Model):
         return len(self.queues) * self.prefetch_multiplier * self.time_limit
 
     @property
-    def most_cores(self) -> int | None:
+    def max_cores(self) -> int | None:
         """The number of CPU cores allowed by `cpu_affinity` and `cpu_quota`, or None if neither is set."""
         limits = []
         if self.cpu_affinity:
@@ -219,7 +219,7 @@ class WorkerNode(Model):
         """Return the maximum number of concurrent tasks on a host with ``cores`` CPU cores."""
         if isinstance(self.concurrency, Sizes):
             return self.concurrency.max
-        cores = min(cores, self.most_cores or cores)
+        cores = min(cores, self.max_cores or cores)
         return self.auto_concurrency.on(cores) if self.concurrency == "auto" else self.concurrency
 
 

@@ -14,5 +14,5 @@
   register: rabbitmq_result
 
 - name: Give each queue its members and its leader
-  ansible.builtin.import_tasks: spread.yml
+  ansible.builtin.import_tasks: rebalance.yml
   when: not (ansible_check_mode and __rabbitmq_changed | default(false))

@@ -10,9 +10,9 @@
 
 - name: Choose a running node to query
   ansible.builtin.set_fact:
-    rabbitmq_speaks: "{{ inventory_hostname == (__rabbitmq_that_run | first | default('')) }}"
+    rabbitmq_coordinator: "{{ inventory_hostname == (__rabbitmq_running_hosts | first | default('')) }}"
   vars:
-    __rabbitmq_that_run: >-
+    __rabbitmq_running_hosts: >-
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('__rabbitmq_found.listed', 'defined')
          | selectattr('__rabbitmq_found.listed') | map(attribute='inventory_hostname') }}
 
@@ -21,12 +21,12 @@
     msg: >-
       Cannot remove a broker: no other broker of cluster {{ rabbitmq_name }} is running. Start one first
       ({{ rabbitmq_remedies.start | default('start the remaining nodes') }}).
-  when: ansible_play_hosts | map('extract', hostvars, 'rabbitmq_speaks') | select | length == 0
+  when: ansible_play_hosts | map('extract', hostvars, 'rabbitmq_coordinator') | select | length == 0
 
 - name: Check that it is safe to remove {{ rabbitmq_leaving }}
   rabbitmq_gate:
     state: removable
     leaving: "{{ rabbitmq_leaving }}"
   args: "{{ __rabbitmq_member_arguments }}"
-  when: rabbitmq_speaks
-  register: rabbitmq_spared
+  when: rabbitmq_coordinator
+  register: rabbitmq_removal

@@ -9,7 +9,7 @@
     - name: Upgrade and start all nodes
       ansible.builtin.include_role:
         name: rabbitmq
-        tasks_from: exchange
+        tasks_from: upgrade_all
       vars:
         rabbitmq_package_version: "{{ broker_version }}"
         rabbitmq_package_release: "{{ broker_release }}"
