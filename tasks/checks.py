@@ -32,7 +32,7 @@ def checked(function: Callable[P, R]) -> Callable[P, R]:
         except TypeError as error:
             raise ValueError(f"{function.__name__}: {error}") from None
         try:
-            # By name, so that the message says "n" and not "argument 0".
+            # By name, so that the message shows "n" and not "argument 0".
             return validated(**arguments)  # type: ignore[call-arg]
         except ValidationError as error:
             raise ValueError(f"{function.__name__}: {_describe(error)}") from None

@@ -124,7 +124,7 @@ class Backend(Protocol):
         """Record that the new service instances `names` have taken over from the old instances."""
 
     def retire(self, names: Iterable[str]) -> None:
-        """Tell services to stop and keep them from restarting. Do not wait for them to exit."""
+        """Signal services to stop and keep them from restarting. Do not wait for them to exit."""
 
     def forget(self, names: Iterable[str]) -> None:
         """Remove the definitions of stopped services."""

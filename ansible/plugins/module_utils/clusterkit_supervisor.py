@@ -353,7 +353,7 @@ class Supervisor:
         self._mark(set(names), ACTIVE)
 
     def retire(self, names: Iterable[str]) -> None:
-        """Tell services to stop and keep them from restarting. Do not wait for them to exit."""
+        """Signal services to stop and keep them from restarting. Do not wait for them to exit."""
         names = set(names)
         self._mark(names, RETIRED)
         self._signal_stop(names)

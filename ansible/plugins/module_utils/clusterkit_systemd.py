@@ -291,7 +291,7 @@ class Systemd:
         systemctl("enable", "--no-reload", *map(unit_name, names))  # `retire` follows, and reloads
 
     def retire(self, names: Iterable[str]) -> None:
-        """Disable the services' units and tell them to stop. Do not wait for them to exit."""
+        """Disable the services' units and signal them to stop. Do not wait for them to exit."""
         names = sorted(names)
         if names:
             _mark(names, RETIRED)

@@ -1,4 +1,4 @@
-# RabbitMQ as the distribution has it. Everything else comes from the role `rabbitmq`, when the container starts.
+# Debian's RabbitMQ. The role `rabbitmq` supplies the configuration when the container starts.
 ARG DEBIAN=trixie
 FROM debian:${DEBIAN}-slim
 

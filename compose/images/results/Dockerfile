@@ -1,4 +1,4 @@
-# Valkey as the distribution has it. Everything else comes from the role `valkey`, when the container starts.
+# Debian's Valkey. The role `valkey` supplies the configuration when the container starts.
 ARG DEBIAN=trixie
 FROM debian:${DEBIAN}-slim
 

@@ -44,7 +44,7 @@ argument_specs:
             type: str
             required: true
       rabbitmq_server:
-        description: Path of the server's program; RabbitMQ's commands lie beside it.
+        description: Path of the server's program; RabbitMQ's CLI tools are in the same directory.
         type: path
         default: /usr/lib/rabbitmq/bin/rabbitmq-server
       rabbitmq_erlang:

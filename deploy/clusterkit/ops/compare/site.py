@@ -12,7 +12,7 @@ _PAGE = """<!doctype html>
 <html><head><title>Page {page}</title></head>
 <body><h1>Page {page}</h1>{links}{text}</body></html>
 """
-_TEXT = "<p>Whoever waits for this page waits for its server, not for a processor.</p>\n" * 60
+_TEXT = "<p>A request for this page spends its time on the server, not on the CPU.</p>\n" * 60
 #: Links per page.
 _LINKS = 5
 

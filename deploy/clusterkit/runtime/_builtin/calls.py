@@ -160,7 +160,7 @@ def register(app: Celery) -> None:
 
         `calls` is a list, or a list as JSON. An item is an argument list or `{"a": args, "k": kwargs}`. If
         `flat` is true, each item is a single argument. `common` is JSON with args and kwargs added to every
-        call. If `stop` is true, the first failure ends the calls. If `claim` is true, the task first checks
+        call. If `stop` is true, the first failure skips the rest. If `claim` is true, the task first checks
         that the sender has not cancelled the task.
         """
         backend, request = task.backend, task.request

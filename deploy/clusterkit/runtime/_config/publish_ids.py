@@ -1,4 +1,4 @@
-"""Tells apart messages that were sent with the same task id.
+"""Distinguishes messages that were sent with the same task id.
 
 Callers may reuse a task id, so a stored success does not prove that a given message has run. Every message
 that clusterkit sends has its publish time in a header (``SENT``), and the worker copies that time into the
