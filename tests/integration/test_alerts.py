@@ -236,7 +236,7 @@ def test_prometheus_scrapes_100_more_worker_nodes_in_time(
             for name in range(20):
                 own.started(f"app.task{name}", 0.1, redelivered=False)
                 own.succeeded(f"app.task{name}", 0.2)
-            report = counters.Report("prefork", "r1", 8, 4, ("default",), ended=False, tasks=own.tasks())
+            report = counters.Report("prefork", "r1", 8, 4, ("default",), final=False, tasks=own.tasks())
             for node in nodes:
                 counters.write(store, node, report)
             grown = 'count(changes(clusterkit_tasks_started_total{node=~"many@.+"}[1h]) >= 6) == 2000'

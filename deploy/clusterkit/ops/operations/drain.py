@@ -19,6 +19,7 @@ from clusterkit.ops.remote import metrics, playbook, session
 from clusterkit.ops.remote.models import NO_ANSWER
 from clusterkit.ops.state import drain_marks, scaled_hosts
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
+from clusterkit.runtime._worker.requeue import REQUEUE_COMMAND
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
 
 if TYPE_CHECKING:
@@ -125,7 +126,7 @@ class _Nodes:
                     queue["name"], destination=[node], reply=True, timeout=_REPLY_TIMEOUT, limit=1
                 )
         # The broker sends pending deliveries before it confirms a cancel, so none is still in flight.
-        replies = self._control.broadcast("give_back", reply=True, **self._options())
+        replies = self._control.broadcast(REQUEUE_COMMAND, reply=True, **self._options())
         self.requeued += sum(answer.get("ok", 0) for reply in replies or () for answer in reply.values())
 
     def running(self) -> tuple[list[RunningTask], list[str]]:

@@ -286,7 +286,7 @@ def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
         names = [
             name for name in map(bytes.decode, entries) if not name.startswith((revokes.RUNS, revokes.ABORT))
         ]
-        control.broadcast("revoke", {"task_id": names, "noted": True})
+        control.broadcast("revoke", {"task_id": names, revokes.ALREADY_STORED: True})
     if unresponsive := _unresponsive_nodes(
         cluster
     ):  # nodes handle commands in order, so a reply confirms the revokes

@@ -54,6 +54,7 @@ _CLOCK_SKEW = timedelta(hours=1)
 #: X.520's limit on a common name's length, in characters.
 _MAX_COMMON_NAME = 64
 _STATE_FILE, _CA_FILE = "pki.yml", "ca.pem"
+_CA_FIELD: Final = "authority"  # legacy name: older kit versions must be able to read the state file
 _DESCRIPTION = "a cluster's certificates"
 _COMMENT = """\
 # The certificate authority of this cluster, its host certificates and their private keys. Managed by
@@ -263,7 +264,7 @@ def _initial_state(path: Path, ca_path: Path, now: datetime) -> _State:
 def _to_yaml(state: _State) -> dict[str, Any]:
     return {
         "step": state.step,
-        "authority": _entry(state.ca),  # existing state files have this key
+        _CA_FIELD: _entry(state.ca),
         "other": state.other and _entry(state.other),
         "hosts": {name: _entry(host) for name, host in state.hosts.items()},
     }
@@ -282,7 +283,7 @@ def _read(content: Mapping[str, Any], store: SecretFile) -> _State:
         raise store.damaged("hosts is not a mapping")
     return _State(
         step,
-        _certificate(content.get("authority"), "the CA", store),
+        _certificate(content.get(_CA_FIELD), "the CA", store),
         None if other is None else _certificate(other, "the second CA", store, key=step == "trust"),
         {name: _certificate(entry, name, store) for name, entry in hosts.items()},
     )

@@ -35,6 +35,7 @@ DIED: Final = f"{INDEX}:died:"
 EXPECTED: Final = "clusterkit:expected"
 #: Message header: the publish time in seconds since the epoch.
 SENT: Final = "clusterkit-sent"
+_FINAL, CAPACITY = "ended", "room"  # legacy report keys that older workers and exporters use
 
 #: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
 BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
@@ -161,11 +162,11 @@ class Report:
     """The number of running tasks."""
     queues: tuple[str, ...]
     """The queues that the node consumes from now."""
-    ended: bool
+    final: bool
     """Whether this is the final report of a node that has stopped."""
     tasks: dict[str, Counts]
     sizing: dict[str, float] | None = None
-    """With autosizing: `need` (slots wanted), `room` (slots possible), `since` (time of the last resize)."""
+    """With autosizing: `need` (slots wanted), `CAPACITY` (slots possible), `since` (last resize time)."""
     host: dict[str, float] | None = None
     """The host's free capacity (`_util.host_capacity`)."""
 
@@ -173,7 +174,8 @@ class Report:
     def from_json(cls, data: dict[str, Any]) -> Report:
         """Build a report from its JSON form in the result store."""
         tasks = {task: Counts.from_json(counts) for task, counts in data["tasks"].items()}
-        return cls(**{**_known(cls, data), "queues": tuple(data["queues"]), "tasks": tasks})
+        converted = {"queues": tuple(data["queues"]), "tasks": tasks, "final": data[_FINAL]}
+        return cls(**_known(cls, data) | converted)
 
 
 def write(store: redis.Redis, node: str, report: Report) -> list[str]:
@@ -181,6 +183,7 @@ def write(store: redis.Redis, node: str, report: Report) -> list[str]:
     now = time.time()
     # Omit unset fields: older exporters reject fields that they do not know.
     data = {name: value for name, value in asdict(report).items() if value is not None}
+    data[_FINAL] = data.pop("final")
     host = data.pop("host", None)
     with store.pipeline(transaction=False) as commands:
         commands.set(PREFIX + node, json.dumps(data), ex=KEPT)

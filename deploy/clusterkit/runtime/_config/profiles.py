@@ -17,7 +17,7 @@ PROFILE_VARIABLE: Final = "CLUSTERKIT_PROFILE"
 FIXED_VARIABLE: Final = "CLUSTERKIT_PREFETCH_FIXED"
 #: Set for a worker node with `task_events: false`.
 NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
-#: The node's `max_wait`, if the inventory sets it.
+#: The node's `max_wait`, if the inventory sets it. Legacy name: older releases read it after a rollback.
 WAIT_VARIABLE: Final = "CLUSTERKIT_MOST_WAIT"
 #: Default `max_wait`: the seconds of work prefetched per process, and the longest wait behind a long task.
 DEFAULT_MAX_WAIT: Final = 0.1

@@ -126,7 +126,8 @@ class Control(celery.app.control.Control):
         reply = None
         for start in range(0, max(len(ids), 1), _REVOKE_BATCH):
             batch = ids[start : start + _REVOKE_BATCH]
-            how = {"terminate": terminate, "signal": signal, "noted": self._store_revokes(batch, delay)}
+            stored = self._store_revokes(batch, delay)
+            how = {"terminate": terminate, "signal": signal, revokes.ALREADY_STORED: stored}
             # Workers handle commands in order, so a reply to the last batch covers all of them.
             is_last = start + _REVOKE_BATCH >= len(ids)
             batch_options = options if is_last else {**options, "reply": False}
@@ -147,8 +148,10 @@ class Control(celery.app.control.Control):
             NotAllowedError: this process's user may not revoke tasks.
         """
         stored = self._store_revokes(revokes.stamps(headers), self._longest_delay())
-        arguments = {"headers": headers, "terminate": terminate, "signal": signal, "noted": stored}
-        return self._send_revoke("revoke_by_stamped_headers", arguments, destination, options)
+        how = {"terminate": terminate, "signal": signal, revokes.ALREADY_STORED: stored}
+        return self._send_revoke(
+            "revoke_by_stamped_headers", {"headers": headers, **how}, destination, options
+        )
 
     def _store_revokes(self, names: list[str], longest_delay: int) -> bool:
         """Record revokes in the result store. Return False if the app is not connected to a cluster."""

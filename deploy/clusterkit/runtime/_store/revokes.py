@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 KEY: Final = "clusterkit:revoked"
+ALREADY_STORED: Final = "noted"  # legacy name of a revoke argument that older producers and workers use
 #: Seconds for which an entry is kept: 12 days.
 KEPT: Final = 2**20
 #: Entries per command. The store serves other clients between commands.

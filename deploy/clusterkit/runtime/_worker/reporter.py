@@ -92,7 +92,7 @@ class Reporter:
             slots=slots,
             busy=busy,
             queues=tuple(sorted(queue.name for queue in tasks.queues)) if consumes else (),
-            ended=final,
+            final=final,
             tasks=counters.tasks(),
             sizing=self.sizing,
             host=host_capacity.measure(),

@@ -1,4 +1,4 @@
-"""Requeues prefetched messages, and implements the control command ``give_back`` (its name in every version).
+"""Requeues prefetched messages, and implements the control command that does so.
 
 After Celery's ``cancel_consumer`` a worker still runs everything that it has prefetched, although other
 workers could take those tasks.
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
+REQUEUE_COMMAND: Final = "give_back"  # legacy name: workers of older releases know no other
 #: A message redelivered this often is not requeued voluntarily: it could reach its queue's delivery limit.
 _MAX_DELIVERIES: Final = 3
 
@@ -39,7 +40,7 @@ class Backlog(Prefetching, PoolOwner, Protocol):
     requeue_log: RequeueLog
 
 
-@control_command(name="give_back")  # type: ignore[untyped-decorator]
+@control_command(name=REQUEUE_COMMAND)  # type: ignore[untyped-decorator]
 def requeue_prefetched(state: ControlState[Backlog]) -> dict[str, int]:
     """Requeue all prefetched messages whose tasks have not started, and return their number."""
     count = requeue_waiting(state.consumer, set(waiting(state.consumer)))

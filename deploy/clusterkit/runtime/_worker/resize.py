@@ -21,6 +21,7 @@ from celery.utils.log import get_logger
 from clusterkit.runtime._compat import apps, prefork, wire
 from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.prefetch import TaskConsumer
+from clusterkit.runtime._config.counters import CAPACITY
 from clusterkit.runtime._worker.autosize import Bounds, Sizer
 from clusterkit.runtime._worker.requeue import unacknowledged_by_tag
 from clusterkit.runtime._worker.workload import Host, Observed, Process, measure
@@ -134,11 +135,8 @@ class ResizeStep(bootsteps.StartStopStep):
             self._sizer, self._chosen = Sizer(bounds, self._wanted), self._wanted
         sizer, before, capacity = self._sizer, self._chosen, self._pool.capacity(self._wanted)
         self._chosen = sizer.size(before, measure(consumer), capacity)
-        consumer.reporter.sizing = {
-            "need": sizer.need,
-            "since": self._since,
-            "room": min(capacity, bounds.max),
-        }
+        limit = min(capacity, bounds.max)
+        consumer.reporter.sizing = {"need": sizer.need, "since": self._since, CAPACITY: limit}
         if not bounds.dry_run:
             return self._chosen
         if self._chosen != before:

@@ -155,8 +155,7 @@ def _revoke(
     names: list[str],
     terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
     signal: str | None = None,
-    noted: bool = False,  # noqa: FBT001, FBT002 - "already stored"; other versions send this name
-    **_: Any,
+    **options: Any,
 ) -> dict[str, str]:
     _mark(name.encode() for name in names)
     wanted = set(names)
@@ -167,7 +166,8 @@ def _revoke(
     backend = state.app.backend
     if isinstance(backend, results.Backend):
         # A plain Celery sender has recorded nothing. A task held here may run, so it is not reported revoked.
-        backend.record_revokes([*(() if noted else names), *(revokes.RUNS + request.id for request in here)])
+        unstored = () if options.get(revokes.ALREADY_STORED) else names
+        backend.record_revokes([*unstored, *(revokes.RUNS + request.id for request in here)])
     for request in here:
         request.is_revoked = True
     worker_state.revoked.update(names[-worker_state.revoked.maxlen :])

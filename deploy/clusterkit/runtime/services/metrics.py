@@ -285,7 +285,7 @@ def _of_nodes(expected: dict[str, list[str]], reports: dict[str, Report]) -> Ite
     queues: dict[str, set[str]] = defaultdict(set)
     running = set()
     for worker, report in reports.items():
-        if not report.ended:
+        if not report.final:
             running.add(logical(worker))
             queues[logical(worker)].update(report.queues)
     for node, wanted in expected.items():
@@ -303,7 +303,7 @@ def _of_hosts(reports: dict[str, Report]) -> Iterator[Value]:
 
 
 def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
-    if not report.ended:
+    if not report.final:
         yield "clusterkit_worker_info", (*worker, report.pool, report.release), (1,)
         yield "clusterkit_worker_slots", worker, (report.slots,)
         yield "clusterkit_worker_busy_slots", worker, (report.busy,)

@@ -15,7 +15,7 @@ from clusterkit.runtime._config.counters import Counts, Histogram, Report
 def report(started: int, run_time: float, busy: int = 4) -> Report:
     finished = started - busy
     counts = Counts(started=started, succeeded=finished, ran=Histogram(finished * run_time))
-    return Report("prefork", "", 4, busy, ("cpu",), ended=False, tasks={"work": counts})
+    return Report("prefork", "", 4, busy, ("cpu",), final=False, tasks={"work": counts})
 
 
 def of_two_hosts(before: Report, now: Report, waiting: tuple[int, int]) -> Demand:

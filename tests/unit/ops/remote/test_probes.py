@@ -11,7 +11,7 @@ from clusterkit.runtime._config.counters import Counts, Report
 
 def report(task: str, started: int, busy: int) -> Report:
     counts = Counts(started=started, succeeded=started - busy)
-    return Report("prefork", "", 2, busy, ("cpu",), ended=False, tasks={task: counts})
+    return Report("prefork", "", 2, busy, ("cpu",), final=False, tasks={task: counts})
 
 
 @pytest.mark.parametrize(

@@ -26,12 +26,12 @@ STORES = [[host, "results", "192.0.2.1", 6379] for host in ("h1", "h2", "h3")]
 Samples = dict[tuple[str, tuple[str, ...]], float]
 
 
-def report(started: int, *queues: str, ended: bool = False) -> Report:
+def report(started: int, *queues: str, final: bool = False) -> Report:
     """Return the report of a node that has started `started` tasks."""
     counters = Counters()
     for _ in range(started):
         counters.started("shop.pay", 0.3, redelivered=False)
-    return Report("prefork", "r1", 4, 1, queues, ended, counters.tasks())
+    return Report("prefork", "r1", 4, 1, queues, final, counters.tasks())
 
 
 def samples(
@@ -81,7 +81,7 @@ def samples(
 
 
 def test_a_node_and_its_replacement_have_separate_counters(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = samples(monkeypatch, {"cpu@h1": report(5, ended=True), "cpu.b@h1": report(2, "cpu")}, cpu=["cpu"])
+    found = samples(monkeypatch, {"cpu@h1": report(5, final=True), "cpu.b@h1": report(2, "cpu")}, cpu=["cpu"])
     started = "clusterkit_tasks_started_total"
     assert found[started, ("cpu@h1", "cpu@h1", "shop.pay")] == 5
     assert found[started, ("cpu@h1", "cpu.b@h1", "shop.pay")] == 2
@@ -105,7 +105,7 @@ def test_buckets_add_up_to_the_count(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_task_that_never_ran_has_no_histograms(monkeypatch: pytest.MonkeyPatch) -> None:
-    idle = Report("prefork", "r1", 4, 0, ("io",), ended=False, tasks={"shop.pay": counts.Counts()})
+    idle = Report("prefork", "r1", 4, 0, ("io",), final=False, tasks={"shop.pay": counts.Counts()})
     found = samples(monkeypatch, {"io@h1": idle})
     of_task = {name for (name, labels), value in found.items() if "shop.pay" in labels and value == 0}
     assert of_task == {name for name in METRICS if name.startswith("clusterkit_tasks_")}
@@ -164,6 +164,7 @@ def test_exports_the_other_metrics_when_info_is_denied(monkeypatch: pytest.Monke
 def test_ignores_unknown_fields_from_a_newer_worker() -> None:
     known = report(1, "io")
     newer = {**asdict(known), "later": 1}
+    newer["ended"] = newer.pop("final")  # the stored key
     of_task = newer["tasks"]["shop.pay"]
     of_task["later"] = of_task["ran"]["later"] = 1
     assert Report.from_json(newer) == known

@@ -363,7 +363,7 @@ def test_flower_user_reads_the_metrics_that_workers_write(store: Store) -> None:
     counters.started("shop.pay", 0.5, redelivered=True)
     counters.succeeded("shop.pay", 2)
     capacity = {"load": 0.5}
-    report = counts.Report("gevent", "r1", 50, 3, ("io",), ended=False, tasks=counters.tasks(), host=capacity)
+    report = counts.Report("gevent", "r1", 50, 3, ("io",), final=False, tasks=counters.tasks(), host=capacity)
     worker = store.app("worker").backend.client
     assert counts.write(worker, "io@h1", report) == ["io@h1"]
     worker.zadd(counts.INDEX, {"of-yesterday@h1": 1})

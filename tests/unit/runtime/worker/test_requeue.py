@@ -10,7 +10,7 @@ from celery.worker.control import Panel
 from steppedworker import Start, Worker
 
 
-def give_back(worker: Worker) -> Any:
+def send_command(worker: Worker) -> Any:
     """Run the control command that the worker has registered under this name."""
     return Panel.data["give_back"](SimpleNamespace(app=worker.app, consumer=worker.consumer))
 
@@ -18,12 +18,12 @@ def give_back(worker: Worker) -> Any:
 @pytest.mark.parametrize("pool", ["prefork", "unbatched", "threads", "gevent"])
 def test_each_waiting_message_is_requeued_once_and_counted(start_worker: Start, pool: str) -> None:
     worker = start_worker(pool)
-    assert give_back(worker) == {"ok": 0}
+    assert send_command(worker) == {"ok": 0}
     worker.occupy()
     worker.send("a b")
-    assert give_back(worker) == {"ok": 2}
+    assert send_command(worker) == {"ok": 2}
     assert worker.settled("a b") == ["requeue", "requeue"]
-    assert give_back(worker) == {"ok": 0}
+    assert send_command(worker) == {"ok": 0}
     worker.send("later")
     worker.release()
     assert worker.settled("gate later") == ["ack", "ack"]
@@ -34,6 +34,6 @@ def test_leaves_other_semaphore_waiters_alone(start_worker: Start) -> None:
     worker, called = start_worker("unbatched"), list[str]()
     worker.occupy()
     worker.consumer.controller.semaphore.acquire(called.append, "other")
-    assert (give_back(worker), called) == ({"ok": 0}, [])
+    assert (send_command(worker), called) == ({"ok": 0}, [])
     worker.release()
     worker.until(lambda: called)
