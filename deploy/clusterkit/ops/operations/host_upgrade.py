@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
 
 _AWAIT, _OFFERS, _UPGRADE = "host_await", "host_offers", "host_upgrade"
+#: The drain reason by which a rerun recognises a partly upgraded host, and its wording up to 0.3.0.
+_REASON: Final = "upgrading to Debian {}; if interrupted, run cluster-upgrade again"
+_LEGACY_REASON: Final = "it gets Debian {}, and cluster-upgrade goes on with it"
 #: One release at a time: https://www.debian.org/releases/trixie/release-notes/upgrading.en.html
 _NEXT: Final = {"bookworm": "trixie", "trixie": "forky"}
 
@@ -229,7 +232,7 @@ def upgrade(cluster: Cluster, planned: Plan, console: Console, *, force: bool = 
 def _upgrade_host(cluster: Cluster, host: str, release: str, console: Console, *, force: bool) -> None:
     # Reload: the previous host is no longer drained.
     cluster = addresses.resolved(drain_marks.without(loader.load(str(cluster.directory), cluster.root)))
-    reason = _reason(release)
+    reason = _REASON.format(release)
     # An interrupted run may have drained it.
     if any(
         service.host == host and service.name.startswith("worker-") for service in session.services(cluster)
@@ -248,11 +251,6 @@ def _upgrade_host(cluster: Cluster, host: str, release: str, console: Console, *
     drain.undrain(cluster, host, console)
 
 
-def _reason(release: str) -> str:
-    """Return the drain reason for a host being upgraded. Do not reword it: reruns match the saved text."""
-    return f"it gets Debian {release}, and cluster-upgrade goes on with it"
-
-
 def _in_progress(cluster: Cluster, release: str) -> tuple[str, ...]:
     """Return the partly upgraded hosts.
 
@@ -260,7 +258,8 @@ def _in_progress(cluster: Cluster, release: str) -> tuple[str, ...]:
         PreflightError: a host was drained for another reason, and the upgrade would return it to service.
     """
     marks = drain_marks.marks(cluster)
-    in_progress = tuple(mark.host for mark in marks if mark.reason == _reason(release))
+    reasons = {_REASON.format(release), _LEGACY_REASON.format(release)}
+    in_progress = tuple(mark.host for mark in marks if mark.reason in reasons)
     if others := [mark for mark in marks if mark.host not in in_progress]:
         raise PreflightError(
             "nothing was changed; cannot upgrade while these hosts are drained:",
