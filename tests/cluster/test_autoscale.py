@@ -100,7 +100,7 @@ class Backlog:
             return broker.queues()["cpu"].ready
 
     def runs(self, what: str, host: str = "") -> Counter[int]:
-        """Count each task's ``what`` records ("begin" or "end"), on ``host`` or on all hosts."""
+        """Count each task's ``what`` records ("start" or "end"), on ``host`` or on all hosts."""
         records = map(json.loads, self._store.lrange(key(self._id), 0, -1))
         return Counter(one["number"] for one in records if one["what"] == what and one["node"].endswith(host))
 
@@ -124,10 +124,10 @@ def test_adds_host_for_a_backlog_and_removes_it_without_interrupting_tasks(
     assert cloud.autoscale()["added"] == ["auto1"]
     address = cloud.cluster.model.hosts["auto1"].address
     assert address in cloud.cluster.on("h1", "nft list ruleset")
-    eventually(lambda: backlog.runs("begin", "@auto1"), what="it takes tasks", cluster=cloud.cluster)
+    eventually(lambda: backlog.runs("start", "@auto1"), what="it takes tasks", cluster=cloud.cluster)
     eventually(lambda: cloud.autoscale("REMOVE=auto1")["removed"], what="it is removed")
-    assert backlog.runs("begin", "@auto1") == backlog.runs("end", "@auto1")
-    assert set(backlog.runs("begin").values()) == {1}
+    assert backlog.runs("start", "@auto1") == backlog.runs("end", "@auto1")
+    assert set(backlog.runs("start").values()) == {1}
     assert cloud.calls() == ["out auto1", "in auto1"]
     assert cloud.is_cleaned_up()
     assert address not in cloud.cluster.on("h1", "nft list ruleset")
@@ -147,11 +147,11 @@ def test_dry_run_adds_no_host_and_an_idle_host_is_removed(cloud: Cloud, backlog:
 @pytest.mark.long
 def test_removes_host_reclaimed_by_the_cloud_and_reruns_its_tasks(cloud: Cloud, backlog: Backlog) -> None:
     assert cloud.autoscale()["added"] == ["auto1"]
-    eventually(lambda: backlog.runs("begin", "@auto1"), what="it takes tasks")
+    eventually(lambda: backlog.runs("start", "@auto1"), what="it takes tasks")
     subprocess.run(
         ["docker", "kill", cloud.cluster.container(cloud.machine)], check=True, timeout=WAIT_TIMEOUT
     )
-    interrupted = backlog.runs("begin", "@auto1").keys()
+    interrupted = backlog.runs("start", "@auto1").keys()
     eventually(lambda: backlog.runs("end").keys() >= interrupted, what="its tasks have run", every=1)
     backlog.purge()
     eventually(

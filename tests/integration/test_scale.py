@@ -70,12 +70,12 @@ class Load:
 
     def ran_once(self) -> None:
         self.wait()
-        for what in ("begin", "end"):
+        for what in ("start", "end"):
             counts = Counter(record["number"] for record in self.records(what))
             assert counts == dict.fromkeys(range(len(self.results)), 1)
 
     def most_at_once(self) -> int:
-        steps = [(record["at"], 1) for record in self.records("begin")]
+        steps = [(record["at"], 1) for record in self.records("start")]
         steps += [(record["at"], -1) for record in self.records("end")]
         most = now = 0
         for _, step in sorted(steps):
@@ -138,7 +138,7 @@ def waiting(cluster: LocalCluster, queue: str) -> tuple[int, int]:
 
 def wait_until_started(load: Load, number: int) -> None:
     eventually(
-        lambda: len(load.records("begin")) >= number,
+        lambda: len(load.records("start")) >= number,
         what=f"{number} tasks have started",
         cluster=load.cluster,
     )
@@ -183,7 +183,7 @@ def test_scales_greenlets_and_their_prefetch(cluster: LocalCluster, load: Load) 
     more.ran_once()
     end_times = sorted(record["at"] for record in more.records("end") if record["number"] < 6)
     assert (
-        min(record["at"] for record in more.records("begin") if record["number"] >= 6) >= end_times[-1] - 0.5
+        min(record["at"] for record in more.records("start") if record["number"] >= 6) >= end_times[-1] - 0.5
     )
 
 
@@ -232,7 +232,7 @@ def test_connection_loss_during_shutdown_terminates_and_redelivers_the_task(
         stop.wait(timeout=WAIT_TIMEOUT)
         assert load.records("end") == [], "it did not wait for the rest of the task"
     load.wait()
-    assert len(load.records("begin")) == 2
+    assert len(load.records("start")) == 2
     assert len(load.records("end")) == 1
 
 
@@ -251,7 +251,7 @@ def test_delayed_tasks_survive_a_broker_restart_without_workers(cluster: LocalCl
         load.send(10, 0.01, "io", countdown=12)
         supervisorctl(cluster, "restart", "rabbitmq")
     load.ran_once()
-    assert min(record["at"] for record in load.records("begin")) >= sent + 8
+    assert min(record["at"] for record in load.records("start")) >= sent + 8
 
 
 def test_delayed_tasks_arrive_soon_after_their_queue_recovers(cluster: LocalCluster, load: Load) -> None:
@@ -272,7 +272,7 @@ def test_delayed_tasks_arrive_soon_after_their_queue_recovers(cluster: LocalClus
     finally:
         queue_io("restart_server")
     load.wait(within=150)
-    assert Counter(record["number"] for record in load.records("begin")) == dict.fromkeys(range(5), 1)
+    assert Counter(record["number"] for record in load.records("start")) == dict.fromkeys(range(5), 1)
 
 
 def test_task_exceeding_the_consumer_timeout_is_dead_lettered(cluster: LocalCluster, load: Load) -> None:

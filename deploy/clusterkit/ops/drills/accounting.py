@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
@@ -32,7 +32,7 @@ RECOVERY: Final = (
 class Window:
     """The start and end of an injected fault, as Unix times. They are equal for an instant fault (a kill)."""
 
-    begin: float  # a key in saved run.json files: do not rename
+    start: float
     end: float
 
 
@@ -55,7 +55,7 @@ class Account:
     """Confirmed by the broker (with stock Celery: published without an error)."""
     once: int
     """Executed once."""
-    begun_again: int  # a key in saved run.json files: do not rename
+    started_again: int
     """Started more than once, for example because the worker died during the task."""
     completed_again: int
     """Completed more than once; the reason that tasks must be idempotent."""
@@ -96,13 +96,9 @@ class Account:
             number >= SPECIAL for number in self.dead
         )
 
-    def to_json(self) -> dict[str, Any]:
-        """Return the account as a JSON-serializable dict."""
-        return {**asdict(self), "lost": list(self.lost), "dead": list(self.dead)}
-
     @classmethod
     def of_json(cls, values: dict[str, Any]) -> Account:
-        """Build an account from the output of `to_json`."""
+        """Build an account from its JSON form."""
         delays = {name: Delays(**each) for name, each in values["delays"].items()}
         return cls(
             **{**values, "lost": tuple(values["lost"]), "dead": tuple(values["dead"]), "delays": delays}
@@ -145,7 +141,7 @@ def make(  # noqa: PLR0913 - one argument per data source
         sent=len(sent),
         confirmed=len(confirmed),
         once=sum(len(runs[number]) == 1 for number in completed),
-        begun_again=sum(len(each) > 1 for each in runs.values()),
+        started_again=sum(len(each) > 1 for each in runs.values()),
         completed_again=sum(count > 1 for count in completed.values()),
         lost=tuple(sorted(confirmed - finished)),
         dead=dead,
@@ -157,7 +153,7 @@ def make(  # noqa: PLR0913 - one argument per data source
         results_missing=sum(task_id(drill, number) not in there for number in finished),
         waiting=waiting,
         # An instantaneous fault has no length of its own: its effect lasts until all have recovered.
-        delays=_delays(sent, runs, Window(window.begin, window.end + recovery)),
+        delays=_delays(sent, runs, Window(window.start, window.end + recovery)),
         late_after=round(late_after, 3),
         recovery=recovery,
         revoked=len(revoked),
@@ -188,7 +184,7 @@ def _delays(
 
 
 def _part(at: float, window: Window) -> str:
-    if at < window.begin:
+    if at < window.start:
         return "before"
     return "during" if at <= window.end else "after"
 
@@ -220,7 +216,7 @@ def _recovery(
             last = max(last, one.answered)
         finishes = [run.end for run in runs[number] if run.end is not None]
         # A task sent before the fault is late too if the fault interrupted it.
-        if one.special or not finishes or min(finishes) < window.begin:
+        if one.special or not finishes or min(finishes) < window.start:
             continue
         if min(finishes) - one.sent - work(number) > late_after:
             last = max(last, min(finishes))

@@ -19,13 +19,15 @@ if TYPE_CHECKING:
     from clusterkit.ops.drills.publish_log import Sent
 
 RESULT: Final = "run.json"
+#: Deprecated JSON keys: still read from older runs, and written as well as the new keys for users' scripts.
+_RENAMED: Final = {"begin": "start", "begun_again": "started_again"}
 
 
 @dataclass(frozen=True)
 class Timeline:
-    """Per-second counts of a drill's confirmed, executed and refused tasks. ``begin`` is a Unix time."""
+    """Per-second counts of a drill's confirmed, executed and refused tasks. ``start`` is a Unix time."""
 
-    begin: float  # a key in saved run.json files: do not rename
+    start: float
     confirmed: tuple[int, ...]
     executed: tuple[int, ...]
     refused: tuple[int, ...]
@@ -121,8 +123,10 @@ class Run:
 
     def to_json(self) -> dict[str, Any]:
         """Return the run as a JSON-serializable dict."""
-        outcomes = [{**asdict(each), "ledger": each.ledger.to_json()} for each in self.outcomes]
-        return {**asdict(self), "well": self.well, "outcomes": outcomes}
+        values = asdict(self)
+        for part in (each[name] for each in values["outcomes"] for name in ("window", "ledger", "timeline")):
+            part.update({old: part[new] for old, new in _RENAMED.items() if new in part})
+        return {**values, "well": self.well}
 
     def write(self, directory: Path) -> None:
         """Write the run to `run.json` in ``directory``."""
@@ -146,6 +150,8 @@ def read(directory: Path) -> Run:
 
 
 def _outcome(values: dict[str, Any]) -> Outcome:
+    for part in ("window", "ledger", "timeline"):
+        values[part] = {_RENAMED.get(key, key): value for key, value in values[part].items()}
     line: dict[str, Any] = {
         name: tuple(each) if isinstance(each, list) else each for name, each in values["timeline"].items()
     }

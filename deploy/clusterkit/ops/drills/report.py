@@ -122,7 +122,7 @@ def _seen(outcome: Outcome) -> str:
         f"{len(account.lost)} lost" + (f" ({_numbers(account.lost)})" if account.lost else ""),
     ]
     for count, what in (
-        (account.begun_again, "started more than once"),
+        (account.started_again, "started more than once"),
         (account.completed_again, "completed more than once"),
         (len(account.dead), "dead-lettered"),
         (account.refused, f"refused with an error, of which {account.refused_but_ran} ran"),

@@ -59,7 +59,7 @@ COLUMNS: Final[dict[str, Callable[[Outcome], str]]] = {
     "confirmed": lambda outcome: str(outcome.ledger.confirmed),
     "ran once": lambda outcome: str(outcome.ledger.once),
     "lost": _lost,
-    "started twice": lambda outcome: _count(outcome.ledger.begun_again),
+    "started twice": lambda outcome: _count(outcome.ledger.started_again),
     "done twice": lambda outcome: _count(outcome.ledger.completed_again),
     "dead letters": lambda outcome: _count(len(outcome.ledger.dead)),
     "revoked": _revoked,

@@ -23,7 +23,7 @@ def svg(outcome: Outcome) -> str:
     seconds = max(len(line.confirmed), 1)
     rate = _nice(max([*line.confirmed, *line.executed, *line.refused, 1]))
     delay = _nice(max([each for each in line.delay if each is not None] + [0.1]))
-    start, end = outcome.window.begin - line.begin, outcome.window.end - line.begin
+    start, end = outcome.window.start - line.start, outcome.window.end - line.start
     parts = [
         _band(start, end, seconds),
         _axis(_RATE, rate, "tasks/s"),

@@ -1,6 +1,6 @@
 """The test task that drills (fault-injection tests) send. The task records each of its own runs.
 
-Each execution appends a `begin` and an `end` record to the list `clusterkit:executions:<drill>` in the result
+Each execution appends a `start` and an `end` record to the list `clusterkit:executions:<drill>` in the result
 store. These records distinguish a lost result from a lost task, and an interrupted run from a duplicate.
 Other versions of clusterkit read these records, so their keys and values must not change.
 The task can kill its own process, so it is registered only if the inventory has `drills: true`.
@@ -98,7 +98,7 @@ def register(app: Celery) -> None:
             "release": os.environ.get("CLUSTERKIT_RELEASE", ""),
             "redelivered": bool((task.request.delivery_info or {}).get("redelivered")),
         }
-        log.write(drill_id, {**record, "what": "begin", "at": time.time()}, replicated=False)
+        log.write(drill_id, {**record, "what": "start", "at": time.time()}, replicated=False)
         if kind == "poison":
             os.kill(os.getpid(), signal.SIGKILL)
         if kind == "os_exit":

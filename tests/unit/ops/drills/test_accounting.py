@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -37,7 +37,7 @@ def run(number: int, start: float = 50.1, end: float | None = 50.2, run_id: str 
         "release": "r",
         "redelivered": False,
     }
-    records = [{**record, "what": "begin", "at": start}]
+    records = [{**record, "what": "start", "at": start}]
     return records if end is None else [*records, {**record, "what": "end", "at": end}]
 
 
@@ -67,7 +67,7 @@ def test_a_task_that_ran_once_is_counted_only_as_such() -> None:
     account = make_account([confirmed(1)], run(1))
     assert (account.sent, account.confirmed, account.once) == (1, 1, 1)
     assert not any(
-        (account.lost, account.dead, account.begun_again, account.completed_again, account.results_missing)
+        (account.lost, account.dead, account.started_again, account.completed_again, account.results_missing)
     )
     assert account.well
 
@@ -119,7 +119,7 @@ def test_distinguishes_started_twice_from_completed_twice() -> None:
         *run(2, run_id="d"),
     ]
     account = make_account([confirmed(1), confirmed(2)], records)
-    assert (account.begun_again, account.completed_again, account.once) == (2, 1, 0)
+    assert (account.started_again, account.completed_again, account.once) == (2, 1, 0)
 
 
 def test_a_duplicate_record_counts_once() -> None:
@@ -232,7 +232,7 @@ def test_recovery_is_zero_without_late_tasks() -> None:
 
 def test_account_round_trips_through_json() -> None:
     account = make_account([confirmed(1), confirmed(2)], run(1))
-    assert Account.of_json(json.loads(json.dumps(account.to_json()))) == account
+    assert Account.of_json(json.loads(json.dumps(asdict(account)))) == account
 
 
 @pytest.mark.parametrize(("share", "value"), [(0.5, 2), (0.95, 4), (0, 1)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 import signal
 import subprocess
@@ -205,6 +206,16 @@ def test_run_round_trips_through_its_directory(run: Run, tmp_path: Path) -> None
     run.write(tmp_path)
     assert outcome.read(tmp_path) == run
     assert not run.well, "two of its tasks are lost"
+
+
+def test_deprecated_keys_are_still_written_and_read(run: Run, tmp_path: Path) -> None:
+    saved = run.to_json()
+    for each in saved["outcomes"]:
+        assert each["window"].pop("start") == each["window"]["begin"]
+        assert each["timeline"].pop("start") == each["timeline"]["begin"]
+        assert each["ledger"].pop("started_again") == each["ledger"]["begun_again"]
+    (tmp_path / "run.json").write_text(json.dumps(saved))
+    assert outcome.read(tmp_path) == run
 
 
 def test_a_run_that_stopped_early_fails(run: Run) -> None:
