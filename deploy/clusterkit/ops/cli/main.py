@@ -357,13 +357,12 @@ cluster_commands.command()(diagnostics.audit)
 @cluster_commands.command()
 def rotate(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    authority: Annotated[
-        bool, typer.Option("--authority", help="Also replace the CA (in three steps).")
-    ] = False,
+    new_ca: Annotated[bool, typer.Option("--new-ca", help="Also replace the CA (in three steps).")] = False,
     if_due: Annotated[
         bool,
         typer.Option("--due", "--if-due", help="Renew only certificates that expire within 90 days."),
     ] = False,
+    old_option: Annotated[bool, typer.Option("--authority", hidden=True)] = False,
 ) -> None:
     """Renew the hosts' TLS certificates.
 
@@ -373,15 +372,18 @@ def rotate(
     \b
     Examples:
       clusterkit cluster rotate --cluster lab
-      clusterkit cluster rotate --cluster lab --authority
+      clusterkit cluster rotate --cluster lab --new-ca
       clusterkit cluster rotate --cluster lab --due   # for a timer
     """
     from clusterkit.ops.config.cluster_files import CA_FILE
     from clusterkit.ops.remote import certificates
 
-    if if_due and authority:
+    if old_option:
+        stderr.print("[yellow]warning[/] AUTHORITY (--authority) is deprecated: use NEW_CA (--new-ca)")
+        new_ca = True
+    if if_due and new_ca:
         raise BadInputError(
-            "--if-due cannot be combined with --authority",
+            "--if-due cannot be combined with --new-ca",
             next_step="use --if-due alone: that option also replaces the CA when the CA is close to expiry",
         )
     loaded = load_deployed(cluster)
@@ -390,14 +392,14 @@ def rotate(
         print_line(due.line())
         if not due:
             return
-        authority = due.ca
+        new_ca = due.ca
     # Imported late, so that a timer with nothing to renew does not load Celery and Ansible.
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations import rotate
 
-    expiry = rotate.rotate(loaded, stderr, ca=authority, only=due.hosts if due else ())
+    expiry = rotate.rotate(loaded, stderr, ca=new_ca, only=due.hosts if due else ())
     views.show_certificates(expiry, stdout)
-    if authority:
+    if new_ca:
         print_line(
             f"the CA was replaced: copy {loaded.state_dir / CA_FILE} to every client that has the old one"
         )

@@ -76,8 +76,8 @@ Everyday targets
 CLUSTER= names the cluster (default: local), and can also be set in the environment. JSON=yes prints JSON.
 `make help` lists all targets with their variables.
 """
-#: Variables that the introduction explains, omitted from each target.
-_COMMON = {"CLUSTER", "JSON"}
+#: Omitted from each target: the variables that the introduction explains, and a deprecated one.
+_UNLISTED = {"CLUSTER", "JSON", "AUTHORITY"}
 _TITLES = {
     "cluster": "Clusters",
     "broker": "Brokers",
@@ -98,7 +98,7 @@ def _targets() -> str:
         lines = sections[target.rpartition("-")[0]]
         lines.append(f"  {target:18}{command.get_short_help_str(200)}")
         for variable in make.variables(command).values():
-            if variable.name not in _COMMON:
+            if variable.name not in _UNLISTED:
                 text = textwrap.wrap(_one_line(variable.help).rstrip("."), 68)
                 lines.append(f"{'':20}{_signature(variable):22}{text[0]}")
                 lines += [f"{'':42}{line}" for line in text[1:]]
@@ -133,7 +133,7 @@ def _cli() -> str:
     rows = []
     for target, command in sorted(make.targets().items(), key=lambda item: "-" not in item[0]):
         names = [
-            f"`{_signature(one)}`" for one in make.variables(command).values() if one.name not in _COMMON
+            f"`{_signature(one)}`" for one in make.variables(command).values() if one.name not in _UNLISTED
         ]
         rows.append(f"| `{target}` | {command.get_short_help_str(200)} | {' '.join(names)} |\n")
     return _CLI + "".join(rows)

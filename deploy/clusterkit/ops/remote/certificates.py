@@ -77,7 +77,7 @@ class Certificates:
         """Return a message for each certificate that is untrusted or expires within 60 days."""
         found, command = [], self.command
         if self.ca_expiry and self.ca_expiry - self.now < RENEW_BEFORE:
-            command += " AUTHORITY=1"  # no certificate outlives its CA, so renewing only those would not help
+            command += " NEW_CA=1"  # no certificate outlives its CA, so renewing only those would not help
             found.append(f"the certificate authority {_describe_expiry(self.ca_expiry, self.now)}: {command}")
         expiring = [one for one in self.served if one.expiry and one.expiry - self.now < RENEW_BEFORE]
         found += [

@@ -308,7 +308,7 @@ def _issued(
     if state.ca.end <= now:
         raise PreflightError(
             f"the certificate authority in {directory} expired on {state.ca.end:%Y-%m-%d}",
-            next_step="make cluster-rotate AUTHORITY=1",
+            next_step="make cluster-rotate NEW_CA=1",
         )
     return {
         name: existing

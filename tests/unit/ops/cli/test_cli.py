@@ -29,6 +29,8 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
         (("cluster", "up", "--colour"), 2, "--colour"),
         (("cluster", "status", "--cluster", "nowhere"), 13, "nowhere"),
         (("cluster", "check"), 2, "is now `clusterkit cluster status --probe`"),
+        (("cluster", "rotate", "--due", "--authority"), 2, "deprecated: use NEW_CA"),
+        (("cluster", "rotate", "--due", "--authority"), 2, "cannot be combined with --new-ca"),
         (("drill", "list"), 2, "is now `clusterkit drill --list`"),
         (("drill", "--table", "a", "b"), 2, "repeat --table"),
         (("cluster", "status", "--probe", "--watch"), 2, "cannot be combined"),

@@ -107,6 +107,7 @@ def test_passes_values_verbatim(typed: Typed, value: str) -> None:
         (["cluster-drain", "HOST=h4", "FORCE=yes"], ["cluster", "drain", "--force", "h4"]),
         (["cluster-drain", "HOST=h4", "FORCE=1", "JSON=true"], ["cluster", "drain", "--force", "--json"]),
         (["cluster-drain", "HOST=h4", "FORCE=0", "REASON="], ["cluster", "drain", "h4"]),
+        (["cluster-rotate", "AUTHORITY=1"], ["cluster", "rotate", "--authority"]),
         (["cluster-scale", "N=8", "NODE=cpu"], ["cluster", "scale", "cpu", "8"]),
         (["dlq-replay", "ID=a1 b2"], ["dlq", "replay", "a1", "b2"]),
         (["compare", "N=4", "TASK=m:f"], ["compare", "-n", "4", "m:f"]),

@@ -76,7 +76,7 @@ def test_advises_rotating_an_expiring_ca() -> None:
     left = 30 * DAY
     ca, certificate = found(good_for(left), ca=left).problems()
     assert ca.startswith("the certificate authority expires on 2026-05-31 12:00 UTC, in 30 days: ")
-    assert all(problem.endswith(f"{ROTATE} AUTHORITY=1") for problem in (ca, certificate))
+    assert all(problem.endswith(f"{ROTATE} NEW_CA=1") for problem in (ca, certificate))
 
 
 def test_reports_certificate_from_an_untrusted_ca() -> None:
