@@ -11,10 +11,9 @@
       - rabbitmq_definitions.users | selectattr('name', 'eq', rabbitmq_operator_user) | selectattr('tags', 'contains', 'administrator') | length == 1
       - not rabbitmq_tls or (rabbitmq_ca is truthy and rabbitmq_certificate is truthy and rabbitmq_key is truthy)
     fail_msg: >-
-      The broker cannot be set up. rabbitmq_name ({{ rabbitmq_name }}) has to consist of letters, digits, - and _;
-      rabbitmq_members ({{ rabbitmq_members | map(attribute='name') | join(', ') }}) has to have this host once, and for
-      each an IPv4 address ({{ rabbitmq_members | map(attribute='address') | join(', ') }});
-      rabbitmq_cookie has to consist of at least 20 letters and digits; rabbitmq_plugins ({{ rabbitmq_plugins | join(', ') }})
-      has to contain rabbitmq_management; the user {{ rabbitmq_operator_user }} (rabbitmq_operator_user) has to be among
-      the users of rabbitmq_definitions, with the tag administrator; and rabbitmq_tls needs rabbitmq_ca,
-      rabbitmq_certificate and rabbitmq_key.
+      The broker cannot be set up. rabbitmq_name ({{ rabbitmq_name }}) must consist of letters, digits, - and _.
+      rabbitmq_members ({{ rabbitmq_members | map(attribute='name') | join(', ') }}) must list this host once, and
+      only IPv4 addresses ({{ rabbitmq_members | map(attribute='address') | join(', ') }}).
+      rabbitmq_cookie must be at least 20 letters and digits. rabbitmq_plugins ({{ rabbitmq_plugins | join(', ') }})
+      must include rabbitmq_management. rabbitmq_operator_user ({{ rabbitmq_operator_user }}) must be an administrator
+      in rabbitmq_definitions. rabbitmq_tls requires rabbitmq_ca, rabbitmq_certificate and rabbitmq_key.

@@ -10,9 +10,8 @@
       - valkey_address in valkey_addresses
       - not valkey_tls or valkey_certificate.keys() | symmetric_difference(['ca', 'certificate', 'key']) | length == 0
     fail_msg: >-
-      The result store cannot be set up. valkey_passwords has to have one of at least 20 letters and digits for each of
-      valkey_users ({{ valkey_users | map(attribute='name') | join(', ') }});
-      valkey_maxmemory ({{ valkey_maxmemory }}) has to be a number with a unit, such as 1gb;
-      valkey_addresses ({{ valkey_addresses | join(', ') }}) has to hold 1, 3 or another odd number of addresses, so
-      that a majority can choose the master, and valkey_address ({{ valkey_address }}) among them; with valkey_tls,
-      valkey_certificate has to have ca, certificate and key.
+      The result store cannot be set up. valkey_passwords needs a password of at least 20 letters and digits for each of
+      valkey_users ({{ valkey_users | map(attribute='name') | join(', ') }}).
+      valkey_maxmemory ({{ valkey_maxmemory }}) must be a number with a unit, such as 1gb.
+      valkey_addresses ({{ valkey_addresses | join(', ') }}) must list an odd number of addresses, for a quorum, including
+      valkey_address ({{ valkey_address }}). With valkey_tls, valkey_certificate must contain ca, certificate and key.
