@@ -1,4 +1,4 @@
-"""The example Celery app. To run your own app on a cluster, you need only the last line: `configure(app)`."""
+"""The example Celery app."""
 
 from celery import Celery
 
@@ -26,4 +26,5 @@ app.conf.beat_schedule = {
 # if you do not use it.
 app.conf.clusterkit_callables = ["tasks.compute", "tasks.probes"]
 
+# Optional: workers do not need this call. It connects other programs that set $CLUSTERKIT_CONFIG.
 configure(app)

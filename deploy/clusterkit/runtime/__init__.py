@@ -1,6 +1,6 @@
 """The library that workers and producers import.
 
-An existing Celery app needs one call:
+A cluster runs an app unchanged. A program that submits tasks can connect its app with one call:
 
 ```python
 from celery import Celery

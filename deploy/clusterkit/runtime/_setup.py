@@ -49,7 +49,8 @@ class PatchStep(bootsteps.Step):
 def configure(app: Celery) -> Celery:
     """Prepare ``app`` to run on a cluster, and return it.
 
-    Call this function before or after the app's own configuration. If ``$CLUSTERKIT_CONFIG`` names a cluster
+    The cluster's services and hooks do this automatically; call it in your own programs that submit tasks.
+    It may be called again, before or after the app's configuration. If ``$CLUSTERKIT_CONFIG`` names a cluster
     file (addresses and credentials), the app connects to that cluster. If the variable is unset, as in tests,
     the app only gains clusterkit's built-in tasks and keeps Celery's settings, routing and worker.
 
@@ -57,19 +58,25 @@ def configure(app: Celery) -> Celery:
         NoClusterError: ``$CLUSTERKIT_CONFIG`` names a file that does not exist.
         BadInputError: the cluster file is invalid, or ``$CLUSTERKIT_NODE_FILE`` is missing or invalid.
     """
+    if not is_configured(app):
+        probe.register(app)
+        calls.register(app)
+        errbacks.register(app)
     app.clusterkit_assigned = apps.assigned(app)
     apps.replace(app, "amqp", CapturableAMQP)
     if app.set_as_current:
         # Celery makes the app current only in the thread that created it. In other threads, such as a web
         # server's, a @shared_task would be sent to a broker on localhost.
         app.set_default()
-    probe.register(app)
-    calls.register(app)
-    errbacks.register(app)
     path = os.environ.get(CONFIG_VARIABLE)
     if path:
         join(app, ClusterFile.load(path))
     return app
+
+
+def is_configured(app: Celery) -> bool:
+    """Return whether ``app`` has been passed to `configure`."""
+    return hasattr(app, "clusterkit_assigned")
 
 
 def protect(app: Celery) -> Celery:
@@ -85,7 +92,7 @@ def protect(app: Celery) -> Celery:
     now = apps.assigned(app)
     before = getattr(app, "clusterkit_assigned", now)
     settings = {**NO_LOSS, **OPERATION}
-    app.conf.update({name: value for name, value in settings.items() if now.get(name) == before.get(name)})
+    apps.assign(app, **{name: one for name, one in settings.items() if now.get(name) == before.get(name)})
     apps.renew_tasks(app, settings)
     if os.environ.get("CLUSTERKIT_NODE_FILE"):
         from clusterkit.runtime._worker import resize  # noqa: PLC0415 - producers do not import the worker
@@ -113,6 +120,7 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
     service = os.environ.get("CLUSTERKIT_SERVICE", cluster.role)
     brokers = cluster.broker_url.split(";")
     apps.ignore_environment(app)
+    apps.forget_connections(app)
     apps.hold(
         app,
         # Shuffled once, to spread processes over the brokers. Celery's "shuffle" strategy picks again at each
@@ -120,6 +128,8 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
         broker_url=";".join(random.sample(brokers, len(brokers))),
         broker_read_url=None,
         broker_write_url=None,
+        broker_transport=None,
+        broker_login_method=None,
         broker_failover_strategy="round-robin",
         broker_use_ssl=_broker_tls(cluster),
         result_expires=cluster.result_expires,

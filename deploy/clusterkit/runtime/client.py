@@ -32,7 +32,7 @@ from clusterkit.runtime._config.cluster_file import (
     ClusterFile,
 )
 from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime._setup import configure, is_configured, join
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import describe_store, ping_store
 from clusterkit.runtime.errors import (
@@ -87,7 +87,7 @@ def connect(
     variable is unset, use the cluster named in `$CLUSTER`, or the cluster named "local".
 
     Args:
-        app: An app that was passed to `configure`. Default: a new `ScriptApp`.
+        app: The app; it is passed to `configure` if necessary. Default: a new `ScriptApp`.
         cluster: The name of a cluster that was deployed from this checkout.
         path: A cluster file (addresses and credentials). It takes precedence over `cluster`.
         timeout: Seconds to wait for the broker, and again for the result store.
@@ -101,7 +101,8 @@ def connect(
     file = ClusterFile.load(named or find_file(cluster or os.environ.get("CLUSTER") or DEFAULT_CLUSTER))
     if app:
         _check_tasks(app, file)
-    app = join(app or configure(ScriptApp("client")), file)
+    app = app or ScriptApp("client")
+    join(app if is_configured(app) else configure(app), file)
     app.set_current()
     app.set_default()
     connect_broker(app, file, timeout).release()

@@ -83,6 +83,10 @@ def test_celery_loads_the_bare_app() -> None:
     assert done.returncode == 0, done.stderr
 
 
+def test_the_file_that_marks_releases_with_an_entry_point_exists() -> None:
+    assert (RUNTIME / "entry.py").is_file()
+
+
 def test_the_file_that_enables_the_watchdog_exists() -> None:
     tasks = "".join(file.read_text() for file in (ROOT / "ansible/roles/worker").rglob("*.yml"))
     assert "clusterkit/runtime/base/watchdog.py" in tasks

@@ -2,6 +2,7 @@
 # Role variables, derived from the extra variables that up.yml lists.
 worker_nodes: "{{ cluster.worker_nodes | selectattr('hosts', 'contains', inventory_hostname) }}"
 worker_app: "{{ cluster.celery_app }}"
+worker_entry_point: "{{ cluster_release.entry_point | default(true) }}"
 worker_release: "{{ cluster_release.id }}"
 worker_release_directory: "{{ cluster.home }}/releases"
 worker_home: "{{ cluster.home }}"

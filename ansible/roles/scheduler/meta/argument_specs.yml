@@ -9,6 +9,10 @@ argument_specs:
         type: str
         required: true
         description: The Celery app, as after celery -A; its beat_schedule is what runs.
+      scheduler_entry_point:
+        type: bool
+        default: true
+        description: Whether the release has C(clusterkit.runtime.entry). In an older release, the app configures itself.
       scheduler_release:
         type: str
         required: true

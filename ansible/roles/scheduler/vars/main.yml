@@ -14,9 +14,11 @@ __scheduler_beat:
   # No pid file: the service manager tracks the process.
   command: >-
     {{ __scheduler_unpack if scheduler_app_environment else '' }}{{ __scheduler_programs }}/celery
-    --app {{ scheduler_app }} beat --pidfile= --loglevel {{ scheduler_log_level }}
+    --app {{ 'clusterkit.runtime.entry:app' if scheduler_entry_point else scheduler_app }}
+    beat --pidfile= --loglevel {{ scheduler_log_level }}
   working_directory: "{{ __scheduler_state }}"
   environment:
+    CLUSTERKIT_APP: "{{ scheduler_app }}"
     CLUSTERKIT_CONFIG: "{{ __scheduler_config }}"
     CLUSTERKIT_SERVICE: scheduler
     CLUSTERKIT_RELEASE: "{{ scheduler_release }}"

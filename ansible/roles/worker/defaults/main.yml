@@ -4,3 +4,4 @@ worker_app_environments: {}
 worker_log_level: INFO
 worker_keep_removed: false
 worker_wait: true
+worker_entry_point: true

@@ -18,6 +18,10 @@ argument_specs:
         type: str
         required: true
         description: The Celery app, as after celery -A.
+      worker_entry_point:
+        type: bool
+        default: true
+        description: Whether the release has C(clusterkit.runtime.entry). In an older release, the app configures itself.
       worker_release: &worker_release
         type: str
         required: true

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import importlib
+import importlib.util
 import json
 import os
 import runpy
@@ -25,6 +25,8 @@ from typing import Final
 
 #: Placeholder for the slot in arguments and in $CLUSTERKIT_SERVICE.
 SLOT: Final = "{slot}"
+#: Older releases lack this module; their apps configure themselves.
+_ENTRY_POINT: Final = "clusterkit.runtime.entry"
 #: From prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
 #: None of these imports the app. The last two are the names in releases built before version 0.3.0.
@@ -42,6 +44,8 @@ def check(name: str, source: str) -> None:
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
     from clusterkit.runtime.manifest import manifest  # noqa: PLC0415
 
+    if importlib.util.find_spec(_ENTRY_POINT):
+        os.environ["CLUSTERKIT_APP"], name = name, f"{_ENTRY_POINT}:app"
     with os.fdopen(os.dup(1), "w") as output:
         os.dup2(2, 1)  # the app may print
         try:

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
+import threading
 from typing import TYPE_CHECKING, Any
 
+from celery import Celery
+from celery.app.annotations import resolve_all
+from celery.app.defaults import _TO_NEW_KEY, DEFAULTS
 from celery.app.utils import Settings
+from celery.utils.text import match_case
 from kombu.utils.imports import symbol_by_name
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Callable, Container, Mapping
 
-    from celery import Celery
+#: The callbacks of `patch_creation`.
+on_new_app: list[Callable[[Celery], object]] = []
 
 
 class _SettingsWithoutEnvironment(Settings):
@@ -43,17 +50,84 @@ def replace(app: Celery, part: str, required: type) -> None:
     vars(app).pop(part, None)
 
 
-def hold(app: Celery, **settings: Any) -> None:
-    """Keep ``settings`` in force: apply them now, and again after Celery loads the app's configuration.
+class _Overrides:
+    """The settings that clusterkit has assigned to one app, and the app's values that they replaced.
+
+    Celery loads an app's configuration at the first read, and again at each later `config_from_object`.
+    """
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._written: dict[str, Any] = {}
+        self.replaced: dict[str, Any] = {}
+        self.held: dict[str, Any] = {}
+        self.ignores_environment = False
+        app.on_after_configure.connect(self._after_load, weak=False)
+
+    @classmethod
+    def of(cls, app: Celery) -> _Overrides:
+        if not hasattr(app, "clusterkit_overrides"):
+            app.clusterkit_overrides = cls(app)
+        found: _Overrides = app.clusterkit_overrides
+        return found
+
+    def assigned_by_app(self) -> dict[str, Any]:
+        def is_written(name: str, value: Any) -> bool:
+            return name in self._written and self._written[name] is value
+
+        return {
+            _TO_NEW_KEY.get(key, key): value
+            for key, value in assigned(self._app).items()
+            if not (is_written(key, value) or is_written(_TO_NEW_KEY.get(key, key), value))
+        }
+
+    def write(self, settings: Mapping[str, Any]) -> None:
+        app = self._app
+        self.replaced |= self.assigned_by_app()
+        self._written |= settings
+        app._preconf.update(settings)  # each load starts from these
+        app._preconf_set_by_auto.update(settings)  # or Celery refuses to mix them with old-style names
+        app.conf.update(settings)
+        if app.configured and app.conf.prefix:
+            self._override_namespaced()
+
+    def _override_namespaced(self) -> None:
+        """Also assign names such as Django's CELERY_BROKER_URL: before Celery 5.7, they take precedence."""
+        conf = self._app.conf
+        for name in self._written.keys() & conf.changes.keys():
+            if conf[name] is not conf.changes[name]:
+                key = match_case(conf.prefix + name, conf.prefix)
+                conf[key] = self._written[key] = conf.changes[name]
+
+    def _after_load(self, **_: Any) -> None:
+        if self.ignores_environment:
+            ignore_environment(self._app)
+        self.write(self.held)
+        renew_tasks(self._app, self._written)  # an earlier receiver may have used tasks
+
+
+def assign(app: Celery, **settings: Any) -> None:
+    """Override the app's configuration with ``settings``. A later assignment to ``app.conf`` still applies.
 
     This function reads no setting, because a read would make Celery load the configuration too early.
     """
+    _Overrides.of(app).write(settings)
 
-    def update(**_: Any) -> None:
-        app.conf.update(settings)
 
-    update()
-    app.on_after_configure.connect(update, weak=False)
+def hold(app: Celery, **settings: Any) -> None:
+    """Keep ``settings`` in force: `assign` them now, and again after Celery loads the app's configuration."""
+    _Overrides.of(app).held |= settings
+    assign(app, **settings)
+
+
+def own(app: Celery) -> Settings:
+    """Load the configuration of ``app``, and return a copy without the effects of `assign` and `hold`."""
+    conf, overrides = app.conf.finalize(), _Overrides.of(app)
+    # Before Celery 5.7, the last mapping has the assigned values as well as the defaults.
+    given = Settings(
+        overrides.replaced | overrides.assigned_by_app(), conf.defaults[:-1], conf._keys, conf.prefix
+    )
+    return Settings({name: given.get(name, default) for name, default in DEFAULTS.items()})
 
 
 def ignore_environment(app: Celery) -> None:
@@ -61,8 +135,28 @@ def ignore_environment(app: Celery) -> None:
 
     The variables stay set: the app's settings module, its tasks and their child processes may read them.
     """
+    _Overrides.of(app).ignores_environment = True
     # A normal assignment would create a setting named `__class__`.
     object.__setattr__(app.conf, "__class__", _SettingsWithoutEnvironment)
+
+
+def forget_connections(app: Celery) -> None:
+    """Discard the connection pool and the result backend that ``app`` created from its earlier settings."""
+    app._pool = app._backend_cache = None
+    app._local = threading.local()
+
+
+def patch_creation() -> None:
+    """Pass each Celery app that this process creates from now on to the callbacks in `on_new_app`."""
+    create = Celery.__init__
+
+    @functools.wraps(create)
+    def create_and_notify(app: Celery, *args: Any, **options: Any) -> None:
+        create(app, *args, **options)
+        for callback in on_new_app:
+            callback(app)
+
+    Celery.__init__ = create_and_notify
 
 
 def assigned(app: Celery) -> dict[str, Any]:
@@ -75,10 +169,15 @@ def renew_tasks(app: Celery, settings: Container[str]) -> None:
 
     Celery copies settings into a task's class only once. Values that the task defines itself are kept.
     """
-    for task in app._tasks.values():  # `app.tasks` would finalize the app
-        kind = type(task)
+    tasks = list(app._tasks.values())  # `app.tasks` would finalize the app
+    # Tasks inherit the values that Celery copied into a base class.
+    leaves = [*map(type, tasks), vars(app).get("Task", object)]
+    for kind in {base for leaf in leaves for base in leaf.__mro__ if vars(base).get("__bound__")}:
         # Attributes that the class defined itself come before `__bound__`.
         copied = set(itertools.dropwhile(lambda name: name != "__bound__", vars(kind)))
-        for attribute, setting in task.from_config:
+        copied = copied.difference(*resolve_all(app.annotations, kind))
+        for attribute, setting in kind.from_config:
             if attribute in copied and setting in settings:
                 setattr(kind, attribute, app.conf[setting])
+    for task in tasks:
+        task._exec_options = None  # caches the serializer

@@ -24,6 +24,7 @@ class Role(enum.Flag):
     CONSUMER = enum.auto()  # a worker with clusterkit's consumer; drills also run Celery's own
     GEVENT_WORKER = enum.auto()
     DEAD_LETTER_READER = enum.auto()
+    RELEASE_HOOK = enum.auto()
 
 
 @dataclass(frozen=True)
@@ -169,6 +170,15 @@ PATCHES: Final = (
         roles=Role.GEVENT_WORKER,
         requires=("gevent.subprocess:fork",),
         test="test_no_greenlet_runs_between_fork_and_exec",
+    ),
+    Patch(
+        "apps:patch_creation",
+        fixes="Celery has no signal for a new app, so a hook's command would send tasks to the broker in the"
+        " app's own settings.",
+        versions="Celery 5.7",
+        roles=Role.RELEASE_HOOK,
+        requires=("celery:Celery.__init__",),
+        test="test_apps_in_a_hook_use_the_cluster",
     ),
 )
 _applied: Final[set[Patch]] = set()

@@ -8,6 +8,7 @@ from celery.app.defaults import DEFAULTS
 
 if TYPE_CHECKING:
     from celery import Celery
+    from celery.app.utils import Settings
 
 #: Describes what replaces a setting. For other settings the effective value is shown.
 _INSTEAD: Final = {
@@ -27,12 +28,12 @@ _EQUIVALENT: Final = ("beat_scheduler", "django_celery_beat.schedulers:DatabaseS
 _IGNORED: Final = ("broker_", "task_routes")
 
 
-def non_default(app: Celery) -> dict[str, str]:
+def non_default(settings: Settings) -> dict[str, str]:
     """Return the settings that differ from Celery's defaults, as text without passwords."""
     return {
-        name: _text(app.conf.get(name))
+        name: _text(settings[name])
         for name, default in DEFAULTS.items()
-        if not name.startswith(_IGNORED) and app.conf.get(name) != default
+        if not name.startswith(_IGNORED) and settings[name] != default
     }
 
 

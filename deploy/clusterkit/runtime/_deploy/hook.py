@@ -35,6 +35,18 @@ TIMED_OUT: Final = 124
 _GRACE: Final = 10
 #: Only this many trailing characters of a command's output are kept.
 _MAX_OUTPUT: Final = 100_000
+#: Connects the Celery apps of a hook's Python programs to the cluster, then runs the module that it hides.
+_SITECUSTOMIZE: Final = """\
+import importlib.machinery, os, runpy, sys
+
+sys.path.remove(os.path.dirname(__file__))
+if sys.prefix == {prefix!r} and "CLUSTERKIT_CONFIG" in os.environ:
+    from clusterkit.runtime._deploy.user_app import configure_new_apps
+
+    configure_new_apps()
+if hidden := importlib.machinery.PathFinder.find_spec(__name__):
+    runpy.run_path(hidden.origin, run_name=__name__)
+"""
 
 
 @dataclass(frozen=True)
@@ -74,6 +86,8 @@ def run(order: HookOrder) -> list[CommandResult]:
         # Unbuffered, or a Python program that is killed on timeout would lose its output.
         variables = {"PYTHONUNBUFFERED": "1", **order.variables, "CLUSTERKIT_CONFIG": str(cluster_file)}
         variables["CLUSTERKIT_APP_FOLDER"] = str(_app_folder())
+        Path(folder, "sitecustomize.py").write_text(_SITECUSTOMIZE.format(prefix=sys.prefix), "utf-8")
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, variables.get("PYTHONPATH")]))
         # Always UTF-8; os.environ would use the locale's encoding.
         environment = os.environb | {name.encode(): value.encode() for name, value in variables.items()}
         environment[b"PATH"] = os.fsencode(Path(sys.executable).parent) + b":" + environment[b"PATH"]

@@ -14,19 +14,17 @@ import json
 import os
 import sys
 from collections.abc import Mapping
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.app.defaults import DEFAULTS
 from celery.app.trace import task_has_custom
-from celery.app.utils import find_app
 
-import clusterkit.runtime
 from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime._compat import apps
 from clusterkit.runtime._config import overridden_settings, queues
 from clusterkit.runtime._config.no_loss import NO_LOSS
+from clusterkit.runtime._deploy.user_app import load
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util.memory import resident
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
@@ -52,7 +50,7 @@ def manifest(app: Celery) -> dict[str, Any]:
     a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
 
     Raises:
-        BadInputError: The app has no tasks, was not passed to `configure`, or has an async or generator task.
+        BadInputError: The app has no tasks, or has an async or generator task.
     """
     app.loader.import_default_modules()
     app.finalize()
@@ -78,11 +76,6 @@ def manifest(app: Celery) -> dict[str, Any]:
 
 def _check(app: Celery) -> None:
     modules = {type(task).__module__ for name, task in app.tasks.items() if not name.startswith("celery.")}
-    if not any(module.startswith(_KIT) for module in modules):
-        raise BadInputError(
-            f"the app {app.main} is not configured for a cluster",
-            next_step="call configure(app); see docs/howto/bring-your-own-app.md",
-        )
     if all(module.startswith(_KIT) for module in modules):
         raise BadInputError(
             f"the app {app.main} has no task of its own",
@@ -143,30 +136,13 @@ def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
             yield from dict(routes).items()
 
 
-def _own_settings(name: str) -> dict[str, str]:
-    """Return the app's settings without `configure`. This alters the process, so run it in a child."""
-    devnull = os.open(os.devnull, os.O_WRONLY)
-    for output in (_STDOUT, _STDERR):  # the second import prints the same
-        os.dup2(devnull, output)
-    clusterkit.runtime.configure = lambda app: app
-    return overridden_settings.non_default(find_app(name))
-
-
 def _inspect_app(name: str) -> dict[str, Any]:
-    """Import the app `name` and return its manifest, plus the `settings` that the cluster overrides.
-
-    The first of two imports runs in a child process, so that it does not count towards `memory`.
-    """
-    with ProcessPoolExecutor(1, get_context("fork")) as other:
-        own = other.submit(_own_settings, name)
-    try:
-        app = find_app(name)
-    except SystemExit as error:
-        raise BadInputError(f"importing the app {name} exits the process (exit {error.code})") from error
+    """Import the app `name` and return its manifest, plus the `settings` that the cluster overrides."""
+    app = load(name)
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
         protect(app)
     found = manifest(app)
-    settings = {} if own.exception() else own.result()
+    settings = overridden_settings.non_default(apps.own(app))
     if queue := settings.get("task_default_queue"):
         found["named"]["task_default_queue"] = queue
     return {**found, "settings": overridden_settings.replaced(settings, app)}

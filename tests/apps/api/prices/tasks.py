@@ -3,11 +3,9 @@
 import httpx
 from celery import Celery
 
-from clusterkit.runtime import configure
 from prices.settings import settings
 
 app = Celery("prices")
-configure(app)  # the added line
 
 supplier = httpx.Client(
     base_url=str(settings.supplier),

@@ -5,9 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fastapi import FastAPI, HTTPException
 
+from clusterkit.runtime import configure
 from prices import tasks
 from prices.settings import settings
 
+configure(tasks.app)
 web = FastAPI()
 waiting = ThreadPoolExecutor(100)  # up to 100 requests wait for a task at once; further ones queue
 

@@ -8,9 +8,7 @@ import time
 import celery
 from celery import Celery
 
-from clusterkit.runtime import configure
-
-app = configure(Celery("ledger"))
+app = Celery("ledger")
 
 #: Tests rewrite this value to create a new release.
 VERSION = "one"

@@ -11,10 +11,9 @@ from celery import Celery
 from celery.exceptions import Reject
 from kombu.utils.imports import symbol_by_name
 
-from clusterkit.runtime import configure
 from clusterkit.runtime._store.connection import store_client
 
-app = configure(Celery("promises"))
+app = Celery("promises")
 #: The memory that `grow` retains.
 held: list[bytes] = []
 

@@ -1,12 +1,10 @@
-"""The shop's Celery app. Only the marked line and its call are specific to clusterkit."""
+"""The shop's Celery app. Nothing in it is specific to clusterkit."""
 
 from contextvars import ContextVar
 from typing import Any
 
 import sentry_sdk
 from celery import Celery, Task, shared_task
-
-from clusterkit.runtime import configure  # the one added line, with its call
 
 sentry_sdk.init()  # patches task execution and publishing
 #: Stands in for a web framework's application context.
@@ -26,7 +24,6 @@ class ContextTask(Task):
 
 
 app = Celery("shop", include=["shop.orders"], task_cls=ContextTask)
-configure(app)
 print("the shop opens")  # noqa: T201 - output on import must not break a deployment
 app.conf.task_routes = {"shop.orders.invoice": {"queue": "invoices"}}
 app.conf.broker_url = "redis://localhost:6379/0"  # for development

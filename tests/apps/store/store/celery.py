@@ -6,13 +6,10 @@ from typing import Any
 from celery import Celery
 from celery.signals import task_postrun
 
-from clusterkit.runtime import configure  # the one added line, with its call
-
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "store.settings")
 app = Celery("store")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()
-configure(app)
 
 
 @task_postrun.connect

@@ -154,7 +154,9 @@ def test_services_get_files_and_command_from_their_role(planned: dict[str, Servi
     assert "listeners.tcp.1 = 0.0.0.0:26672" in broker.files["rabbitmq/rabbitmq.conf"]
     assert "port 26379" in store.files["valkey/settings.conf"]
     command = planned["worker-cpu"].environment["CLUSTERKIT_COMMAND"]
-    assert command.startswith("/opt/clusterkit/releases/r1/venv/bin/celery --app tasks.app:app worker")
+    assert command.startswith(
+        "/opt/clusterkit/releases/r1/venv/bin/celery --app clusterkit.runtime.entry:app "
+    )
     assert (
         "--hostname cpu@worker --pool ${CLUSTERKIT_POOL} --concurrency ${CLUSTERKIT_CONCURRENCY}" in command
     )

@@ -158,8 +158,9 @@ def test_reports_a_missing_outbox(tmp_path: Path, outbox: str, problem: str) -> 
     assert problem in done.stderr
 
 
-def test_lists_overridden_settings_without_passwords(tmp_path: Path) -> None:
-    done = run_manifest(tmp_path, NOISY_APP)
+@pytest.mark.parametrize("call", ["configure(app)", "", "app.finalize()"])
+def test_lists_overridden_settings_without_passwords(tmp_path: Path, call: str) -> None:
+    done = run_manifest(tmp_path, NOISY_APP.replace("configure(app)", call))
     found = json.loads(done.stdout)
     assert found["named"] == {"task_default_queue": "mine"}
     values = {name: value for name, (value, _) in found["settings"].items()}
@@ -176,10 +177,10 @@ def test_lists_overridden_settings_without_passwords(tmp_path: Path) -> None:
     ("was", "becomes", "message"),
     [
         ("@app.task", "", "has no task of its own"),
-        ("configure(app)", "", "is not configured for a cluster"),
+        ("@app.task", "app = {}", "is a dict object, not a Celery app"),
         ("configure(app)", "raise SystemExit", "exits the process"),
     ],
-    ids=["no task", "no configure", "an exit"],
+    ids=["no task", "not an app", "an exit"],
 )
 def test_an_app_that_no_worker_could_run_is_refused(
     tmp_path: Path, was: str, becomes: str, message: str

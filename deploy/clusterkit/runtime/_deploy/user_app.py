@@ -1,0 +1,46 @@
+"""Configures the user's Celery app from outside, so that the app's code need not mention clusterkit."""
+
+from __future__ import annotations
+
+from celery import Celery
+from celery.app.utils import find_app
+
+import clusterkit.runtime
+from clusterkit.runtime._compat import apps, registry
+from clusterkit.runtime.errors import BadInputError
+
+
+def load(name: str) -> Celery:
+    """Import the app `name` as `celery -A` does, configure it unless it did so itself, and return it.
+
+    Raises:
+        BadInputError: `name` is not a Celery app, or importing it exits the process.
+    """
+    try:
+        app = find_app(name)
+    except SystemExit as error:
+        raise BadInputError(f"importing the app {name} exits the process (exit {error.code})") from error
+    if not isinstance(app, Celery):
+        raise BadInputError(
+            f"celery_app: {name} is a {type(app).__name__} object, not a Celery app",
+            next_step="name the module and the Celery instance, as in celery_app: mycompany.worker:celery",
+        )
+    # After the app, which may monkey-patch or instrument the libraries that this import loads.
+    from clusterkit.runtime._setup import configure, is_configured  # noqa: PLC0415
+
+    return app if is_configured(app) else configure(app)
+
+
+def configure_new_apps() -> None:
+    """Configure every Celery app that this process creates.
+
+    A hook's command, such as `flask db upgrade`, may create the app without importing `celery_app`.
+    """
+
+    def configure(app: Celery) -> None:
+        clusterkit.runtime.configure(app)
+        # Again, to override what the app assigns in between, as `load` does.
+        app.on_after_configure.connect(lambda **_: clusterkit.runtime.configure(app), weak=False)
+
+    apps.on_new_app.append(configure)
+    registry.apply(registry.Role.RELEASE_HOOK)

@@ -1,0 +1,12 @@
+"""The entry point of worker nodes and the scheduler: the user's app, configured for the cluster.
+
+    CLUSTERKIT_APP=mycompany.worker:app celery --app clusterkit.runtime.entry:app worker
+
+The `celery` command applies gevent's or eventlet's monkey patches before it imports this module.
+"""
+
+import os
+
+from clusterkit.runtime._deploy.user_app import load
+
+app = load(os.environ["CLUSTERKIT_APP"])
