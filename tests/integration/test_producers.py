@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import stockcelery
 from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster
 
@@ -99,3 +100,57 @@ def test_exported_producer_works_until_its_passwords_are_rotated(
     assert again.stdout.splitlines()[-1:] == ["832040"], again.stderr
     assert app.send_task("tasks.probes.echo", ["others go on"]).get(timeout=WAIT_TIMEOUT) == "others go on"
     assert cluster.pids() == before
+
+
+#: Each app is configured for another broker, in one of the ways that Celery offers.
+UNCHANGED = """
+from celery import Celery, chord
+from kombu import Exchange, Queue
+
+own = {
+    "broker_url": "redis://127.0.0.1:1",
+    "broker_transport_options": {"visibility_timeout": 60},
+    "result_backend_transport_options": {"global_keyprefix": "mine"},
+    "task_send_sent_event": True,
+    "task_queues": [Queue("io", Exchange("media", "topic"), "feed.#")],
+}
+django, late = Celery(), Celery()
+django.config_from_object({f"CELERY_{name.upper()}": one for name, one in own.items()}, namespace="CELERY")
+late.conf.timezone
+late.conf.update(own)
+old = Celery(config_source={"BROKER_URL": own["broker_url"], "CELERY_QUEUES": own["task_queues"]})
+for app in (Celery(config_source=own), django, late, old):
+    result = app.send_task("tasks.probes.echo", [1], exchange="media", routing_key="feed.rss")
+    print(result.get(), result.queue, app.connection_for_write().connection.confirm_publish)
+
+app = Celery()
+echo = app.signature("tasks.probes.echo")
+print(chord([echo.clone([2]), echo.clone([3])], echo.clone())().get())
+result = app.send_task("tasks.compute.fibonacci", [10], countdown=0.5)
+print(result.get(), result.queue[-7:])
+try:
+    echo.apply_async([4], queue="nowhere")
+except KeyError as error:
+    print(str(error).partition(";")[0])
+"""
+WITH_MODULE = """
+from celery import Celery
+
+app = Celery(config_source="cluster_celery.settings")
+result = app.send_task("tasks.compute.fibonacci", [10], countdown=1)
+print(result.get(), result.queue[-7:])
+"""
+
+
+def test_stock_celery_submits_tasks_with_the_exported_variables_or_module(elsewhere: Machine) -> None:
+    folder = elsewhere.export("stock")
+    for name in ("celery.env", "cluster_celery/settings.py"):
+        assert (folder / name).stat().st_mode & 0o777 == 0o600
+    delayed = "55 0.1.cpu"  # the routing key shows that the task waited in the broker
+    assert stockcelery.run(UNCHANGED, folder) == [
+        *["1 io True"] * 4,
+        "[2, 3]",
+        delayed,
+        "queue 'nowhere' is not among the exported queues (default, cpu, io)",
+    ]
+    assert stockcelery.run(WITH_MODULE, folder, variables=False) == [delayed]

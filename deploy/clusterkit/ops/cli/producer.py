@@ -44,7 +44,7 @@ def export(
 ) -> None:
     """Export the files a producer needs on another machine.
 
-    Writes the producer's passwords, the CA certificate, the client library and a README.
+    Writes the producer's passwords, the CA certificate, the client library, Celery settings and a README.
 
     \b
     Examples:

@@ -49,6 +49,19 @@ print(result.id)$wait
 
 If the tasks' code is installed, `my_task.delay(...)` also works.
 
+## Without the client library
+
+A program that has Celery 5.5 or later needs neither the wheel nor a code change. Give it the variables in
+`celery.env` instead. If the program already has a `PYTHONPATH`, combine the two.
+
+```sh
+export $$(cat celery.env)
+celery call $task --args '$arguments'
+```
+
+`cluster_celery/settings.py` has the same settings as a module for `app.config_from_object()`. Both need a new
+export when a queue is added.
+
 ## Django
 
 ```python

@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, cluster_files, producer_guide
+from clusterkit.ops.config import addresses, cluster_files, plain_celery, producer_guide
 from clusterkit.ops.operations import extra_vars, prepare
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.vault import write_private
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._util.suggest import did_you_mean
@@ -30,8 +31,8 @@ if TYPE_CHECKING:
 def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     """Write the files that producer ``name`` needs to ``folder`` and return their paths.
 
-    The files are the connection settings (JSON), the CA certificate, the runtime wheel, an environment file
-    and a README. ``folder`` is created if necessary, and an earlier export in that folder is replaced.
+    The files are the connection settings (JSON), the CA certificate, the runtime wheel, settings for stock
+    Celery, environment files and a README. ``folder`` is created if necessary. An earlier export is replaced.
 
     Raises:
         BadInputError: the producer does not exist, or ``folder`` contains unrelated files.
@@ -61,8 +62,14 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     cluster_files.write(replace(file, ca_file=cluster_files.CA_FILE if file.ca_file else ""), written[0])
     if file.ca_file:
         written.append(Path(shutil.copy(file.ca_file, folder / cluster_files.CA_FILE)))
+    # Only programs on this machine can reach a cluster without TLS.
+    installed = f"/etc/clusterkit/{name}" if cluster.tls else str(folder.resolve())
+    texts = plain_celery.texts(producer, file, installed)
     for filename, text in producer_guide.texts(producer, file, wheel.name).items():
-        (folder / filename).write_text(text, encoding="utf-8")
+        texts[filename] = texts.get(filename, "") + text  # a producer named `celery` has one .env file
+    for filename, text in texts.items():
+        (folder / filename).parent.mkdir(exist_ok=True)
+        write_private(folder / filename, text.encode())
         written.append(folder / filename)
     return written
 

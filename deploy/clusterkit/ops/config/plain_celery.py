@@ -1,0 +1,111 @@
+"""The exported files for a producer that runs stock Celery and cannot import clusterkit."""
+
+from __future__ import annotations
+
+from importlib import resources
+from pprint import pformat
+from string import Template
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.config.cluster_files import CA_FILE
+from clusterkit.runtime._config.queues import EXCHANGE
+from clusterkit.runtime._store.connection import store_addresses
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Producer
+    from clusterkit.runtime._config.cluster_file import ClusterFile
+
+_PACKAGE: Final = "cluster_celery"
+_MODULE: Final = Template('''\
+"""Celery settings of producer `$name` of cluster `$cluster`. This file contains passwords."""
+
+import ssl
+from pathlib import Path
+
+from kombu import Exchange, Queue
+
+_CA = str(Path(__file__).resolve().parents[1] / "$ca")
+_EXCHANGE = Exchange("$exchange", type="topic", no_declare=True)
+
+
+def _queue(name):
+    # The queue type makes Celery send delayed tasks through the broker's delay queues.
+    return Queue(name, _EXCHANGE, name, no_declare=True, queue_arguments={"x-queue-type": "quorum"})
+
+
+$settings
+''')
+
+
+class _Code(str):
+    """A Python expression in the generated module."""
+
+    __slots__ = ()
+    __repr__ = str.__str__
+
+
+_CA, _VERIFY = _Code("_CA"), _Code("ssl.CERT_REQUIRED")
+
+
+def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
+    """Return relative path -> content of `celery.env` and of the package with the settings and the loader.
+
+    ``file`` has the producer's connection settings. ``folder`` is where the producer will find the export.
+    """
+    settings = {**_broker(file), **_results(producer, file)}
+    variables = {
+        "CELERY_BROKER_URL": settings["broker_url"],
+        "CELERY_RESULT_BACKEND": settings.get("result_backend"),
+        "CELERY_LOADER": f"{_PACKAGE}.loader:Loader",
+        "PYTHONPATH": folder,
+    }
+    assignments = {**settings, "__all__": list(settings)}
+    source = resources.files("clusterkit.runtime._compat")
+    return {
+        "celery.env": "".join(f"{name}={value}\n" for name, value in variables.items() if value),
+        f"{_PACKAGE}/__init__.py": "",
+        f"{_PACKAGE}/settings.py": _MODULE.substitute(
+            name=producer.name,
+            cluster=file.cluster,
+            ca=CA_FILE,
+            exchange=EXCHANGE,
+            settings="\n".join(f"{name} = {pformat(value)}" for name, value in assignments.items()),
+        ),
+        **{f"{_PACKAGE}/{name}": (source / name).read_text("utf-8") for name in ("loader.py", "bindings.py")},
+    }
+
+
+def _broker(file: ClusterFile) -> dict[str, Any]:
+    tls = {"ca_certs": _CA, "cert_reqs": _VERIFY, "server_hostname": file.broker_name}
+    return {
+        "broker_url": file.broker_url,
+        "broker_read_url": None,
+        "broker_write_url": None,
+        "broker_use_ssl": tls if file.ca_file else False,
+        "broker_transport_options": {"confirm_publish": True},
+        "task_queues": [_Code(f"_queue({name!r})") for name in file.queues],
+        "task_create_missing_queues": False,
+        "task_default_queue": file.default_queue,
+        "task_default_exchange": EXCHANGE,
+        "task_default_exchange_type": "topic",
+        "task_default_routing_key": file.default_queue,
+        "task_routes": {name: {"queue": queue} for name, queue in file.tasks.items() if queue},
+        "task_send_sent_event": False,  # a producer may not publish events
+    }
+
+
+def _results(producer: Producer, file: ClusterFile) -> dict[str, Any]:
+    if not producer.results:  # Celery would subscribe to the result of each task that it sends
+        return {"result_backend": "disabled"}
+    login = store_addresses(file)[0]
+    tls = {"ssl_ca_certs": _CA, "ssl_cert_reqs": _VERIFY, "ssl_check_hostname": True} if file.ca_file else {}
+    sentinel = {"username": login.username, "password": login.password, "ssl": bool(tls), **tls}
+    return {
+        "result_backend": file.result_url,
+        "result_expires": file.result_expires,
+        "redis_username": login.username,  # Celery 5.5 ignores the user name in a Sentinel URL
+        "redis_backend_use_ssl": tls or None,
+        "result_backend_transport_options": (
+            {"master_name": file.result_master, "sentinel_kwargs": sentinel} if file.result_master else {}
+        ),
+    }

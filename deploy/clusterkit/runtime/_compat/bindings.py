@@ -1,0 +1,155 @@
+"""Resolves the exchanges and routing keys that an app declares to the name of one queue.
+
+The broker has only the cluster's topic exchange, where each queue's routing key is its name. Delays, retries,
+permissions and dead letters rely on that, so the sender evaluates the app's own bindings.
+
+`make producer-export` copies this file for `loader`, so it must not import clusterkit.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.app.amqp import Queues
+from celery.exceptions import QueueNotFound
+from kombu import Exchange
+from kombu.common import Broadcast
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+#: The publish options that select a destination.
+DESTINATION: Final = ("queue", "exchange", "exchange_type", "routing_key")
+#: The exchanges that deliver a task. A retry inherits the exchange and routing key of its delivery.
+_CLUSTER_EXCHANGE: Final = re.compile(r"celery(_delayed_\w+)?")
+_DELAY: Final = re.compile(r"^(?:[01]\.){28}")
+
+
+class UnroutableError(QueueNotFound):
+    """A route does not lead to exactly one queue. Nothing was sent."""
+
+    def __init__(self, problem: str, next_step: str) -> None:
+        super().__init__(problem, next_step)
+        self.problem, self.next_step = problem, next_step
+
+    def __str__(self) -> str:
+        return f"{self.problem}; {self.next_step}"
+
+
+class UnboundKeyError(UnroutableError):
+    """No binding of the exchange matches the routing key."""
+
+
+class Bindings:
+    """The queues in ``conf``, an app's own settings. ``known`` holds the names of the cluster's queues."""
+
+    def __init__(self, conf: Any, known: Container[str]) -> None:
+        self._known = known
+        self._default = conf.task_default_queue
+        given = conf.task_queues or {self._default: {"routing_key": conf.task_default_routing_key}}
+        by_name = given if isinstance(given, Mapping) else {queue.name: queue for queue in given}
+        #: The aliases of the app's Broadcast queues. Their names are random.
+        self.broadcasts = [one.alias or name for name, one in by_name.items() if isinstance(one, Broadcast)]
+        #: Name -> kombu queue, for all other queues.
+        self.queues = Queues(
+            {name: copy.copy(one) for name, one in by_name.items() if not isinstance(one, Broadcast)},
+            default_exchange=Exchange(conf.task_default_exchange, conf.task_default_exchange_type),
+            default_routing_key=conf.task_default_routing_key,
+        )
+        self._bindings = [
+            (one.exchange, one.routing_key or "", queue.name)
+            for queue in self.queues.values()
+            for one in queue.bindings or [queue]
+        ]
+
+    def resolve(self, options: Mapping[str, Any], route: Mapping[str, Any] | str | None = None) -> str | None:
+        """Return the queue for a call's ``options`` and the task's ``route``, or None for the default queue.
+
+        Without a matching binding, a routing key or an exchange stands for the queue of the same name.
+
+        Raises:
+            UnroutableError: the destination is a Broadcast queue, or has no or several bound queues.
+        """
+        call = _destination(options)
+        given = call if call.keys() == {"queue"} else {**_destination(route or {}), **call}
+        queue, exchange = _name(given.get("queue")), _name(given.get("exchange"))
+        if isinstance(given.get("queue"), Broadcast) or (queue or exchange) in self.broadcasts:
+            raise UnroutableError(
+                f"{queue or exchange!r} is a Broadcast queue, which the cluster does not support",
+                "use a custom control command to reach every worker, or route the task to a normal queue",
+            )
+        if queue in self.queues.aliases:
+            queue = self.queues[queue].name
+        key = _DELAY.sub("", given.get("routing_key", ""))
+        if not (key or exchange):
+            return queue or None
+        # An explicit routing key overrides the queue of the task's route.
+        by_key = "queue" not in call and (call.get("routing_key") or call.get("exchange"))
+        name = key or exchange
+        if _CLUSTER_EXCHANGE.fullmatch(exchange):
+            found = [] if key in self._known else self._bound(exchange, key) or self._bound("", key)
+            return _only(found, queue, key) or (name if by_key else queue or name)
+        fallback = name if not queue or (by_key and name in self._known) else queue
+        return self._through(exchange, key, queue, fallback)
+
+    def _through(self, exchange: str, key: str, queue: str, fallback: str) -> str:
+        if not exchange:
+            declared = self.queues.get(queue or self._default)
+            inherited = declared.exchange if declared else self.queues.default_exchange
+            if inherited.type == "direct" or (queue and not declared):  # Celery then ignores the bindings
+                return fallback if queue else _only(self._bound(inherited.name, key), "", key) or fallback
+            exchange = inherited.name
+        if found := _only(self._bound(exchange, key), queue, key):
+            return found
+        is_declared = any(one.name == exchange for one, _, _ in self._bindings)
+        if is_declared and not (queue or fallback in self._known or fallback in self.queues):
+            raise UnboundKeyError(
+                f"no queue is bound to exchange {exchange!r} with routing key {key!r}",
+                "add a binding to the app's task_queues, or pass queue=",
+            )
+        return fallback
+
+    def _bound(self, exchange: str, key: str) -> list[str]:
+        """Return the queues that receive ``key`` from ``exchange``; "" means from any non-fanout exchange."""
+        return sorted(
+            {
+                queue
+                for source, pattern, queue in self._bindings
+                if (source.name == exchange if exchange else source.type != "fanout")
+                and _matches(source.type, pattern, key)
+            }
+        )
+
+
+def _only(found: list[str], named: str, key: str) -> str:
+    if named in found:
+        return named
+    if len(found) > 1:
+        raise UnroutableError(
+            f"routing key {key!r} matches several queues ({', '.join(found)}), but the cluster delivers a"
+            " task to one queue",
+            "send the task once for each queue, with queue=",
+        )
+    return found[0] if found else ""
+
+
+def _destination(options: Mapping[str, Any] | str) -> dict[str, Any]:
+    if isinstance(options, str):
+        return {"queue": options}
+    return {name: options[name] for name in DESTINATION if options.get(name)}
+
+
+def _name(entity: Any) -> str:
+    return str((entity.alias if isinstance(entity, Broadcast) else getattr(entity, "name", entity)) or "")
+
+
+def _matches(kind: str, pattern: str, key: str) -> bool:
+    """Apply AMQP 0-9-1, section 3.1.3: in a topic, ``*`` is one word and ``#`` is zero or more words."""
+    if kind != "topic":
+        return kind == "fanout" or (kind == "direct" and pattern == key)
+    wildcards = {"*": r"\.[^.]*", "#": r"(\..*)?"}
+    words = (wildcards.get(word) or re.escape(f".{word}") for word in pattern.split("."))
+    return pattern == key or bool(re.fullmatch("".join(words), f".{key}" if key else ""))

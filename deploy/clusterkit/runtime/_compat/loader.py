@@ -1,0 +1,87 @@
+"""A Celery loader that connects every app of a process to a cluster, selected with ``$CELERY_LOADER``.
+
+`make producer-export` copies this file and `bindings` into a package, next to a generated module `settings`.
+It runs in programs that have only Celery, so it must not import clusterkit. No clusterkit process imports it.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import importlib
+import time
+from typing import Any
+
+from celery import signals
+from celery.app import base, routes
+from celery.app.utils import Settings
+from celery.loaders.app import AppLoader
+from celery.utils.collections import lpmerge
+from kombu.transport.native_delayed_delivery import MAX_NUMBER_OF_BITS_TO_USE, calculate_routing_key
+
+from .bindings import DESTINATION, Bindings, UnroutableError
+
+
+class Loader(AppLoader):
+    """Gives the cluster's settings precedence over the app's own, whenever and however the app sets those."""
+
+    def __init__(self, app: Any, **options: Any) -> None:
+        super().__init__(app, **options)
+        module = importlib.import_module(f"{__package__}.settings")
+        self._settings = {name: getattr(module, name) for name in module.__all__}
+        #: Task name -> route in the deployed release. The app's own routes come first.
+        self.deployed_routes = self._settings.pop("task_routes")
+        app.on_after_configure.connect(self._override, weak=False)
+        signals.before_task_publish.connect(_add_publish_time)
+        routes.Router = Router
+        base.calculate_routing_key = _delayed_key
+
+    def _override(self, source: Any, **_: Any) -> None:
+        settings = {name: copy.copy(value) for name, value in self._settings.items()}
+        # Before Celery 5.7, a name with a namespace, as in Django's settings, wins in whichever layer it is.
+        names = {source._to_keys(name)[0]: value for name, value in settings.items()}
+        source.maps.insert(0, {**settings, **names})
+
+
+class Router(routes.Router):
+    """Routes each task to a queue of the cluster, after evaluating the app's own bindings."""
+
+    @functools.cached_property
+    def _bindings(self) -> Bindings:
+        conf = self.app.conf
+        return Bindings(Settings(conf.changes, conf.defaults, conf._keys, conf.prefix), self.queues)
+
+    def route(
+        self, options: Any, name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
+    ) -> Any:
+        """Return the publish options of task ``name``. Raise `QueueNotFound` if it has no queue."""
+        if not isinstance(self.app.loader, Loader):  # the app names its own loader
+            return super().route(options, name, args, kwargs, task_type)
+        route = self.lookup_route(name, args, kwargs or {}, options, task_type)
+        route = route or self.app.loader.deployed_routes.get(name, {})
+        queue = self._bindings.resolve(options, route) or self.app.conf.task_default_queue
+        if queue not in self.queues:
+            raise UnroutableError(
+                f"queue {queue!r} is not among the exported queues ({', '.join(self.queues)})",
+                "add the queue to the cluster's inventory, then export this producer again",
+            )
+        merged = lpmerge({} if isinstance(route, str) else route, options)
+        return {
+            # `send_task` would use priority 0, which waits behind all other tasks from RabbitMQ 4.3 on.
+            "priority": self.app.conf.task_default_priority,
+            **{key: value for key, value in merged.items() if key not in DESTINATION},
+            "queue": self.queues[queue],
+            "mandatory": True,  # otherwise the broker confirms a message that no queue receives
+        }
+
+
+def _add_publish_time(headers: dict[str, Any], **_: Any) -> None:
+    """Add `counters.SENT`, which workers need to measure waiting times and to recognize a redelivery."""
+    headers["clusterkit-sent"] = time.time()
+
+
+def _delayed_key(countdown: int, routing_key: str) -> str:
+    """Like `delays.patch_delay_limits`: kombu rejects a delay below 1 s, and misencodes one over 28 bits."""
+    if countdown.bit_length() > MAX_NUMBER_OF_BITS_TO_USE:
+        raise ValueError(f"a task cannot be delayed by {countdown:,} s: the maximum is 8.5 years")
+    return str(calculate_routing_key(max(countdown, 1), routing_key))

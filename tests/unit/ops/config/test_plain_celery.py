@@ -1,0 +1,86 @@
+"""The exported settings connect stock Celery to a result store with TLS, with and without Sentinel."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import stockcelery
+from resultstore import ADDRESSES, Store, cluster_file, wait_until
+
+from clusterkit.ops.config import plain_celery
+from clusterkit.ops.inventory.model import Producer
+from clusterkit.ops.state import pki
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.counters import SENT
+
+READ = """
+from celery import Celery
+
+try:
+    print(Celery().AsyncResult("one").result)
+except Exception as error:
+    print(error)
+"""
+SEND = """
+from celery import Celery
+
+app = Celery()
+with app.connection_for_write() as connection:
+    app.amqp.default_queue(connection).queue_declare()
+    app.amqp.default_exchange(connection).declare()
+    app.amqp.default_queue(connection).queue_bind()
+    app.send_task("add")
+    print(*app.amqp.default_queue(connection).get().headers, sep="\\n")
+"""
+
+
+class TlsStore(Store):
+    """A store that accepts only TLS, with the certificate files in its home."""
+
+    def run(self, name: str, address: str, port: int, settings: list[str]) -> None:
+        tls = [f"tls-port {port}", "tls-replication yes", "tls-auth-clients no"]
+        files = [f"tls-{kind}-file {self.home / kind}" for kind in ("cert", "key", "ca-cert")]
+        super().run(name, address, 0, [*tls, *files, *settings])
+
+    def admin(self, address: str, port: int = 0, user: str = "operator", **more: Any) -> Any:
+        return super().admin(address, port, user, ssl=True, ssl_ca_certs=self.home / "ca-cert", **more)
+
+
+def export(producer: Producer, file: ClusterFile, folder: Path) -> None:
+    for name, text in plain_celery.texts(producer, file, str(folder)).items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+
+
+@pytest.mark.parametrize("replicated", [False, True], ids=["one server", "Sentinel"])
+def test_reads_results_only_from_a_verified_server(tmp_path: Path, replicated: bool) -> None:
+    keys = pki.ensure(tmp_path / "pki", {"store": pki.Identity(("store",), ADDRESSES)})
+    server = keys.hosts["store"]
+    for name, text in {"cert": server.certificate, "key": server.key, "ca-cert": keys.ca}.items():
+        (tmp_path / name).write_text(text)
+    store = TlsStore(tmp_path, replicated)
+    file = store.file("producer-app")
+    file = replace(file, ca_file="ca.pem", result_url=file.result_url.replace("redis:", "rediss:"))
+    export(Producer(name="app"), file, tmp_path)
+    try:
+        store.start()
+        result = '{"task_id": "one", "status": "SUCCESS", "result": 42}'
+        wait_until(
+            "the master accepts writes", lambda: store.admin(ADDRESSES[0]).set("celery-task-meta-one", result)
+        )
+        (tmp_path / "ca.pem").write_text(keys.ca)
+        assert stockcelery.run(READ, tmp_path) == ["42"]
+        (tmp_path / "ca.pem").write_text(pki.ensure(tmp_path / "other", {}).ca)
+        assert ("No master found" if replicated else "CERTIFICATE_VERIFY_FAILED") in stockcelery.run(
+            READ, tmp_path
+        )[0]
+    finally:
+        store.stop()
+
+
+def test_sends_with_a_publish_time_and_without_access_to_results(tmp_path: Path) -> None:
+    export(Producer(name="sensor", results=False), cluster_file(), tmp_path)  # no result store is running
+    assert SENT in stockcelery.run(SEND, tmp_path)
