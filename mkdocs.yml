@@ -57,6 +57,7 @@ nav:
           - howto/fastapi.md
           - howto/secrets.md
           - howto/producers.md
+          - howto/routing.md
           - howto/schedule.md
           - howto/rates.md
           - howto/revoke.md

@@ -16,7 +16,7 @@ _INSTEAD: Final = {
     "result_backend": "the cluster's result store",
     "task_default_queue": "default_queue of the inventory",
     "task_queue_max_priority": "the broker's priorities; RabbitMQ 3 has none (docs/howto/scale.md)",
-    "task_queues": "queues of the inventory",
+    "task_queues": "the cluster's quorum queues; bindings apply, queue arguments and Broadcast do not",
     "task_time_limit": "time_limit of the worker node",
     "worker_concurrency": "concurrency of the worker node",
     "worker_pool": "pool of the worker node",
@@ -25,7 +25,7 @@ _INSTEAD: Final = {
 #: Not an override: clusterkit's scheduler reads the same database.
 _EQUIVALENT: Final = ("beat_scheduler", "django_celery_beat.schedulers:DatabaseScheduler")
 #: Not reported: broker settings always come from the cluster, and the app's routes are kept.
-_IGNORED: Final = ("broker_", "task_routes")
+_IGNORED: Final = ("broker_", "task_routes", "task_default_exchange", "task_default_routing_key")
 
 
 def non_default(settings: Settings) -> dict[str, str]:

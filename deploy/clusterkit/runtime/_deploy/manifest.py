@@ -22,6 +22,7 @@ from celery.app.trace import task_has_custom
 
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
 from clusterkit.runtime._config import overridden_settings, queues
 from clusterkit.runtime._config.no_loss import NO_LOSS
 from clusterkit.runtime._deploy.user_app import load
@@ -50,7 +51,7 @@ def manifest(app: Celery) -> dict[str, Any]:
     a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
 
     Raises:
-        BadInputError: The app has no tasks, or has an async or generator task.
+        BadInputError: The app has no tasks, an async or generator task, or a task for several queues.
     """
     app.loader.import_default_modules()
     app.finalize()
@@ -61,10 +62,21 @@ def manifest(app: Celery) -> dict[str, Any]:
         default = None
     # The drill task depends on the inventory, which can change while the release and its manifest stay.
     names = [name for name in sorted(app.tasks) if not name.startswith("celery.") and name != DRILL]
-    tasks = {name: _queue(app, name) or default for name in names}
-    options = {name: dict(entry).get("options") or {} for name, entry in app.conf.beat_schedule.items()}
-    schedule = {name: queue for name, given in options.items() if (queue := queues.named(given))}
-    routes = {f"task_routes {name}": queue for name, route in _routes(app) if (queue := queues.named(route))}
+    own = apps.own(app)
+    bindings = Bindings(own, app.amqp.queues)
+    tasks = {name: _queue_of_task(app, bindings, name, {}) or default for name in names}
+    entries = {name: dict(entry) for name, entry in app.conf.beat_schedule.items()}
+    schedule = {
+        name: queue
+        for name, entry in entries.items()
+        if queues.named(entry.get("options") or {})
+        and (queue := _queue_of_task(app, bindings, entry["task"], entry["options"]))
+    }
+    routes = {
+        f"task_routes {name}": queue
+        for name, route in _routes(app)
+        if (queue := _queue(bindings, name, {}, route))
+    }
     return {
         "tasks": tasks,
         "schedule": schedule,
@@ -116,11 +128,21 @@ def _entry_point(task: Any) -> Any:
     )
 
 
-def _queue(app: Celery, name: str) -> str | None:
-    """Return the task's own queue, else its route's queue, else None: the order of `Router.route`."""
-    task = app.tasks[name]
-    own = {option: getattr(task, option, None) for option in ("queue", "routing_key", "exchange")}
-    return queues.named(own) or queues.named(app.amqp.router.lookup_route(name, (), {}, {}, task) or {})
+def _queue_of_task(app: Celery, bindings: Bindings, name: str, options: Mapping[str, Any]) -> str | None:
+    """Return the queue of a call of task `name` with `options`, or None for the default queue."""
+    task = app.tasks.get(name)
+    own = {option: getattr(task, option, None) for option in DESTINATION}
+    return _queue(bindings, name, {**own, **options}, app.amqp.router.lookup_route(name, (), {}, {}, task))
+
+
+def _queue(bindings: Bindings, what: str, options: Mapping[str, Any], route: Any) -> str | None:
+    try:
+        queue = bindings.resolve(options, route)
+    except UnboundKeyError:  # each call may pass its own routing key
+        return None
+    except UnroutableError as error:
+        raise BadInputError(f"cannot route {what}: {error.problem}", next_step=error.next_step) from None
+    return None if queue == DEFAULT else queue  # the app may have copied `task_default_queue`
 
 
 def _has_priority(app: Celery, name: str) -> bool:

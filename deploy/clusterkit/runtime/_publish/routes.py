@@ -8,22 +8,24 @@ producer may send to any queue name. The broker refuses the message if the queue
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+import functools
+from typing import TYPE_CHECKING, Any
 
 import celery.app.routes
 from celery.exceptions import QueueNotFound
+from celery.utils.collections import lpmerge
 
-from clusterkit.runtime._config.queues import EXCHANGE, named, queues
+from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnroutableError
+from clusterkit.runtime._config.queues import EXCHANGE, queues
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
-_DESTINATION_KEYS: Final = {"queue", "exchange", "exchange_type", "routing_key"}
-
 
 class UnknownQueueError(BadInputError, QueueNotFound):
-    """The task's queue is not in this process's cluster file. Nothing was sent."""
+    """The task's route does not lead to one queue of this process's cluster file. Nothing was sent."""
 
     __str__ = Exception.__str__  # KeyError's would add quotes
 
@@ -36,22 +38,37 @@ class Router(celery.app.routes.Router):
         file: ClusterFile | None = self.app.conf.get("clusterkit_cluster_file")
         return file
 
-    def expand_destination(self, route: Any) -> Any:
-        """Return the publish options for ``route``, which is a queue name or a dict of options.
+    @functools.cached_property
+    def _bindings(self) -> Bindings:
+        return Bindings(apps.own(self.app), self.queues)
+
+    def route(
+        self, options: Any, name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
+    ) -> Any:
+        """Return the publish options for a call of task ``name``.
 
         Raises:
-            UnknownQueueError: the queue is not in the cluster file. Producers skip this check.
+            UnknownQueueError: the route does not lead to exactly one queue, or that queue is not in the
+                cluster file. Producers skip the second check.
         """
-        queue = named(route)
-        if queue and queue not in self.queues and self._cluster and self._cluster.producer:
-            self.queues.add(*queues([queue], declare=False))
-        if not isinstance(route, str):
-            exchange = str(getattr(route.get("exchange"), "name", route.get("exchange")) or EXCHANGE)
-            # Leave a retry from a queue that is no longer in the inventory for the broker to route.
-            if queue in self.queues or not exchange.startswith(EXCHANGE):
-                route = {"queue": queue, **{name: route[name] for name in route.keys() - _DESTINATION_KEYS}}
+        if given := options.pop("queue", None):  # Celery passes a `Queue` to the app's routers
+            options["queue"] = self.queues.get(given, given)
+        route = self.lookup_route(name, args, kwargs or {}, options, task_type) or {}
         try:
-            return super().expand_destination(route)
+            queue = self._bindings.resolve(options, route) or self.app.conf.task_default_queue
+        except UnroutableError as error:
+            raise UnknownQueueError(
+                f"cannot send {name}: {error.problem}", next_step=error.next_step
+            ) from None
+        if queue not in self.queues and self._cluster and self._cluster.producer:
+            self.queues.add(*queues([queue], declare=False))
+        merged = lpmerge({} if isinstance(route, str) else route, options)
+        # Leave a retry from a queue that is no longer in the inventory for the broker to route.
+        if queue not in self.queues and not given and str(options.get("exchange")).startswith(EXCHANGE):
+            return {**merged, **self.expand_destination(self.app.conf.task_default_queue)}
+        other = {key: value for key, value in merged.items() if key not in DESTINATION}
+        try:
+            return other | self.expand_destination(queue)
         except QueueNotFound as error:
             if self._cluster is None:
                 raise

@@ -15,6 +15,8 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from celery import Celery, Task
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
 
 from clusterkit.runtime import configure
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -63,6 +65,21 @@ def test_a_task_has_the_queue_that_it_names_or_that_a_route_names(app: Celery) -
         "keyed": "by-key",
     }
     assert manifest(app)["named"] == {"task_routes routed.*": "by-route", "task_routes keyed": "by-key"}
+
+
+def test_routing_keys_are_resolved_with_the_apps_bindings(app: Celery) -> None:
+    app.conf.task_queues = [Queue("videos", Exchange("media", "topic"), "video.#"), Broadcast("all")]
+    app.conf.task_routes = {"a": {"exchange": "media", "routing_key": "video.hd"}, "b": {"exchange": "media"}}
+    app.conf.beat_schedule = {"daily": {"task": "b", "schedule": 60, "options": {"routing_key": "video"}}}
+    found = manifest(app)
+    assert (found["tasks"]["a"], found["tasks"]["b"], found["schedule"]) == (
+        "videos",
+        None,
+        {"daily": "videos"},
+    )
+    app.task(name="reload", queue="all", shared=False)(work)
+    with pytest.raises(BadInputError, match="cannot route reload: 'all' is a Broadcast queue"):
+        manifest(app)
 
 
 def test_uses_a_default_queue_set_after_configure(app: Celery) -> None:
