@@ -2,6 +2,7 @@
 # Installs a release on every host that runs it, and imports the app there. No service changes.
 #   cluster_release_sent   true: do not switch the `current` link yet
 #   cluster_required_tasks task names that the release must have
+#   cluster_known_queues   empty: accept any queue, because the queues will be derived from this import
 - name: Release
   hosts: workers:schedulers:monitors
   gather_facts: false
@@ -11,7 +12,7 @@
       release_id: "{{ cluster_release.id }}"
       release_archive: "{{ cluster_release.archives[inventory_hostname] }}"
       release_app: "{{ cluster.celery_app }}"
-      release_queues: "{{ cluster.queues | list }}"
+      release_queues: "{{ cluster_known_queues | default(cluster.queues | list) }}"
       # The worker's file without passwords. The default queue gets a placeholder, because the manifest is cached.
       release_cluster_file: >-
         {{ cluster_files.worker | combine({

@@ -26,7 +26,7 @@ argument_specs:
         type: list
         elements: str
         required: true
-        description: The queues that the cluster has; a release with tasks for another is refused.
+        description: The cluster's queues. Unless the list is empty, a release with tasks for another is refused.
       release_cluster_file:
         type: dict
         required: true

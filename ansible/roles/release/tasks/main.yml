@@ -17,7 +17,7 @@
 - name: Check that the queues of the release's tasks exist
   ansible.builtin.assert:
     quiet: true
-    that: __release_lacks | length == 0
+    that: release_queues | length == 0 or __release_lacks | length == 0
     fail_msg: "The release routes tasks to queues that do not exist: {{ __release_lacks | join(', ') }}."
 
 # Messages for a missing task would become dead letters.

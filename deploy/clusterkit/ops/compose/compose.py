@@ -6,7 +6,7 @@ import datetime as dt
 import functools
 import json
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 import httpx
@@ -93,6 +93,8 @@ def up(
         progress.start(_IMAGES)
         tags = compose_images.ensure(cluster, built, debian, progress.doing)
         manifest = compose_images.manifest(cluster, tags["worker"], built.id, environment)
+        cluster = routes.derived(cluster, manifest, progress.notify)
+        project = replace(project, cluster=cluster)
         if refusal := routes.refusal(cluster, manifest):
             raise refusal
         record = releases.Record.load(cluster)

@@ -1,13 +1,17 @@
-"""Check a release's queues and Celery settings against the cluster."""
+"""Check a release's queues and Celery settings against the cluster, or derive the cluster's queues."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.model.fields import queue_name
+from clusterkit.ops.inventory.model.workers import QueueSettings
 from clusterkit.runtime._config import capabilities
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from clusterkit.ops.inventory.model import Cluster
 
 #: The next step when a release's app cannot be imported.
@@ -22,30 +26,91 @@ def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
 
     ``manifest`` lists the app's tasks, schedule and queues, as printed by `clusterkit.runtime.manifest`.
     """
-    tasks = manifest["tasks"]
-    schedule = {f"schedule entry {name!r}": queue for name, queue in manifest.get("schedule", {}).items()}
-    # Report a routing setting only if no task already reveals its queue.
-    settings = {
-        what: queue for what, queue in manifest.get("named", {}).items() if queue not in tasks.values()
-    }
-    unroutable = {
-        what: queue
-        for what, queue in {**tasks, **schedule, **settings}.items()
-        if queue and queue not in cluster.queues
-    }
+    unroutable = {what: one for what, one in _uses(cluster, manifest).items() if one not in cluster.queues}
     if not unroutable:
         return None
     missing = ", ".join(sorted(set(unroutable.values())))
+    if not cluster.derivation:
+        problem = "are not in the inventory"
+        remedy = f"add {missing} to the inventory's queues ({', '.join(cluster.queues)})"
+    elif cluster.derivation.nodes:
+        problem = "the cluster does not have yet"
+        remedy = f"deploy this version with {cluster.make('cluster-up')}, which adds {missing}"
+    else:
+        problem = "no worker node consumes"
+        remedy = f"add {missing} to a worker node's queues, add a node without `queues`"
     return ReleaseError(
         "\n  ".join(
             [
-                "nothing was changed: the release uses queues that are not in the inventory:",
+                f"nothing was changed: the release uses queues that {problem}:",
                 *(f"{what}: queue {queue}" for what, queue in unroutable.items()),
             ]
         ),
-        next_step=f"add {missing} to the inventory's queues ({', '.join(cluster.queues)}),"
-        " or change the queue in the app",
+        next_step=f"{remedy}, or change the queue in the app",
     )
+
+
+def _uses(cluster: Cluster, manifest: dict[str, Any]) -> dict[str, str]:
+    """Return the queues that ``cluster`` must have, by the task or setting that names each."""
+    tasks = manifest["tasks"]
+    schedule = {f"schedule entry {name!r}": queue for name, queue in manifest.get("schedule", {}).items()}
+    named = dict(manifest.get("named", {}))
+    if cluster.derivation:
+        named |= {f"task_queues {name}": name for name in manifest.get("declared", ())}
+        if cluster.derivation.includes_default:
+            named["task_default_queue"] = _default_queue(cluster, manifest)
+    # Report a routing setting only if no task already reveals its queue.
+    settings = {what: queue for what, queue in named.items() if queue not in tasks.values()}
+    return {what: queue for what, queue in {**tasks, **schedule, **settings}.items() if queue}
+
+
+def _default_queue(cluster: Cluster, manifest: dict[str, Any]) -> str:
+    from_app = cluster.derivation and cluster.derivation.includes_default
+    return (manifest.get("default_queue") if from_app else None) or cluster.default_queue
+
+
+def derived(cluster: Cluster, manifest: dict[str, Any], notify: Callable[[str], None]) -> Cluster:
+    """Return ``cluster`` with the queues of the app in ``manifest``, unless the inventory has `queues`.
+
+    A deployed queue that the app no longer names is kept, because it may hold tasks. ``notify`` receives a
+    description of the result.
+
+    Raises:
+        ReleaseError: a queue of the app has an invalid name, or no worker node would consume it.
+    """
+    derivation = cluster.derivation
+    if derivation is None:
+        return cluster
+    if not derivation.nodes and (error := refusal(cluster, manifest)):
+        raise error
+    uses, default = _uses(cluster, manifest), _default_queue(cluster, manifest)
+    names = tuple(sorted({*uses.values(), *derivation.retained}))
+    _check_names(uses)
+    notify(f"queues derived from the app: {', '.join(names)}; default queue: {default}")
+    for name in sorted(set(derivation.deployed) - {*uses.values(), *derivation.listed}):
+        notify(
+            f"queue {name} is kept, although the app does not name it; to remove it, set `queues`"
+            if name in names
+            else f"no worker node consumes queue {name} any more; to move its tasks, run"
+            f" {cluster.make('queue-remove', QUEUE=name, TO=default)}"
+        )
+    nodes = tuple(
+        node.model_copy(update={"queues": names}) if node.name in derivation.nodes else node
+        for node in cluster.worker_nodes
+    )
+    queues = dict.fromkeys(names, QueueSettings())
+    return cluster.model_copy(update={"queues": queues, "default_queue": default, "worker_nodes": nodes})
+
+
+def _check_names(uses: dict[str, str]) -> None:
+    for what, name in uses.items():
+        try:
+            queue_name(name)
+        except ValueError as error:
+            raise ReleaseError(
+                f"nothing was changed: cannot create the queue of {what}: {error}",
+                next_step="rename the queue in the app",
+            ) from error
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:

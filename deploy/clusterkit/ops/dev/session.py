@@ -18,6 +18,7 @@ from clusterkit.ops.dev import source as sources
 from clusterkit.ops.dev.deployed import Supervisor
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.dev.source import Source
+from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import up
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote.logs import Printer
@@ -70,6 +71,7 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
         up.up(cluster, progress, keep_release=keep, allow_missing=allow_missing)
         if not keep:
             (cluster.state_dir / _BUILT).touch()
+        cluster = loader.load(cluster.directory, cluster.root) if cluster.derivation else cluster
         _Session(addresses.resolved(cluster), source, console).run()
 
 

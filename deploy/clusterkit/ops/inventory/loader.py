@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import deprecated, host_groups, rules
+from clusterkit.ops.inventory import deprecated, host_groups, omitted, rules
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
@@ -23,6 +23,8 @@ from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+
+    from clusterkit.ops.inventory.model.cluster import Derivation
 
 HOSTS_FILE: Final = "hosts.yml"
 #: Autoscaled worker hosts. Ansible reads files in name order, so these hosts never come first in their
@@ -89,6 +91,7 @@ class _Loader:
         self.reported: set[KeyPath] = set()
         self.raw: dict[str, Any] = {}
         self.positions: dict[KeyPath, Position] = {}
+        self.derivation: Derivation | None = None
 
     def load(self) -> Cluster:
         self._check_directory()
@@ -197,6 +200,7 @@ class _Loader:
             if new := deprecated.NODE_KEYS.get(str(path[-1])):
                 self.positions.setdefault((*path[:-1], new), self._position(path))
         self._add(_templates(self.raw, ()))
+        self.derivation = omitted.fill(written, self.root / ".cluster" / self.directory.name)
         try:
             settings = Settings.model_validate(self._with_home(self.raw))
         except ValidationError as error:
@@ -231,6 +235,7 @@ class _Loader:
                 "hosts": groups.hosts,
                 "scaled_hosts": groups.scaled,
                 "nodes_everywhere": tuple(node.name for node in settings.worker_nodes if not node.hosts),
+                "derivation": self.derivation,
                 "ports_place": self._ports_place(),
                 "secret_places": {
                     format_path(path): self._place(place)

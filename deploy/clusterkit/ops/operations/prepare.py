@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from clusterkit.ops.build import broker_packages, release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, host_requirements
+from clusterkit.ops.config import addresses, host_requirements, routes
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.operations import broker_versions, extra_vars
 from clusterkit.ops.operations.broker_versions import Offer
@@ -72,6 +72,21 @@ def prepare(
     progress.notify(*changes.remarks())
     variables = extra_vars.for_release(cluster, keys, environment, built, hosts)
     return Prepared(hosts, keys, built, variables, environment, changes)
+
+
+def derive_queues(cluster: Cluster, ready: Prepared, progress: Progress) -> Cluster:
+    """Import the app on the hosts, and return ``cluster`` with its queues. Update ``ready`` to match.
+
+    Raises:
+        ReleaseError: the app cannot be imported, or its queues cannot be deployed; no service was changed.
+    """
+    variables = {**ready.variables, "cluster_release_sent": True, "cluster_known_queues": []}
+    manifest = playbook.run(cluster, "send", variables, progress).manifest()
+    cluster = routes.derived(cluster, manifest, progress.notify)
+    ready.keys.write_operator_file(cluster)
+    updated = extra_vars.for_release(cluster, ready.keys, ready.environment, ready.built, ready.hosts)
+    ready.variables.update(updated, cluster_bundle=ready.variables["cluster_bundle"])
+    return cluster
 
 
 def _check_and_build(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.build import entry_point
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, topology
+from clusterkit.ops.config import addresses, routes, topology
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.operations import prepare
 from clusterkit.ops.remote import metrics, playbook, probes, session, status
@@ -172,7 +172,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         sent = send(_for_sending(ready))
         tasks = prepare.task_names(cluster, sent, progress, new=record.is_new(ready.built.id))
         progress.start(_GATE)
-        _check_queues(cluster)
+        _check_queues(cluster, sent.manifest())
         if not options.allow_missing:
             check_tasks(cluster, old_tasks, tasks, strict=action.how == "release")
         entry = releases.new_entry(
@@ -309,7 +309,9 @@ def _failed(
     )
 
 
-def _check_queues(cluster: Cluster) -> None:
+def _check_queues(cluster: Cluster, manifest: dict[str, Any]) -> None:
+    if refusal := routes.refusal(cluster, manifest):  # the playbook checks fewer queues than are derived
+        raise refusal
     with session.administrator(cluster) as broker:
         bindings = broker.definitions()["bindings"]
     bound = {binding["destination"] for binding in bindings if binding["source"] == topology.EXCHANGE}

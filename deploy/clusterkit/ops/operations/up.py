@@ -111,6 +111,8 @@ def up(  # noqa: PLR0913 - the options of the command
         ready = prepare.prepare(cluster, environment, progress, kept.id if kept else "")
         if bundle_path:
             ready.variables["cluster_bundle"] = str(bundle_path.resolve())
+        if cluster.derivation and not (kept and keep_release):
+            cluster = prepare.derive_queues(cluster, ready, progress)
         digest = baseline.input_digest(cluster, ready.variables)
         baseline.forget(cluster)
         ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())

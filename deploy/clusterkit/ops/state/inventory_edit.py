@@ -43,7 +43,8 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
             ) from error
     raise InventoryError(
         f"{cluster.directory}: worker node {node!r} was not found in group_vars/all",
-        next_step=f"set `{key}: {value}` by hand, then run `{cluster.make('cluster-up')}`",
+        next_step=f"add `{{name: {node}, {key}: {value}}}` to `worker_nodes`, then run"
+        f" `{cluster.make('cluster-up')}`",
     )
 
 

@@ -49,6 +49,7 @@ def manifest(app: Celery) -> dict[str, Any]:
     Key `tasks` maps each task name to its queue (None for the default queue). `schedule` maps beat entries to
     their queues, and `named` maps `task_routes` patterns to their queues. `urgent` lists the tasks that have
     a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
+    `declared` lists the app's own `task_queues`, and `default_queue` is its own `task_default_queue`.
 
     Raises:
         BadInputError: The app has no tasks, an async or generator task, or a task for several queues.
@@ -81,6 +82,8 @@ def manifest(app: Celery) -> dict[str, Any]:
         "tasks": tasks,
         "schedule": schedule,
         "named": routes,
+        "declared": sorted(bindings.queues.keys() - {DEFAULT}) if own.task_queues else [],
+        "default_queue": own.task_default_queue if own.task_default_queue != DEFAULT else None,
         "urgent": [name for name in tasks if _has_priority(app, name)],
         "memory": resident(os.getpid()),
     }

@@ -694,8 +694,6 @@ def test_reports_missing_required_keys(inventory: Inventory) -> None:
     inventory.write("stop_timeout: 5\n")
     assert inventory.problems == [
         "group_vars/all.yml: celery_app: is required but missing",
-        "group_vars/all.yml: queues: is required but missing",
-        "group_vars/all.yml: worker_nodes: is required but missing",
     ]
 
 
@@ -965,11 +963,10 @@ def test_rejects_worker_nodes_that_is_not_a_list(inventory: Inventory) -> None:
     assert inventory.problems == ["group_vars/all.yml:3: worker_nodes: must be a list, not a mapping"]
 
 
-def test_rejects_node_without_queues(inventory: Inventory) -> None:
+def test_rejects_node_with_an_empty_list_of_queues(inventory: Inventory) -> None:
     inventory.nodes(f"name: a, {NODE}", "name: b, queues: []", "name: c")
     assert inventory.problems == [
         "group_vars/all.yml:6: worker_nodes[1].queues: is empty; add at least one entry",
-        "group_vars/all.yml:7: worker_nodes[2].queues: is required but missing",
     ]
 
 

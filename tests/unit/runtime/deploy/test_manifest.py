@@ -82,6 +82,15 @@ def test_routing_keys_are_resolved_with_the_apps_bindings(app: Celery) -> None:
         manifest(app)
 
 
+def test_reports_the_apps_own_queues_without_the_placeholder(app: Celery) -> None:
+    copied = app.conf.task_default_queue
+    app.conf.task_queues = [Queue(copied), Queue("mail"), Broadcast("all")]
+    app.conf.task_routes = {"a": {"queue": copied}}
+    found = manifest(app)
+    assert (found["declared"], found["default_queue"]) == (["mail"], "overridden")
+    assert copied == DEFAULT not in json.dumps(found)
+
+
 def test_uses_a_default_queue_set_after_configure(app: Celery) -> None:
     app.conf.task_default_queue = "last"
     assert tasks(app)["a"] == "last"

@@ -50,6 +50,24 @@ class Host(Model):
     """Address for other hosts and clients: `cluster_address`, else `ansible_host`, else the host name."""
 
 
+class Derivation(Model):
+    """What, besides the app, determines the queues of an inventory that has no `queues`."""
+
+    listed: tuple[str, ...]
+    """Queues that other keys of the inventory name."""
+    deployed: tuple[str, ...]
+    """Queues of the last deployment."""
+    nodes: tuple[str, ...]
+    """Names of the worker nodes that consume every queue."""
+    includes_default: bool
+    """Whether the app also determines `default_queue`."""
+
+    @property
+    def retained(self) -> set[str]:
+        """The queues that the cluster has even if the app does not name them."""
+        return {*self.listed, *(self.deployed if self.nodes else ())}
+
+
 class Cluster(Settings):
     """A validated cluster: its settings with defaults applied, its hosts, and derived values."""
 
@@ -67,6 +85,8 @@ class Cluster(Settings):
     """Hosts added by `cluster-autoscale`, oldest first."""
     nodes_everywhere: tuple[str, ...] = ()
     """Names of the worker nodes without a `hosts` key, which also run on newly added hosts."""
+    derivation: Derivation | None = Field(default=None, exclude=True)
+    """Set if the queues are derived from the app."""
     ports_place: str = ""
     """Location (`file:line`) of the port settings in the inventory."""
     secret_places: dict[str, str] = Field(default={})

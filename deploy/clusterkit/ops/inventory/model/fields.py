@@ -32,7 +32,8 @@ def _plain_name(value: str) -> str:
     return value
 
 
-def _queue_name(value: str) -> str:
+def queue_name(value: str) -> str:
+    """Return ``value``. Raise ValueError if a queue cannot have that name."""
     # A dot would let the delayed-delivery binding `#.name` of one queue match another's messages.
     _plain_name(value)
     if _RESERVED_QUEUES.fullmatch(value):
@@ -107,7 +108,7 @@ def _mail_server(value: str) -> str:
 
 
 Name = Annotated[str, AfterValidator(_plain_name)]
-QueueName = Annotated[str, AfterValidator(_queue_name)]
+QueueName = Annotated[str, AfterValidator(queue_name)]
 Names = Annotated[tuple[str, ...], Field(strict=False)]
 Size = Annotated[str, BeforeValidator(_size)]
 Packages = Annotated[

@@ -96,13 +96,18 @@ class Settings(Model):
     """Overrides for individual ports."""
 
     default_queue: str = "default"
-    """Queue for tasks that have no route. It must be defined in `queues`."""
+    """Queue for tasks that have no route. It must be defined in `queues`. If `queues` is left out, the
+    default is the app's `task_default_queue`."""
 
-    queues: dict[QueueName, Annotated[QueueSettings, BeforeValidator(none_as_empty)]] = Field(min_length=1)
-    """All queues, by name. They are declared at deployment; publishing never creates a queue."""
+    queues: dict[QueueName, Annotated[QueueSettings, BeforeValidator(none_as_empty)]] = Field(
+        default={}, min_length=1
+    )
+    """All queues, by name. They are declared at deployment; publishing never creates a queue. Default: the
+    queues in the app's settings, task options and beat schedule, and those that `worker_nodes` names."""
 
-    worker_nodes: tuple[WorkerNode, ...] = Field(min_length=1, strict=False)
-    """The Celery workers to run."""
+    worker_nodes: tuple[WorkerNode, ...] = Field(default=(), min_length=1, strict=False)
+    """The Celery workers to run. Default: one prefork node for all queues with the same `profile`, named
+    after that profile."""
 
     producers: tuple[Producer, ...] = Field(default=(), strict=False)
     """Applications on other machines that submit tasks, such as web applications."""

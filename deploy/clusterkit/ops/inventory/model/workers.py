@@ -121,8 +121,8 @@ class WorkerNode(Model):
     """Celery execution pool: `prefork` (processes), `threads`, `gevent` (greenlets), `eventlet` (deprecated)
     or `solo` (one task at a time, in the main process)."""
 
-    queues: Names = Field(min_length=1)
-    """Queues to consume from. Each must be defined in the top-level `queues`."""
+    queues: Names = Field(default=(), min_length=1)
+    """Queues to consume from. Each must be defined in the top-level `queues`, if any. Default: all."""
 
     concurrency: Concurrency = "auto"
     """Number of concurrent tasks (slots) on each host. `auto` means one per core for prefork, five per core

@@ -1,0 +1,67 @@
+"""Fill in the queues and worker nodes that an inventory leaves out.
+
+Only a deployment imports the app (`config.routes.derived`). All other commands use the queues that the last
+deployment wrote to `client.json`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.inventory.model.cluster import Derivation
+from clusterkit.ops.inventory.model.workers import DEFAULT_PROFILE, profiles_of
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.errors import BadInputError, NoClusterError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from clusterkit.ops.inventory.rules import RawSettings
+
+#: Stands in for the app's queues until the first deployment.
+_CELERY_DEFAULT: Final = "celery"
+
+
+def fill(written: RawSettings, state_dir: Path) -> Derivation | None:
+    """Add the omitted keys to ``written``. Return None if the inventory has `queues`."""
+    raw = written.raw
+    raw.setdefault("worker_nodes", _default_nodes(written))
+    for_all = [node for _, node in written.nodes() if "queues" not in node]
+    derivation = None if "queues" in raw else _fill_queues(written, for_all, _deployed(state_dir))
+    for node in for_all:
+        node["queues"] = list(written.queues or [_CELERY_DEFAULT])
+    return derivation
+
+
+def _default_nodes(written: RawSettings) -> list[dict[str, Any]]:
+    """Return one node for each profile in use, because the queues of a node must share their profile."""
+    queues: dict[str, list[str]] = {}
+    for name in written.queues or ():
+        [profile] = profiles_of(written.raw, {"queues": [name]}) or [DEFAULT_PROFILE]
+        queues.setdefault(profile, []).append(name)
+    return [{"name": name, "queues": names} for name, names in queues.items()] or [{"name": DEFAULT_PROFILE}]
+
+
+def _fill_queues(written: RawSettings, for_all: list[dict[str, Any]], last: ClusterFile | None) -> Derivation:
+    raw = written.raw
+    lists = [node.get("queues") for _, node in written.nodes()]
+    if for_all:  # otherwise no node would consume these
+        lists += [[raw.get("default_queue")], *(one.get("queues") for _, one in written.producers())]
+    listed = {name for one in lists if isinstance(one, list) for name in one if isinstance(name, str)}
+    derivation = Derivation(
+        listed=tuple(sorted(listed)),
+        deployed=last.queues if last else (),
+        nodes=tuple(str(node.get("name")) for node in for_all),
+        includes_default="default_queue" not in raw,
+    )
+    names = sorted(derivation.retained) or [_CELERY_DEFAULT]
+    raw["queues"] = {name: {} for name in names}
+    raw.setdefault("default_queue", last.default_queue if last and last.default_queue in names else names[0])
+    return derivation
+
+
+def _deployed(state_dir: Path) -> ClusterFile | None:
+    try:
+        return ClusterFile.load(state_dir / "client.json")
+    except (NoClusterError, BadInputError):  # `cluster-up` must be able to rewrite a damaged file
+        return None
