@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.inventory.model.fields import queue_name
+from clusterkit.ops.inventory.model.fields import overlap, queue_name
 from clusterkit.ops.inventory.model.workers import QueueSettings
 from clusterkit.runtime._config import capabilities
 
@@ -85,7 +85,7 @@ def derived(cluster: Cluster, manifest: dict[str, Any], notify: Callable[[str], 
         raise error
     uses, default = _uses(cluster, manifest), _default_queue(cluster, manifest)
     names = tuple(sorted({*uses.values(), *derivation.retained}))
-    _check_names(uses)
+    _check_names(uses, names)
     notify(f"queues derived from the app: {', '.join(names)}; default queue: {default}")
     for name in sorted(set(derivation.deployed) - {*uses.values(), *derivation.listed}):
         notify(
@@ -102,7 +102,10 @@ def derived(cluster: Cluster, manifest: dict[str, Any], notify: Callable[[str], 
     return cluster.model_copy(update={"queues": queues, "default_queue": default, "worker_nodes": nodes})
 
 
-def _check_names(uses: dict[str, str]) -> None:
+def _check_names(uses: dict[str, str], names: tuple[str, ...]) -> None:
+    for name in names:
+        if problem := overlap(name, names):
+            raise ReleaseError(f"nothing was changed: {problem}", next_step="rename a queue in the app")
     for what, name in uses.items():
         try:
             queue_name(name)

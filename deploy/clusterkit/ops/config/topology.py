@@ -163,8 +163,8 @@ def _flower() -> Permissions:
 
 
 def _either(names: Any) -> str:
-    # Queue and node names contain only letters, digits, - and _, so they need no escaping.
-    return f"({'|'.join(names)})"
+    # A dot is the only character of a queue name that needs escaping.
+    return f"({'|'.join(names)})".replace(".", r"\.")
 
 
 def _names(*patterns: str) -> str:

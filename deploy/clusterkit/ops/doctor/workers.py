@@ -10,6 +10,7 @@ from clusterkit.ops.doctor.rules import NEARLY, Severity, Symptom, rule
 from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime._config.profiles import PROFILES
+from clusterkit.runtime._config.queues import DELAY
 from clusterkit.runtime._worker import recycling
 
 if TYPE_CHECKING:
@@ -129,7 +130,7 @@ def waits_behind_long_tasks(facts: Facts) -> Iterator[Symptom]:
         if len(ages) < worker.slots or min(ages) < _LONG:
             continue
         # The routing key of a delayed task is the delay, a dot, and the queue name (which has no dots).
-        queues = {task["delivery_info"]["routing_key"].rpartition(".")[2] for task in worker.waiting}
+        queues = {DELAY.sub("", task["delivery_info"]["routing_key"]) for task in worker.waiting}
         free = [node.name for node in idle if queues & set(node.queues)]
         if free:
             yield Symptom(

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.model.app import app_source
+from clusterkit.ops.inventory.model.fields import overlap
 from clusterkit.ops.inventory.model.ports import default_ports
 from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
 from clusterkit.ops.inventory.model.workers import WorkerNode, profile_defaults, profiles_of
@@ -150,6 +151,13 @@ def _queues_are_known(written: RawSettings) -> Iterator[Finding]:
             if queue not in written.queues:
                 hint = did_you_mean(queue, written.queues, otherwise="Queues")
                 yield (*path, "queues", index), f"unknown queue {queue!r}. {hint}"
+
+
+def _queues_do_not_overlap(written: RawSettings) -> Iterator[Finding]:
+    queues = written.queues or {}
+    for queue in queues:
+        if problem := overlap(queue, queues):
+            yield ("queues", queue), f"{problem}. Rename one of them"
 
 
 def _queues_are_consumed(written: RawSettings) -> Iterator[Finding]:
@@ -348,6 +356,7 @@ def _rabbitmq_packages_exist(written: RawSettings) -> Iterator[Finding]:
 _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _names_differ,
     _queues_are_known,
+    _queues_do_not_overlap,
     _queues_are_consumed,
     _default_queue_is_known,
     _no_duplicates,

@@ -672,16 +672,22 @@ def test_writable_combines_node_and_cluster_directories(inventory: Inventory) ->
     ]
 
 
-@pytest.mark.parametrize("name", ["CPU", "a.b", "1st", "a b", "x" * 41, ""])
+@pytest.mark.parametrize("name", ["a.*", "a,b", "1st", "a b", "x" * 101, ""])
 def test_rejects_invalid_queue_name(inventory: Inventory, name: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{}}, io: {{}}, '{name}': {{}}}}")
     assert inventory.problems[0] == (
-        f"group_vars/all.yml:3: queues.{name}: invalid name {name!r}: use up to 40 of a-z, 0-9, - and _,"
-        " starting with a letter"
+        f"group_vars/all.yml:3: queues.{name}: invalid name {name!r}: use up to 100 letters, digits, dots,"
+        " - and _, starting with a letter"
     )
 
 
-@pytest.mark.parametrize("name", ["celeryev", "celery_delayed_3", "celery_delayed_delivery"])
+def test_rejects_queue_whose_tasks_another_queue_would_receive(inventory: Inventory) -> None:
+    inventory.write("celery_app: a\nqueues: {default: , Mail.high: , default.low: , mail.default: }")
+    [problem] = inventory.problems
+    assert "queue 'default' would also receive the tasks of 'mail.default'" in problem
+
+
+@pytest.mark.parametrize("name", ["celeryev", "celery.dead", "celery_delayed_3", "celery_delayed_delivery"])
 def test_rejects_queue_name_reserved_by_celery(inventory: Inventory, name: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{}}, io: {{}}, {name}: {{}}}}")
     assert (

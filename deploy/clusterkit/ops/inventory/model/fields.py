@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BeforeValidator, Field
@@ -12,7 +12,11 @@ from pydantic import AfterValidator, BeforeValidator, Field
 from clusterkit.ops.inventory import app_requirements
 from clusterkit.ops.inventory.yaml_source import describe_value
 
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,39}")
+_QUEUE = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,99}")
 _APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*(:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*)?")
 #: Signal-specific suffix of an OTLP URL.
 _SIGNAL = re.compile(r"/v1/(traces|logs)$")
@@ -22,8 +26,10 @@ _SIZE = re.compile(r"[1-9]\d*[KMG]")
 _PERCENT = re.compile(r"[1-9]\d*%")
 _MAIL_SERVER = re.compile(r"[\w.-]+:\d{1,5}")
 _CPU_LIST = re.compile(r"\d+(-\d+)?(,\d+(-\d+)?)*")
-#: Names that Celery uses for its own queues and exchanges.
-_RESERVED_QUEUES = re.compile(r"celeryev|celery_delayed_.*")
+#: Names that Celery, RabbitMQ and clusterkit use for their own queues, exchanges and routing keys.
+_RESERVED_QUEUES = re.compile(
+    r"(celeryev|celery\.dead)(\..*)?|celery_delayed_.*|.*\.pidbox|(amq|clusterkit)\..*"
+)
 
 
 def _plain_name(value: str) -> str:
@@ -34,11 +40,21 @@ def _plain_name(value: str) -> str:
 
 def queue_name(value: str) -> str:
     """Return ``value``. Raise ValueError if a queue cannot have that name."""
-    # A dot would let the delayed-delivery binding `#.name` of one queue match another's messages.
-    _plain_name(value)
+    if not _QUEUE.fullmatch(value):
+        raise ValueError(
+            f"invalid name {value!r}: use up to 100 letters, digits, dots, - and _, starting with a letter"
+        )
     if _RESERVED_QUEUES.fullmatch(value):
         raise ValueError(f"{value!r} is reserved by Celery: choose another name")
     return value
+
+
+def overlap(name: str, others: Iterable[str]) -> str:
+    """Return why queue ``name`` cannot exist beside one of the queues ``others``, or "" if it can."""
+    for other in others:
+        if name.endswith(f".{other}"):
+            return f"queue {other!r} would also receive the tasks of {name!r}: Celery binds it to '#.{other}'"
+    return ""
 
 
 def _app_name(value: str) -> str:
