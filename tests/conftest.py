@@ -23,6 +23,7 @@ ALONE = {
     "integration/test_benchmarks.py",
     "integration/test_compare.py",
     "integration/test_quickstart.py",
+    "integration/test_routing.py",
     "integration/test_upgrade.py",
     "cluster/test_lab.py",
 }

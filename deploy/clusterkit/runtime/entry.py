@@ -7,6 +7,7 @@ The `celery` command applies gevent's or eventlet's monkey patches before it imp
 
 import os
 
-from clusterkit.runtime._deploy.user_app import load
+from clusterkit.runtime._deploy.user_app import connect_other_apps, load
 
 app = load(os.environ["CLUSTERKIT_APP"])
+connect_other_apps(app)

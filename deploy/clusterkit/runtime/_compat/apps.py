@@ -7,7 +7,8 @@ import itertools
 import threading
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery
+from celery import Celery, _state
+from celery.app.amqp import AMQP
 from celery.app.annotations import resolve_all
 from celery.app.defaults import _TO_NEW_KEY, DEFAULTS
 from celery.app.utils import Settings
@@ -157,6 +158,28 @@ def patch_creation() -> None:
             callback(app)
 
     Celery.__init__ = create_and_notify
+
+
+def existing() -> list[Celery]:
+    """Return the Celery apps of this process."""
+    return list(_state._get_active_apps())
+
+
+class _ChosenAfterLoading(AMQP):
+    """Loads the configuration before Celery creates ``app.amqp``, so that a receiver can `replace` it."""
+
+    def __new__(cls, app: Celery) -> Any:
+        app.conf.finalize()
+        return object.__new__(app.amqp_cls)
+
+
+def when_loaded(app: Celery, callback: Callable[[Celery], object]) -> None:
+    """Call ``callback`` with ``app`` once it has loaded its configuration, before it sends another task."""
+    if app.configured:
+        callback(app)
+    else:
+        replace(app, "amqp", _ChosenAfterLoading)
+        app.on_after_configure.connect(lambda **_: callback(app), weak=False)
 
 
 def assigned(app: Celery) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import weakref
 from typing import TYPE_CHECKING, Any
 
 import celery.app.amqp
@@ -34,8 +35,7 @@ class BaseAMQP(celery.app.amqp.AMQP):
 
     def __init__(self, app: Celery) -> None:
         super().__init__(app)
-        # kombu 5.7 detects only the forks of multiprocessing, but servers such as gunicorn call os.fork().
-        os.register_at_fork(after_in_child=self._forget_connections)
+        _instances.add(self)
 
     def own_producer_pool(self) -> Any:
         """Return a producer pool for this app alone. kombu's default pool is shared between apps."""
@@ -60,3 +60,14 @@ class BaseAMQP(celery.app.amqp.AMQP):
         self._producer_pool = self.app._pool = None  # not closed: the parent process still uses them
         for pools in (kombu.pools.connections, kombu.pools.producers):
             pools.clear()
+
+
+def _after_fork() -> None:
+    for amqp in _instances:
+        amqp._forget_connections()
+
+
+#: Weak, because a task may create an app each time it runs.
+_instances: weakref.WeakSet[BaseAMQP] = weakref.WeakSet()
+# kombu 5.7 detects only the forks of multiprocessing, but servers such as gunicorn call os.fork().
+os.register_at_fork(after_in_child=_after_fork)

@@ -24,7 +24,7 @@ class Role(enum.Flag):
     CONSUMER = enum.auto()  # a worker with clusterkit's consumer; drills also run Celery's own
     GEVENT_WORKER = enum.auto()
     DEAD_LETTER_READER = enum.auto()
-    RELEASE_HOOK = enum.auto()
+    APP_LAUNCHER = enum.auto()  # a service's entry point, or a release hook
 
 
 @dataclass(frozen=True)
@@ -173,10 +173,10 @@ PATCHES: Final = (
     ),
     Patch(
         "apps:patch_creation",
-        fixes="Celery has no signal for a new app, so a hook's command would send tasks to the broker in the"
-        " app's own settings.",
+        fixes="Celery has no signal for a new app, so one that a hook or a task creates would send tasks to"
+        " the broker in the app's own settings.",
         versions="Celery 5.7",
-        roles=Role.RELEASE_HOOK,
+        roles=Role.APP_LAUNCHER,
         requires=("celery:Celery.__init__",),
         test="test_apps_in_a_hook_use_the_cluster",
     ),

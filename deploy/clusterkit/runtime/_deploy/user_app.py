@@ -43,4 +43,24 @@ def configure_new_apps() -> None:
         app.on_after_configure.connect(lambda **_: clusterkit.runtime.configure(app), weak=False)
 
     apps.on_new_app.append(configure)
-    registry.apply(registry.Role.RELEASE_HOOK)
+    registry.apply(registry.Role.APP_LAUNCHER)
+
+
+def connect_other_apps(main: Celery) -> None:
+    """Connect this process's other Celery apps, present and future, if they name the same broker as `main`.
+
+    A task may create an app of its own to send tasks. An app for another broker is left alone.
+    """
+    from clusterkit.runtime._setup import join  # noqa: PLC0415 - as in `load`
+
+    def connect(app: Celery) -> None:
+        cluster = main.conf.get("clusterkit_cluster_file")
+        brokers = (apps.own(main).broker_write_url, main.conf.broker_url)
+        if cluster and app.conf.broker_write_url in brokers and not app.conf.get("clusterkit_cluster_file"):
+            join(app, cluster)
+
+    for app in apps.existing():
+        if app is not main:
+            apps.when_loaded(app, connect)
+    apps.on_new_app.append(lambda app: apps.when_loaded(app, connect))
+    registry.apply(registry.Role.APP_LAUNCHER)
