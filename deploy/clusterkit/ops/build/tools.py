@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -14,13 +15,33 @@ from clusterkit.ops.common.output import end_of
 _TIMEOUT: Final = 900  # seconds
 _TAIL_LINES: Final = 25
 _NOTHING_CHANGED: Final = "nothing was changed; fix the error and run the command again"
+#: Messages of uv, pip and git for a server that cannot be reached or that refuses a request.
+_NETWORK: Final = re.compile(
+    r"error sending request|HTTP status (client|server) error|network timeout"
+    r"|after connection broken by|Max retries exceeded|HTTP error \d{3}|Read timed out"
+    r"|Could not resolve host|Failed to connect to|valid authentication credentials"
+)
+COMPILER_ADVICE: Final = (
+    "install the compiler and the headers that the output names on this machine (build-essential,"
+    " python3-dev, lib...-dev), and list the matching libraries in system_packages. Or choose a version that"
+    " has a wheel, with dependency_overrides or python in the inventory"
+)
+
+
+class ToolError(ReleaseError):
+    """A tool failed, and not because of the network. ``output`` is everything that it printed."""
+
+    def __init__(self, message: str, output: str) -> None:
+        self.output = output
+        super().__init__(message, next_step=_NOTHING_CHANGED)
 
 
 def run(command: list[str], action: str, folder: Path | None = None) -> str:
     """Run ``command`` in ``folder`` and return its output.
 
     Raises:
-        ReleaseError: the command failed. The message has ``action`` and the last lines of the output.
+        ToolError: the command failed. The message has ``action`` and the last lines of the output.
+        ReleaseError: the command is not installed, timed out, or could not reach a server.
     """
     # Prefer the virtual environment's tools. uv is installed there, and keeps its cache and locks there.
     tool = Path(sys.executable).parent / command[0]
@@ -35,7 +56,7 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
             text=True,
             timeout=_TIMEOUT,
             cwd=folder,
-            env={**os.environ, **caches, "UV_PYTHON_DOWNLOADS": "never"},
+            env={**os.environ, **caches, "UV_PYTHON_DOWNLOADS": "never", "UV_NO_WRAP": "1", "NO_COLOR": "1"},
         )
     except FileNotFoundError:
         raise ReleaseError(
@@ -43,9 +64,14 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
         ) from None
     except subprocess.TimeoutExpired as error:
         raise ReleaseError(f"{action} timed out after {_TIMEOUT} s", next_step="try again") from error
-    if done.returncode:
-        lines = end_of(done.stdout + done.stderr, _TAIL_LINES)
+    if not done.returncode:
+        return done.stdout
+    output = done.stdout + done.stderr
+    tail = "\n".join(f"  {line}" for line in end_of(output, _TAIL_LINES))
+    if _NETWORK.search(tail):
         raise ReleaseError(
-            f"{action} failed:\n" + "\n".join(f"  {line}" for line in lines), next_step=_NOTHING_CHANGED
+            f"{action} failed with a network error:\n{tail}",
+            next_step="check this machine's access to that server (DNS, HTTPS_PROXY, SSL_CERT_FILE, the login"
+            " in ~/.netrc), then run the command again",
         )
-    return done.stdout
+    raise ToolError(f"{action} failed:\n{tail}", output)
