@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import subprocess
+import sysconfig
 
 import amqp
 import httpx
@@ -69,7 +71,14 @@ def test_server_certificate_is_signed_by_the_ca_and_matches_the_address(lab: Lab
 def test_broken_tls_connection_does_not_affect_other_connections(lab: LabCluster, pool: str) -> None:
     program = (ROOT / "tests/support/two_connections.py").read_text()
     python = f"{lab.model.home}/releases/current/venv/bin/python"
-    output = lab.on(lab.model.group("workers")[0], f"{python} - {pool} <<'END'\n{program}END")
+    host = lab.model.group("workers")[0]
+    if pool == "eventlet":  # no node has this pool, so the release lacks these pure Python packages
+        folder = lab.on(host, "mktemp --directory").strip()
+        packed = subprocess.check_output(["tar", "-cC", sysconfig.get_path("purelib"), "eventlet", "dns"])
+        unpack = ["docker", "exec", "-i", lab.container(host), "tar", "-xoC", folder]
+        subprocess.run(unpack, input=packed, check=True)
+        python = f"PYTHONPATH={folder} {python}"
+    output = lab.on(host, f"{python} - {pool} <<'END'\n{program}END")
     assert "timed out\n" in output, output
 
 

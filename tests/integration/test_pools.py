@@ -25,7 +25,8 @@ def nodes(pools: dict[str, str]) -> list[dict[str, Any]]:
     return [node | changed.get(name, {}) for name, node in usual.items()]
 
 
-SETTINGS = {"worker_nodes": nodes({}), "log_format": "json"}
+# The first gevent node would add gevent to the release, and so replace every node.
+SETTINGS = {"worker_nodes": nodes({"cpu": "gevent"}), "log_format": "json"}
 
 
 def test_changing_a_pool_restarts_only_that_node(cluster: LocalCluster, app: Celery) -> None:

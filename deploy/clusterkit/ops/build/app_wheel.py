@@ -48,12 +48,19 @@ class App:
     lock: Path | None = None
     """The project's own lock file."""
     remarks: tuple[str, ...] = ()
+    packages: tuple[str, ...] = ()
+    """The requirements that `app_source` lists."""
 
 
 def make(source: AppSource, name: str, target: Path) -> App:
     """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path."""
     if source.kind == "wheel":
-        return App(Path(source.location), source.extras)
+        return App(Path(source.location), source.extras, packages=source.requirements)
+    if source.kind == "index":  # an empty wheel, so that all releases have the same layout
+        (target / "source").mkdir(parents=True)
+        return App(
+            plain_folder.wheel(target / "source", name, target / "wheel"), packages=source.requirements
+        )
     folder = Path(source.location)
     if source.kind == "git":
         folder = repository.fetch(source.location, target / "source")
@@ -63,11 +70,11 @@ def make(source: AppSource, name: str, target: Path) -> App:
         requirements = folder / "pyproject.toml" if _uses_uv(folder) else None
         remarks = _remarks(project.left_out(folder, wheel), _PACKAGING_ADVICE)
     else:
-        requirements = plain_folder.requirements(folder)
+        requirements = plain_folder.requirements(folder, optional=bool(source.requirements))
         wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel")
         remarks = _remarks(plain_folder.left_out(folder), _IGNORED)
     _check_passwords(wheel)
-    return App(wheel, source.extras, folder, requirements, lock(folder), remarks)
+    return App(wheel, source.extras, folder, requirements, lock(folder), remarks, source.requirements)
 
 
 def _check_module(module: str, folder: Path, wheel: Path) -> None:

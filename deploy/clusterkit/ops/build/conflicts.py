@@ -1,4 +1,4 @@
-"""Suggest a fix when an app's dependencies conflict with each other or with the hosts' Python."""
+"""Explain why the app's dependencies cannot be resolved, with every conflict and a fix for each kind."""
 
 from __future__ import annotations
 
@@ -6,44 +6,107 @@ import os
 import re
 from typing import TYPE_CHECKING, Final
 
-from packaging.utils import canonicalize_name, parse_wheel_filename
+from packaging.utils import canonicalize_name
+
+from clusterkit.ops.build.tools import COMPILER_ADVICE, ToolError
+from clusterkit.ops.build.wheels import name_of
+from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from clusterkit.ops.build.app_wheel import App
     from clusterkit.ops.build.wheels import Target
 
-#: uv's message for a package that needs a newer Python: `shop==1 depends on Python>=3.13`.
-_NEWER_PYTHON: Final = re.compile(r"(\S+) (?:depends on|requires) Python ?([>~=][\d.=]*\d)")
+_MAX_CONFLICTS: Final = 10
+#: The number of lines to show from each end of a long explanation.
+_END_LINES: Final = 6
+_NAME: Final = r"([A-Za-z0-9][\w.-]*)(?:\[[\w,.-]+\])?(?:\{[^}]*\})?"
 #: A package with a version specifier in a uv message: `redis==4`, `celery>=5.4,<5.5`.
-_PACKAGE: Final = re.compile(r"([A-Za-z0-9][\w.-]*)(?:\[[\w,]+\])?[=<>!~]=?\d")
+_PACKAGE: Final = re.compile(rf"{_NAME}[=<>!~]=?\d")
+#: A package that is a link in uv's chain of reasons, not its end: `shop==1 depends on redis<5`.
+_DEPENDENT: Final = re.compile(rf"(?<!\S){_NAME}\S* depends? on (?!Python)")
+_NEWER_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* (?:depends? on|requires?) Python ?([>~=][\d.=]*\d)")
+_OTHER_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* ha(?:s|ve) no wheels with a matching Python")
+_MISSING: Final = re.compile(
+    rf"{_NAME} was not found in|there (?:is no version|are no versions) of {_NAME}"
+    rf"|Because only {_NAME}\S* is available and (?:you require|\S+ depends on) \3[=<>!~\[]"
+)
 #: A requirement in a line of requirements.txt, a TOML list or Poetry's dependency table.
 _REQUIREMENT: Final = re.compile(r"""(?:^|["'])\s*([A-Za-z0-9][\w.-]*)(?:\[[^\]]*\])?["'\s]*[=<>!~(]""")
 _INCLUDE: Final = re.compile(r"(?:-r|--requirement)[\s=]*(\S+)")
 
 
-def advice(message: str, target: Target, app: App, pins: Iterable[str]) -> str:
-    """Suggest a fix for uv's dependency resolution error. ``pins`` are the versions clusterkit requires."""
-    text = " ".join(message.split())  # uv breaks lines
-    if newer := _NEWER_PYTHON.search(text):
-        package, python = newer.groups()
-        names = [re.split("[<>=]", package)[0]]
-        if canonicalize_name(names[0]) == parse_wheel_filename(app.wheel.name)[0]:
-            package, names = "the app", ["requires-python", "python"]  # the latter is poetry's
-        fix = (
-            f"the hosts have Python {target.python}, but {package} needs {python}: use hosts that have it"
-            " (Debian 12 has 3.11, Ubuntu 24.04 3.12, Debian 13 3.13),"
-            f" or a version of {package} that supports {target.python}"
-        )
-    else:
-        names = _PACKAGE.findall(text)
-        fix = f"clusterkit needs {', '.join(pins)}: change the app's requirements to allow these versions"
-    found = (
-        ", ".join(_requirement_lines(app.folder, set(map(canonicalize_name, names)))) if app.folder else ""
+def is_conflict(error: ToolError) -> bool:
+    """Return whether uv failed because no set of versions satisfies the requirements."""
+    return "No solution found" in error.output
+
+
+def explain(
+    error: ToolError, without: Callable[[tuple[str, ...]], object], target: Target, app: App
+) -> ReleaseError:
+    """Return the error to show for uv's failure ``error``.
+
+    uv stops at the first conflict. To find the others, this calls ``without``, which must resolve again while
+    ignoring the named packages, and raise `ToolError` if that fails too.
+    """
+    if not is_conflict(error):
+        compiling = "The build backend returned an error" in error.output
+        return ReleaseError(str(error), next_step=COMPILER_ADVICE) if compiling else error
+    problems, fixes = [], []
+    ignored: set[str] = set()
+    mentioned: set[str] = set()
+    while is_conflict(error) and len(problems) < _MAX_CONFLICTS:
+        text = " ".join(error.output.partition("hint:")[0].split())
+        names, title, fix = _diagnose(text, target, app)
+        if problems and names <= ignored:
+            break
+        problems.append("\n    ".join([f"  {title}:", *_reasons(error.output)]))
+        fixes.append(fix)
+        ignored |= names
+        mentioned |= names | set(_PACKAGE.findall(text))
+        try:
+            without(tuple(sorted(ignored)))
+            break
+        except ToolError as following:
+            error = following
+    if name_of(app.wheel) in ignored:
+        mentioned |= {"requires-python", "python"}  # the latter is Poetry's
+    places = ", ".join(_requirement_lines(app.folder, mentioned)) if app.folder else ""
+    return ReleaseError(
+        "\n".join([f"the app's dependencies cannot be resolved for Python {target.python}:", *problems]),
+        next_step="; ".join([*dict.fromkeys(fixes), *([f"see {places}"] if places else [])]),
     )
-    return f"{fix}; see {found}" if found else fix
+
+
+def _diagnose(text: str, target: Target, app: App) -> tuple[set[str], str, str]:
+    """Return the packages at the root of uv's explanation ``text``, a title for it, and a fix."""
+    if newer := _NEWER_PYTHON.search(text):
+        name, needed = newer.groups()
+        version = ".".join(needed.lstrip(">~=").split(".")[:2])
+        title = f"{'the app' if name == name_of(app.wheel) else name} needs Python {needed}"
+        return {name}, title, f'set python: "{version}" in the inventory'
+    if other := _OTHER_PYTHON.search(text):
+        title = f"{other[1]} is not available for Python {target.python}"
+        return {other[1]}, title, f"set python in the inventory to a version that {other[1]} supports"
+    if missing := _MISSING.search(text):
+        name = next(filter(None, missing.groups()))
+        title = f"{name if missing[1] else f'the required version of {name}'} is not in the package index"
+        return {name}, title, "check the name and the version, or set UV_INDEX for a private package"
+    names = set(_PACKAGE.findall(text)) - set(_DEPENDENT.findall(text))
+    return (
+        names,
+        f"no version of {', '.join(sorted(names)) or 'a package'} satisfies all requirements",
+        "change the conflicting requirements, or replace them with dependency_overrides in the inventory",
+    )
+
+
+def _reasons(output: str) -> list[str]:
+    """Return the lines of uv's explanation, without hints about options that the user cannot pass."""
+    lines = [line.strip() for line in output.split("cause:", 1)[-1].splitlines()]
+    lines = [line for line in lines if line and not (line.startswith("hint:") and "`--" in line)]
+    return lines if len(lines) <= 2 * _END_LINES else [*lines[:_END_LINES], "...", *lines[-_END_LINES:]]
 
 
 def _requirement_lines(folder: Path, names: set[str]) -> Iterator[str]:

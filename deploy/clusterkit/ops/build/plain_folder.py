@@ -55,12 +55,18 @@ def pyproject(folder: Path) -> dict[str, Any]:
         raise ReleaseError(f"app_source: {path}: {error}", next_step="correct that line") from None
 
 
-def requirements(folder: Path) -> Path:
-    """Return the file that lists the app's dependencies, or raise `ReleaseError` if there is none."""
+def requirements(folder: Path, *, optional: bool = False) -> Path | None:
+    """Return the file that lists the app's dependencies.
+
+    Raises:
+        ReleaseError: the folder has no such file, unless the file is ``optional``.
+    """
     if "dependencies" in pyproject(folder).get("project", {}):
         return folder / "pyproject.toml"
     if (folder / "requirements.txt").exists():
         return folder / "requirements.txt"
+    if optional:
+        return None
     raise ReleaseError(
         f"app_source: {folder} has neither a requirements.txt nor a pyproject.toml that lists dependencies",
         next_step=_advice(folder),

@@ -56,10 +56,11 @@ def copy(source: Path, target: Path, without: Collection[Path] = (), *, link: bo
         # Not `ignore_dangling_symlinks`: it looks for a relative link's target in the working directory.
         return left | {name for name in names if (path := Path(folder, name)) in without or not path.exists()}
 
-    shutil.copytree(source, target, ignore=ignore, copy_function=_link if link else shutil.copy2)
+    shutil.copytree(source, target, ignore=ignore, copy_function=hard_link if link else shutil.copy2)
 
 
-def _link(source: str, target: str) -> None:
+def hard_link(source: str | Path, target: str | Path) -> None:
+    """Create the file ``target`` as a hard link to ``source``, or else as a copy."""
     try:
         Path(target).hardlink_to(Path(source).resolve())
     except OSError:  # another file system, or another user's file

@@ -17,9 +17,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from packaging.utils import InvalidWheelFilename, parse_wheel_filename
+from packaging.requirements import Requirement
+from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
 from clusterkit.ops.build import app_wheel, plain_folder, project, repository, wheelhouse, wheels
+from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common.errors import ReleaseError
 
@@ -32,6 +34,8 @@ __all__ = ["Release", "Target", "build", "existing", "own_target"]
 Report = Callable[[str], None]
 #: The source of the runtime library that workers and producers install.
 RUNTIME: Final = Path(__file__).parents[2] / "runtime"
+#: Pools that need the package of the same name.
+_GREEN_POOLS: Final = frozenset({"gevent", "eventlet"})
 
 
 @dataclass(frozen=True)
@@ -60,6 +64,8 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     builds = cluster.state_dir / "builds"
     builds.mkdir(parents=True, exist_ok=True)
     fingerprint = [_fingerprint(cluster.app), cluster.celery_app, tree_digest(RUNTIME), _file_digest(lock)]
+    additions = _additions(cluster)
+    fingerprint += [cluster.app.extras, *cluster.app.requirements, repr(additions)]
     sources = _digest([*fingerprint, str(own_target())])
     # The source fingerprint is only a cache key. The release id is derived from the built contents.
     known = builds / f"sources-{sources}.json"
@@ -74,7 +80,8 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         kit = {target: pool.submit(wheels.kit_wheels, lock, cache, target) for target in targets}
         app = app_future.result()
         _check_compatible(app.wheel, targets)
-        kit_digests = [_wheel_digest(runtime.result()), _file_digest(lock)]
+        kit_digests = [_wheel_digest(runtime.result()), _file_digest(lock), repr(additions)]
+        remarks = list(app.remarks)
         built = _release(builds, _digest([*_contents(app), *kit_digests]), targets)
         missing = {
             target: work / f"{target}.tar" for target, place in built.archives.items() if not place.exists()
@@ -86,15 +93,16 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
                 wheelhouse.repack(archive, app, earlier.archives[target])
             siblings, pinned = json.loads(resolved.read_text())["beside"], True
         else:
-            report("resolving the app's dependencies")
+            inputs = wheelhouse.Inputs(app, runtime.result(), additions, cache / "packages", report)
             packed = [
-                pool.submit(wheelhouse.pack, archive, app, runtime.result(), kit[target].result(), target)
+                pool.submit(wheelhouse.pack, archive, inputs, kit[target].result(), target)
                 for target, archive in missing.items()
             ]
             siblings = {
                 str(folder): tree_digest(folder) for done in packed for folder in done.result().siblings
             }
             pinned = all(done.result().pinned for done in packed)
+            remarks += [remark for done in packed for remark in done.result().remarks]
         if siblings:
             built = _release(builds, _digest([built.id, *sorted(siblings.values())]), targets)
         for target, archive in missing.items():
@@ -104,7 +112,41 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     # For a git source, the commit already identifies the sibling projects.
     recorded = siblings if cluster.app.kind == "path" else {}
     known.write_text(json.dumps({"release": built.id, "beside": recorded}))
-    return replace(built, remarks=app.remarks)
+    return replace(built, remarks=tuple(dict.fromkeys(remarks)))
+
+
+def _pools(cluster: Cluster) -> frozenset[str]:
+    # A Compose variant changes a node's pool without a new image.
+    if cluster.service_backend == "compose":
+        return _GREEN_POOLS
+    return _GREEN_POOLS.intersection(node.pool for node in cluster.worker_nodes)
+
+
+def _additions(cluster: Cluster) -> Additions:
+    extras = "[scheduler,traces]" if cluster.traces else "[scheduler]"
+    return Additions(extras, ("flower", "pip", *sorted(_pools(cluster))), cluster.dependency_overrides)
+
+
+def check_pools(cluster: Cluster, built: Release) -> None:
+    """Raise `ReleaseError` if a release that was built earlier lacks the package for a worker node's pool."""
+    for archive in built.archives.values():
+        if missing := " and ".join(sorted(_pools(cluster) - wheelhouse.versions(archive).keys())):
+            raise ReleaseError(
+                f"release {built.id} was built without {missing}, which a worker node now has as its pool",
+                next_step=f"change that node's pool back, or run {cluster.make('cluster-release')} to build a"
+                " release for it; APP_SOURCE= selects an older version of the app",
+            )
+
+
+def is_outdated(cluster: Cluster, release_id: str) -> bool:
+    """Return whether a release lacks the package for a pool, or contradicts `dependency_overrides`."""
+    overrides = {canonicalize_name(one.name): one for one in map(Requirement, cluster.dependency_overrides)}
+    archives = existing(cluster, release_id, targets_of(cluster, release_id)).archives
+    return any(
+        _pools(cluster) - found.keys()
+        or any(found[name] not in one.specifier for name, one in overrides.items() if name in found)
+        for found in map(wheelhouse.versions, archives.values())
+    )
 
 
 def runtime_wheel(root: Path) -> Path:
@@ -195,15 +237,18 @@ def _release(builds: Path, release_id: str, targets: Collection[Target]) -> Rele
 
 def _contents(app: App) -> list[str]:
     files = [path for path in (app.requirements, app.lock) if path]
-    return [_wheel_digest(app.wheel), *([app.extras] if app.extras else []), *map(_file_digest, files)]
+    return [_wheel_digest(app.wheel), app.extras, *app.packages, *map(_file_digest, files)]
 
 
 def _check_source(source: AppSource, targets: Collection[Target]) -> None:
     path = Path(source.location)
-    if source.kind == "git":
+    if source.kind in {"git", "index"}:
         return
     if not path.exists():
-        raise ReleaseError(f"app_source: {path} does not exist", next_step="correct app_source in group_vars")
+        raise ReleaseError(
+            f"app_source: {path} does not exist",
+            next_step="correct the path. For a package from the index, add a version: NAME==VERSION",
+        )
     if source.kind == "wheel":
         try:
             parse_wheel_filename(path.name)
@@ -214,7 +259,7 @@ def _check_source(source: AppSource, targets: Collection[Target]) -> None:
             ) from None
         _check_compatible(path, targets)
     elif not plain_folder.is_package(path):
-        plain_folder.requirements(path)
+        plain_folder.requirements(path, optional=bool(source.requirements))
 
 
 def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
@@ -231,6 +276,8 @@ def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
 
 
 def _fingerprint(source: AppSource) -> str:
+    if source.kind == "index":
+        return ""
     if source.kind == "git":
         return _digest([source.location, repository.commit(source.location)])
     path = Path(source.location)

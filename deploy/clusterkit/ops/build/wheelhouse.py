@@ -1,53 +1,35 @@
-"""Resolve the app's dependencies with uv, and pack them as wheels with the app and clusterkit's runtime.
-
-Packages whose internals clusterkit patches are pinned exactly. Other packages follow the app's requirements.
-For those, uv prefers the versions in the app's lock file, then the versions in clusterkit's lock file.
-"""
+"""Pack the wheels of the app, clusterkit's runtime and their dependencies into a release's archive."""
 
 from __future__ import annotations
 
-import contextlib
+import io
 import re
-import shutil
-import sys
 import tarfile
 import tempfile
 import tomllib
 import zipfile
-from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from packaging.utils import canonicalize_name, parse_wheel_filename
-from packaging.version import Version
+from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build import conflicts
 from clusterkit.ops.build.app_wheel import build
-from clusterkit.ops.build.tools import run
-from clusterkit.ops.build.wheels import GLIBC, fetch
+from clusterkit.ops.build.packages import CompileError, Fetcher
+from clusterkit.ops.build.resolver import Resolver, pins
+from clusterkit.ops.build.wheels import name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable
 
     from clusterkit.ops.build.app_wheel import App
+    from clusterkit.ops.build.resolver import Additions
     from clusterkit.ops.build.wheels import Target
 
-#: Packages that must have exactly the versions in requirements/worker.txt.
-_PINNED: Final = (
-    *("celery", "kombu", "amqp", "billiard", "redis", "celery-redbeat", "flower"),
-    *("gevent", "eventlet", "greenlet"),
-)
-_COMPILE: Final = (
-    *("uv", "pip", "compile", "--quiet", "--no-header", "--no-annotate"),
-    *("--emit-index-url", "--emit-find-links"),
-)
-_WHEELS: Final = ["--only-binary", ":all:"]
 #: uv's notation for a local project: ``-e ../shared``, ``shared @ file:///home/me/shared``.
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")
-_PIN: Final = re.compile(r"[\w.\[\],-]+==")
 #: A reference to another file in a ``requirements.txt``.
 _INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S+)", re.MULTILINE)
 
@@ -60,56 +42,119 @@ class Resolved:
     """Folders of other local projects that the app depends on, as in a monorepo."""
     pinned: bool
     """Whether all other dependencies are pinned index versions, not URLs or files, which can change."""
+    remarks: tuple[str, ...]
+    """Warnings about the chosen versions."""
 
 
-def pack(archive: Path, app: App, runtime: Path, kit: Path, target: Target) -> Resolved:
+@dataclass(frozen=True)
+class Inputs:
+    """The inputs of `pack` that are the same for all platforms."""
+
+    app: App
+    runtime: Path
+    """The wheel of clusterkit's runtime library."""
+    additions: Additions
+    cache: Path
+    """The folder that keeps downloaded and compiled dependencies between builds."""
+    report: Callable[[str], None]
+
+
+def pack(archive: Path, inputs: Inputs, kit: Path, target: Target) -> Resolved:
     """Write a tar ``archive`` of ``requirements.txt``, ``app.txt`` and all wheels for ``target``.
 
-    ``runtime`` is the wheel of clusterkit's runtime library; the folder ``kit`` has its pinned dependencies.
+    The folder ``kit`` has the wheels of clusterkit's lock file, which are used where the app allows them.
 
     Raises:
-        ReleaseError: a dependency is unavailable for ``target``, or conflicts with clusterkit's pins.
+        ReleaseError: the requirements conflict, or a dependency is unavailable for ``target``.
     """
+    inputs.report(f"resolving the app's dependencies for Python {target.python}")
+    resolver = Resolver(inputs.app, inputs.runtime, kit, target, inputs.additions)
+    lines = resolver.resolve()
+    try:
+        return _pack(archive, inputs, resolver, lines)
+    except CompileError as error:
+        if not error.names <= pins(lines).keys() - resolver.locked.keys():
+            raise
+        try:
+            lines = resolver.resolve(wheels_only=error.names)
+        except ReleaseError:
+            raise error from None
+        names = ", ".join(sorted(error.names))
+    resolved = _pack(archive, inputs, resolver, lines)
+    remark = f"{names} could not be built from source, so the release has an older version that has a wheel"
+    return replace(resolved, remarks=(*resolved.remarks, remark))
+
+
+def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -> Resolved:
+    app, kit = inputs.app, {_pin(wheel): wheel for wheel in resolver.kit.glob("*.whl")}
+    options = [line for line in lines if line.startswith("--")]
+    present, missing, siblings = [inputs.runtime], [], set()
+    for line in lines:
+        match = _PROJECT.fullmatch(line)
+        place = Path(app.folder or "/", unquote(match["path"])).resolve() if match else None
+        if place and place.is_dir():
+            siblings.add(place)
+        elif line in kit:
+            present.append(kit[line])
+        elif line and line not in options:
+            missing.append(line)
     with tempfile.TemporaryDirectory(dir=archive.parent) as temporary:
         folder = Path(temporary)
-        for wheel in [*kit.glob("*.whl"), runtime, app.wheel]:
-            shutil.copy(wheel, folder)
-        resolved = _complete(folder, app, _name(runtime), target)
-        _archive(archive, folder, app)
-    return resolved
+        for sibling in siblings:
+            inputs.report(f"building {sibling}")
+            build(sibling, folder)
+        if missing:
+            fetcher = Fetcher(folder, inputs.cache, resolver.target, options, app.folder, inputs.report)
+            fetcher.fetch(missing, resolver.files(lines))
+        inputs.report("packing the release")
+        with tarfile.open(archive, "w") as tar:
+            for wheel in sorted([*present, *folder.glob("*.whl")], key=name_of):
+                tar.add(wheel, arcname=wheel.name)
+            _add_app(tar, app)
+    return Resolved(frozenset(siblings), len(pins(missing)) == len(missing), tuple(resolver.remarks(lines)))
 
 
 def repack(archive: Path, app: App, earlier: Path) -> None:
     """Write ``archive`` with the app's new wheel and the dependency wheels of the archive ``earlier``."""
-    with tempfile.TemporaryDirectory(dir=archive.parent) as temporary, tarfile.open(earlier) as tar:
-        folder = Path(temporary)
-        for member in tar:
-            wheel, source = folder / Path(member.name).name, tar.extractfile(member)
-            if source and wheel.suffix == ".whl" and _name(wheel) != _name(app.wheel):
-                with wheel.open("wb") as file:
-                    shutil.copyfileobj(source, file)
-        shutil.copy(app.wheel, folder)
-        _archive(archive, folder, app)
+    with tarfile.open(earlier) as old, tarfile.open(archive, "w") as tar:
+        for wheel in _wheels(old):
+            if name_of(wheel) != name_of(app.wheel):
+                tar.addfile(old.getmember(wheel.name), old.extractfile(wheel.name))
+        _add_app(tar, app)
 
 
-def _archive(archive: Path, folder: Path, app: App) -> None:
-    # Image builds run pip directly from its wheel, so the release need not install it.
-    wheels = sorted(wheel for wheel in folder.glob("*.whl") if _name(wheel) != "pip")
-    _write(folder / "requirements.txt", (f"{_name(wheel)}=={_version(wheel)}" for wheel in wheels))
-    # Hosts share all other wheels between releases (role release).
-    _write(folder / "app.txt", [app.wheel.name])
-    with tarfile.open(archive, "w") as tar:
-        for path in sorted(folder.glob("[!.]*")):
-            tar.add(path, arcname=path.name)
+def versions(archive: Path) -> dict[str, str]:
+    """Return name -> version for the packages that a release's ``archive`` installs for the app."""
+    with tarfile.open(archive) as tar:
+        return pins(map(_pin, _wheels(tar)))
+
+
+def _wheels(tar: tarfile.TarFile) -> list[Path]:
+    return [Path(name) for name in tar.getnames() if name.endswith(".whl") and "/" not in name]
+
+
+def _add_app(tar: tarfile.TarFile, app: App) -> None:
+    tar.add(app.wheel, arcname=app.wheel.name)
+    lists = {
+        # Image builds run pip directly from its wheel, so the release need not install it.
+        "requirements.txt": [_pin(wheel) for wheel in sorted(_wheels(tar)) if name_of(wheel) != "pip"],
+        # Hosts share all other wheels between releases (role release).
+        "app.txt": [app.wheel.name],
+    }
+    for name, lines in lists.items():
+        member, content = tarfile.TarInfo(name), "".join(f"{line}\n" for line in lines).encode()
+        member.size = len(content)
+        tar.addfile(member, io.BytesIO(content))
 
 
 def requirements(app: App) -> str:
     """Return a cache key that changes with the app's requirements, but not with its code or version."""
-    name = _name(app.wheel)
+    name = name_of(app.wheel)
     with zipfile.ZipFile(app.wheel) as wheel:
         found = [one for one in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", one)]
         lines = [line for one in found for line in wheel.read(one).partition(b"\n\n")[0].splitlines()]
-    parts: list[object] = [name, app.extras, [line for line in lines if line.startswith(b"Requires-")]]
+    parts: list[object] = [name, app.extras, app.packages]
+    parts += [line for line in lines if line.startswith(b"Requires-")]
     files = [path for path in (app.requirements, app.lock, app.folder and app.folder / "uv.toml") if path]
     for path in files:  # included files are appended during the loop
         text = path.read_text(errors="replace") if path.is_file() else ""
@@ -126,75 +171,5 @@ def requirements(app: App) -> str:
     return repr(parts)
 
 
-def _complete(folder: Path, app: App, runtime: str, target: Target) -> Resolved:
-    """Add the app's missing dependencies to ``folder``, replacing wheels that have the wrong version."""
-    present = {_name(wheel): wheel for wheel in folder.glob("*.whl")}
-    missing, siblings = [], set()
-    for line in _resolve(present, app, runtime, target):
-        name, _, version = line.partition("==")
-        match = _PROJECT.fullmatch(line)
-        place = Path(app.folder or "/", unquote(match["path"])).resolve() if match else None
-        if place and place.is_dir():
-            siblings.add(place)
-        elif name not in present or Version(version) != _version(present[name]):
-            missing.append(line)
-            present.get(name, folder / "none").unlink(missing_ok=True)
-    for project in siblings:
-        build(project, folder)
-    packages = [line for line in missing if line and not line.startswith("--")]
-    if packages:
-        fetch(missing, folder, target, app.folder)
-    return Resolved(frozenset(siblings), all(_PIN.match(line) for line in packages))
-
-
-def _resolve(present: dict[str, Path], app: App, runtime: str, target: Target) -> list[str]:
-    built = {_name(app.wheel): app.extras, runtime: ""}
-    kit = {name: str(_version(wheel)) for name, wheel in present.items() if name not in built}
-    pins = [f"{name}=={kit[name]}" for name in _PINNED if name in kit]
-    known = {**kit, **(_locked(app.lock) if app.lock else {})}
-    own = [f"{name}{extras} @ {present[name].as_uri()}" for name, extras in built.items()]
-    with tempfile.TemporaryDirectory() as temporary:
-        roots = [_write(Path(temporary, "roots.in"), [*own, *kit]), *filter(None, [app.requirements])]
-        constraints = _write(Path(temporary, "firm.txt"), pins)
-        # uv prefers the versions that are already in its output file.
-        output = _write(Path(temporary, "resolved.txt"), (f"{name}=={known[name]}" for name in known))
-        command = [*_COMPILE, "--python", sys.executable, "--python-version", target.python]
-        command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
-        command += [f"--no-emit-package={name}" for name in built]
-        # The app may depend on its own copy of the runtime. Override that with this one.
-        command += ["--overrides", str(_write(Path(temporary, "runtime.txt"), own[-1:]))]
-        command += ["--constraints", str(constraints), "--output-file", str(output), *map(str, roots)]
-        # Try the cached wheels first, which usually suffice. Then prefer versions that have a wheel.
-        offline = ["--offline", "--no-index", "--find-links", str(present[runtime].parent)]
-        for options in [_WHEELS] if app.lock else [offline, _WHEELS]:
-            with contextlib.suppress(ReleaseError):
-                run([*command, *options], "", folder=app.folder)
-                return output.read_text().splitlines()
-        action = f"resolving the dependencies of the app and clusterkit for Python {target.python}"
-        try:
-            run(command, action, folder=app.folder)
-        except ReleaseError as error:
-            advice = conflicts.advice(str(error), target, app, pins)
-            raise ReleaseError(str(error), next_step=advice) from None
-        return output.read_text().splitlines()
-
-
-def _locked(lock: Path) -> dict[str, str]:
-    """Return the versions in a lock file, except for packages with several platform-specific versions."""
-    packages = tomllib.loads(lock.read_text()).get("package", [])
-    versions = {canonicalize_name(package["name"]): package.get("version") for package in packages}
-    counts = Counter(canonicalize_name(package["name"]) for package in packages)
-    return {name: version for name, version in versions.items() if version and counts[name] == 1}
-
-
-def _write(path: Path, lines: Iterable[str]) -> Path:
-    path.write_text("".join(f"{line}\n" for line in lines))
-    return path
-
-
-def _name(wheel: Path) -> str:
-    return parse_wheel_filename(wheel.name)[0]
-
-
-def _version(wheel: Path) -> Version:
-    return parse_wheel_filename(wheel.name)[1]
+def _pin(wheel: Path) -> str:
+    return f"{name_of(wheel)}=={version_of(wheel)}"

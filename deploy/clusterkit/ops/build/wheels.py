@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import platform
+import re
 import shutil
 import ssl
 import sys
@@ -12,8 +14,9 @@ import tempfile
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from http.client import HTTPException
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 from urllib.request import urlopen
 
@@ -28,13 +31,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from packaging.tags import Tag
+    from packaging.version import Version
 
 #: The minimum glibc minor version on hosts. Debian 12 has 2.36.
 GLIBC = 36
 #: Minor version of the oldest glibc that wheels are tagged with (PEP 600).
 _OLDEST_GLIBC = 5
 #: The number of parallel downloads, and the socket timeout in seconds (pip's default).
-_DOWNLOADS, _TIMEOUT = 8, 15
+DOWNLOADS, _TIMEOUT = 8, 15
 
 
 @dataclass(frozen=True, order=True)
@@ -96,6 +100,75 @@ def own_target() -> Target:
     return Target(f"{sys.version_info.major}.{sys.version_info.minor}", platform.machine())
 
 
+def name_of(wheel: Path) -> str:
+    """Return the normalized package name in a wheel's file name."""
+    return parse_wheel_filename(wheel.name)[0]
+
+
+def version_of(wheel: Path) -> Version:
+    """Return the version in a wheel's file name."""
+    return parse_wheel_filename(wheel.name)[1]
+
+
+@dataclass(frozen=True)
+class IndexFile:
+    """A wheel or a source distribution in a package index."""
+
+    url: str
+    sha256: str
+
+    @property
+    def name(self) -> str:
+        """The file's name."""
+        return Path(unquote(urlsplit(self.url).path)).name
+
+    @property
+    def is_wheel(self) -> bool:
+        """Whether the file is a wheel."""
+        return self.name.endswith(".whl")
+
+    def download(self, folder: Path) -> Path | None:
+        """Download the file into ``folder``. Return its path, or None on any failure or a wrong hash."""
+        path = folder / self.name
+        with (
+            contextlib.suppress(OSError, ValueError, HTTPException),
+            urlopen(self.url, timeout=_TIMEOUT, context=_tls()) as response,  # noqa: S310 - verified below
+            path.open("w+b") as file,
+        ):
+            shutil.copyfileobj(response, file)
+            file.seek(0)
+            if hashlib.file_digest(file, "sha256").hexdigest() == self.sha256:
+                return path
+        path.unlink(missing_ok=True)
+        return None
+
+
+@functools.cache
+def _tls() -> ssl.SSLContext:
+    return ssl.create_default_context()
+
+
+@functools.cache
+def _tags(target: Target) -> list[Tag]:
+    return list(target.tags())
+
+
+def best_file(package: dict[str, Any], target: Target) -> IndexFile | None:
+    """Return the best wheel for ``target`` in a ``pylock.toml`` table, or else the source distribution.
+
+    Return None if the table has neither, or if the index gives no SHA-256 hash.
+    """
+    files = [
+        IndexFile(one["url"], one.get("hashes", {}).get("sha256", ""))
+        for one in (*package.get("wheels", ()), package.get("sdist", {}))
+        if "url" in one
+    ]
+    offers = {tag: file for file in files if file.is_wheel for tag in parse_wheel_filename(file.name)[3]}
+    sdist = next((file for file in files if not file.is_wheel), None)
+    best = next((offers[tag] for tag in _tags(target) if tag in offers), sdist)
+    return best if best and re.fullmatch("[0-9a-f]{64}", best.sha256) else None
+
+
 def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
     """Download the wheels that ``lock`` pins for ``target`` unless ``cache`` has them. Return the folder.
 
@@ -107,13 +180,12 @@ def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
         return folder
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache) as temporary:
-        # pip evaluates markers for its own interpreter, so give it a file without markers.
-        wanted, fetched = Path(temporary) / "requirements.txt", Path(temporary) / "wheels"
+        fetched = Path(temporary) / "wheels"
         fetched.mkdir()
         if rest := _download_in_parallel(list(_locked(lock, target)), fetched, target):
-            wanted.write_text("".join(f"{line}\n" for line in rest))
             action = f"fetching the wheels of {lock.parent.name}/{lock.name} for Python {target.python}"
-            _download(["--require-hashes", "-r", str(wanted)], fetched, target, action)
+            # pip evaluates markers for its own interpreter, so give it lines without markers.
+            pip_download(["--require-hashes", *rest], fetched, target, action)
         try:
             fetched.rename(folder)
         except OSError:
@@ -131,31 +203,22 @@ def _download_in_parallel(pins: list[str], folder: Path, target: Target) -> list
     command += ["--python", sys.executable, "--python-version", target.python]
     command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
     try:
-        with _file([pin.split()[0] for pin in pins]) as name:
+        with requirements_file([pin.split()[0] for pin in pins]) as name:
             packages = tomllib.loads(run([*command, name], "")).get("packages", [])
     except ReleaseError:
         return pins
-    urls = {one["name"]: [wheel.get("url", "") for wheel in one.get("wheels", ())] for one in packages}
-    tags, context = list(target.tags()), ssl.create_default_context()
+    files = {package["name"]: best_file(package, target) for package in packages}
+    _tls()  # once, not in each thread
 
     def download(pin: str) -> bool:
-        offers = {
-            tag: (name, url)
-            for url in urls.get(canonicalize_name(pin.partition("==")[0]), ())
-            if url.startswith("https://") and (name := Path(unquote(urlsplit(url).path)).name)
-            for tag in parse_wheel_filename(name)[3]
-        }
-        name, url = next(offers[tag] for tag in tags if tag in offers)
-        with urlopen(url, timeout=_TIMEOUT, context=context) as response:  # noqa: S310 - HTTPS only
-            content = response.read()
-        if f"--hash=sha256:{hashlib.sha256(content).hexdigest()}" not in pin.split():
+        file = files.get(canonicalize_name(pin.partition("==")[0]))
+        if not file or not file.is_wheel or f"--hash=sha256:{file.sha256}" not in pin.split():
             return False
-        (folder / name).write_bytes(content)
-        return True
+        return file.download(folder) is not None
 
-    with ThreadPoolExecutor(_DOWNLOADS) as pool:
+    with ThreadPoolExecutor(DOWNLOADS) as pool:
         downloads = {pin: pool.submit(download, pin) for pin in pins}
-    return [pin for pin, done in downloads.items() if done.exception() or not done.result()]
+    return [pin for pin, done in downloads.items() if not done.result()]
 
 
 def _kit_folder(lock: Path, cache: Path, target: Target) -> Path:
@@ -174,69 +237,24 @@ def _locked(lock: Path, target: Target) -> Iterator[str]:
             )
 
 
-def _download(
-    arguments: list[str], folder: Path, target: Target, action: str, source: Path | None = None
+def pip_download(
+    lines: list[str], folder: Path, target: Target, action: str, source: Path | None = None
 ) -> None:
+    """Download wheels for ``lines`` of a requirements file, whose paths are relative to ``source``.
+
+    Raises:
+        ReleaseError: pip failed. The message starts with ``action``.
+    """
     platforms = [option for tag in target.platforms for option in ("--platform", tag)]
     python = ["--python-version", target.python, "--implementation", "cp", *platforms]
     command = [sys.executable, "-m", "pip", "download", "--no-deps", "--only-binary=:all:", *python]
-    run([*command, "-d", str(folder), *arguments], action, folder=source)
-
-
-def fetch(wanted: list[str], folder: Path, target: Target, source: Path | None) -> None:
-    """Download wheels for ``target`` into ``folder``. Build a package from source if it has no wheel.
-
-    ``wanted`` holds ``requirements.txt`` lines. Relative paths in them are relative to ``source``.
-
-    Raises:
-        ReleaseError: a package can be neither downloaded nor built.
-    """
-    if sys.platform == "linux" and target == own_target():
-        _build(wanted, folder, source)
-        return
-    options = [line for line in wanted if line.startswith("--")]
-    packages = [line for line in wanted if line and line not in options]
-    if _try_download(wanted, folder, target, source):
-        return
-    lacking = [line for line in packages if not _download_or_build([*options, line], folder, target, source)]
-    if lacking:
-        raise ReleaseError(
-            f"cannot download or build a wheel for Python {target.python} on {target.machine}:"
-            f" {', '.join(lacking)}",
-            next_step="choose versions that publish a wheel,"
-            f" or build the wheels on a control machine with Python {target.python}",
-        )
-
-
-def _download_or_build(wanted: list[str], folder: Path, target: Target, source: Path | None) -> bool:
-    """Download or build one package. Return whether that produced a wheel compatible with ``target``."""
-    if _try_download(wanted, folder, target, source):
-        return True
-    with tempfile.TemporaryDirectory() as temporary, contextlib.suppress(ReleaseError):
-        _build(wanted, Path(temporary), source)
-        wheel = next(Path(temporary).glob("*.whl"))
-        if target.takes(wheel):
-            shutil.copy(wheel, folder)
-            return True
-    return False
-
-
-def _try_download(wanted: list[str], folder: Path, target: Target, source: Path | None) -> bool:
-    with _file(wanted) as name, contextlib.suppress(ReleaseError):
-        _download(["-r", name], folder, target, "", source)
-        return True
-    return False
-
-
-def _build(wanted: list[str], folder: Path, source: Path | None) -> None:
-    with _file(wanted) as name:
-        command = [sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", str(folder), "-r", name]
-        run(command, "fetching and building the app's dependencies", folder=source)
+    with requirements_file(lines) as name:
+        run([*command, "-d", str(folder), "-r", name], action, folder=source)
 
 
 @contextlib.contextmanager
-def _file(lines: list[str]) -> Iterator[str]:
-    # Use a file, because other users could read index passwords on the command line.
+def requirements_file(lines: list[str]) -> Iterator[str]:
+    """Yield the path of a temporary file with ``lines``. A command line would expose index passwords."""
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
         file.write("\n".join(lines))
         file.flush()

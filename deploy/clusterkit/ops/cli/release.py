@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 Source = Annotated[
     str,
-    typer.Option("--app-source", "--source", help="Path, wheel or git URL. Default: `app_source`."),
+    typer.Option(
+        "--app-source", "--source", help="Path, wheel, git URL or requirement. Default: `app_source`."
+    ),
 ]
 Canary = Annotated[
     str, typer.Option("--canary", help="Host to update first. Default: the first worker host.")
@@ -45,6 +47,7 @@ def release(
       clusterkit cluster release --cluster lab
       clusterkit cluster release --cluster lab --canary h5 --serial 2
       clusterkit cluster release --cluster lab --source git+https://example.org/app@v2
+      clusterkit cluster release --cluster lab --source "apache-superset==6.1.0 + ../settings"
     """
     from clusterkit.ops.operations import rollout
 

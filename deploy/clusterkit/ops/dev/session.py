@@ -12,6 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import addresses, routes, urls
 from clusterkit.ops.dev import source as sources
@@ -78,7 +79,7 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
 def needs_release(cluster: Cluster, source: Source) -> bool:
     """Return whether to rebuild the app, because the deployed dependencies may be out of date."""
     current = releases.Record.load(cluster).current
-    if not current or current.source != cluster.app_source:
+    if not current or current.source != cluster.app_source or release.is_outdated(cluster, current.id):
         return True
     deployed_at = datetime.fromisoformat(current.when).timestamp()
     with contextlib.suppress(FileNotFoundError):

@@ -49,10 +49,12 @@ class Source:
         folder = Path(named.location)
         advice = f"point to your checkout of the app: {cluster.make('dev', APP_SOURCE='../mycompany')}"
         if named.kind != "path" or not folder.is_dir():
-            raise BadInputError(f"the app's source {named.location} is not a folder", next_step=advice)
+            where = named.location or override or cluster.app_source
+            raise BadInputError(f"the app's source {where} is not a folder", next_step=advice)
         module = re.split("[.:]", cluster.celery_app)[0]
         root = plain_folder.import_root(folder, module)
-        if not ((root / module).is_dir() or (root / f"{module}.py").exists()):
+        # Beside requirements, the folder may have only the settings of an app that they install.
+        if not (cluster.app.requirements or (root / module).is_dir() or (root / f"{module}.py").exists()):
             raise BadInputError(
                 f"{folder} does not contain the module {module!r} of celery_app",
                 next_step=f"correct celery_app in the inventory, or {advice}",

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
-from clusterkit.ops.inventory.model.app import app_source
+from clusterkit.ops.inventory.model.app import app_source, joined, locations, version_hint
 from clusterkit.ops.inventory.model.fields import overlap
 from clusterkit.ops.inventory.model.ports import default_ports
 from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
@@ -335,12 +335,14 @@ def _stock_settings_are_for_drills(written: RawSettings) -> Iterator[Finding]:
 
 
 def _app_source_exists(written: RawSettings) -> Iterator[Finding]:
-    source = written.get("app_source", str)
-    if not source or ":" in source:  # URLs are validated by the model.
+    value = joined(written.raw.get("app_source"))
+    found = locations(value) if isinstance(value, str) else []
+    source = found[0] if len(found) == 1 else ""
+    if not source or ":" in source:  # URLs and the number of entries are validated by the model.
         return
     location = Path(app_source(source, written.root).location)
     if not location.exists():
-        yield ("app_source",), f"{source!r} not found: {location} does not exist"
+        yield ("app_source",), f"{source!r} not found: {location} does not exist{version_hint(found)}"
     elif location.is_file() and location.suffix != ".whl":
         yield ("app_source",), f"{source!r} must be a project directory or a wheel (.whl)"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -94,11 +95,20 @@ def _check_and_build(
 ) -> tuple[dict[str, HostFacts], release.Release]:
     current = Record.load(cluster).current
     expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
+    checked, steps = threading.Event(), [""]
+
+    def report(step: str) -> None:
+        steps.append(step)
+        if checked.is_set():  # until then, the display belongs to the preflight checks
+            progress.doing(step)
+
     with ThreadPoolExecutor(1) as pool:
         # Several targets may include a Python from before a host upgrade, which later releases would inherit.
-        early = pool.submit(release.build, cluster, expected) if len(expected) == 1 else None
+        early = pool.submit(release.build, cluster, expected, report) if len(expected) == 1 else None
         hosts = check_hosts(cluster, progress, app_only=app_only)
         progress.start(BUILD)
+        checked.set()
+        progress.doing(steps[-1])
     targets = set(extra_vars.targets(cluster, hosts).values())
     if current and current.id == release_id:
         built = running_release(cluster, targets, progress)
@@ -108,6 +118,8 @@ def _check_and_build(
         prebuilt = early.result() if early and targets == expected else None
         built = prebuilt or release.build(cluster, targets, progress.doing)
         progress.notify(*built.remarks)
+    if release_id:
+        release.check_pools(cluster, built)
     return hosts, built
 
 

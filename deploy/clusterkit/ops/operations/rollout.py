@@ -16,6 +16,7 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError, Rel
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, routes, topology
 from clusterkit.ops.inventory.hooks import Hooks
+from clusterkit.ops.inventory.model.app import checked_source
 from clusterkit.ops.operations import prepare
 from clusterkit.ops.remote import metrics, playbook, probes, session, status
 from clusterkit.ops.state import app_environment, releases
@@ -88,7 +89,10 @@ def release(
         ClusterUnhealthyError: all hosts switched, but a worker node failed the health check.
         PreflightError, DeployError, BadInputError: see `up.up`.
     """
-    built_from = cluster.model_copy(update={"app_source": source}) if source else cluster
+    try:
+        built_from = cluster.model_copy(update={"app_source": checked_source(source)}) if source else cluster
+    except ValueError as error:
+        raise BadInputError(f"APP_SOURCE: {error}") from None
     return _roll(built_from, console, options, _Action("release", pinned=bool(source)))
 
 

@@ -23,7 +23,7 @@ OWN = own_target()
 OTHER = Target("3.13" if OWN.python != "3.13" else "3.12", "x86_64")
 
 
-def cluster(tmp_path: Path, source: str) -> Any:
+def cluster(tmp_path: Path, source: str, pool: str = "gevent") -> Any:
     """Return the cluster attributes that ``build`` reads. The wheel cache is shared between tests."""
     return SimpleNamespace(
         app=app_source(source, tmp_path),
@@ -31,6 +31,10 @@ def cluster(tmp_path: Path, source: str) -> Any:
         root=ROOT,
         state_dir=tmp_path / "state",
         traces="",
+        service_backend="systemd",
+        worker_nodes=[SimpleNamespace(pool=pool)],
+        dependency_overrides=(),
+        make=lambda target: f"make {target}",
     )
 
 
@@ -157,11 +161,40 @@ def test_rejects_a_missing_source(tmp_path: Path) -> None:
         build(tmp_path, "nowhere")
 
 
-def test_reports_a_conflicting_celery_version(project: Path, tmp_path: Path) -> None:
-    text = (project / "pyproject.toml").read_text()
-    (project / "pyproject.toml").write_text(
-        text.replace('version = "1"', 'version = "1"\ndependencies = ["celery==5.4.0"]')
-    )
-    with pytest.raises(ReleaseError, match=r"(?s)plain.* depends on\s+celery==5\.4\.0") as refused:
-        build(tmp_path, "plain")
-    assert "clusterkit needs celery==5.7" in refused.value.next_step
+def test_reports_a_celery_that_the_runtime_does_not_support(tmp_path: Path) -> None:
+    with pytest.raises(
+        ReleaseError, match=r"(?s)no version of celery .*clusterkit-runtime\S* depends on celery"
+    ):
+        build(tmp_path, "celery==4.4.7")
+
+
+def test_a_release_has_only_the_packages_of_its_pools(built: tuple[Path, Release]) -> None:
+    folder, with_gevent = built
+    optional = {"gevent", "greenlet", "eventlet", "httpx", "pydantic"}
+    assert optional & wheelhouse.versions(with_gevent.archives[OWN]).keys() == {"gevent", "greenlet"}
+    without = release.build(cluster(folder, "plain", "prefork"), [OWN])
+    assert not optional & wheelhouse.versions(without.archives[OWN]).keys()
+    release.check_pools(cluster(folder, "plain"), with_gevent)
+    with pytest.raises(ReleaseError, match=f"release {without.id} was built without gevent"):
+        release.check_pools(cluster(folder, "plain"), without)
+    assert release.is_outdated(cluster(folder, "plain"), without.id)
+
+
+def test_an_override_makes_a_new_release(built: tuple[Path, Release]) -> None:
+    changed = cluster(built[0], "plain")
+    changed.dependency_overrides = ("redis==5.2.1",)
+    assert release.is_outdated(changed, built[1].id)
+    made = release.build(changed, [OWN])
+    assert wheelhouse.versions(made.archives[OWN])["redis"] == "5.2.1"
+    assert not release.is_outdated(changed, made.id)
+
+
+def test_builds_requirements_with_or_without_a_settings_folder(tmp_path: Path) -> None:
+    for version in ("2.0.0", "2.1.0"):
+        archive = build(tmp_path, f"iniconfig=={version}").archives[OWN]
+        assert wheelhouse.versions(archive)["iniconfig"] == version
+    (tmp_path / "config").mkdir()
+    (tmp_path / "config" / "settings.py").touch()
+    archive = build(tmp_path, "iniconfig==2.0.0 + config").archives[OWN]
+    assert wheelhouse.versions(archive)["iniconfig"] == "2.0.0"
+    assert b"app-source/settings.py" in archive.read_bytes()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import shutil
 import tarfile
 import zipfile
 from pathlib import Path
@@ -10,6 +12,7 @@ import pytest
 
 from clusterkit.ops.build import plain_folder, wheelhouse
 from clusterkit.ops.build.app_wheel import App
+from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import own_target
 from clusterkit.ops.common.errors import ReleaseError
 
@@ -40,39 +43,150 @@ def wheel(folder: Path, name: str, version: str = "1", *needs: str, python: str 
 
 @pytest.fixture
 def kit(tmp_path: Path) -> Path:
-    """The runtime's dependencies: one pinned (redis), and one that the app may override."""
+    """The wheels that clusterkit prefers. The runtime needs redis, but not colours."""
     wheel(tmp_path / "kit", "redis", "5")
     wheel(tmp_path / "kit", "colours", "2")
     return tmp_path / "kit"
 
 
-def pack(folder: Path, kit: Path, app: App) -> tuple[set[Path], list[str]]:
-    """Return the app's sibling projects and the pins that hosts install."""
-    resolved = wheelhouse.pack(folder / "release.tar", app, wheel(folder, "runtime"), kit, own_target())
+def resolve(folder: Path, kit: Path, app: App, *overrides: str) -> wheelhouse.Resolved:
+    runtime = wheel(folder, "runtime", "1", "redis>=4")
+    inputs = wheelhouse.Inputs(app, runtime, Additions(overrides=overrides), folder / "cache", print)
+    return wheelhouse.pack(folder / "release.tar", inputs, kit, own_target())
+
+
+def pack(folder: Path, kit: Path, app: App, *overrides: str) -> tuple[wheelhouse.Resolved, list[str]]:
+    """Return the result of packing, and the pins that hosts install."""
+    resolved = resolve(folder, kit, app, *overrides)
     with tarfile.open(folder / "release.tar") as tar:
         pins = tar.extractfile("requirements.txt")
         assert pins
-        return set(resolved.siblings), pins.read().decode().split()
+        return resolved, pins.read().decode().split()
 
 
-def test_apps_version_replaces_an_unpinned_package(tmp_path: Path, kit: Path) -> None:
-    wheel(tmp_path / "index", "colours", "1")
-    needs = tmp_path / "requirements.txt"
-    needs.write_text("--no-index\n--find-links index\ncolours==1\n")
-    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=needs)
-    assert pack(tmp_path, kit, app)[1] == ["colours==1", "redis==5", "runtime==1", "shop==1"]
-
-
-def test_lock_file_applies_except_to_pinned_packages(tmp_path: Path, kit: Path) -> None:
-    for name, version in (("colours", "1"), ("colours", "2"), ("redis", "4"), ("redis", "5")):
-        wheel(tmp_path / "index", name, version)
-    needs, lock = tmp_path / "requirements.txt", tmp_path / "uv.lock"
-    needs.write_text("--no-index\n--find-links index\ncolours\n")
-    lock.write_text(
-        '[[package]]\nname = "colours"\nversion = "1"\n[[package]]\nname = "redis"\nversion = "4"\n'
+def sdist(folder: Path, name: str, version: str, build: str = "pass") -> None:
+    """Add a source distribution to ``folder``/index. Its build runs the statement ``build``."""
+    source = folder / f"{name}-{version}"
+    built = wheel(source, name, version).name
+    (source / "PKG-INFO").write_text(f"Metadata-Version: 2.2\nName: {name}\nVersion: {version}\n")
+    (source / "pyproject.toml").write_text(
+        "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
     )
-    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=needs, lock=lock)
-    assert pack(tmp_path, kit, app)[1] == ["colours==1", "redis==5", "runtime==1", "shop==1"]
+    (source / "backend.py").write_text(
+        f"import shutil\ndef build_wheel(to, *_, **__): {build}; shutil.copy({built!r}, to); return {built!r}"
+    )
+    shutil.make_archive(str(folder / "index" / source.name), "gztar", folder, source.name)
+
+
+def shop(folder: Path, *needs: str, locked: dict[str, str] | None = None) -> App:
+    """Return an app that gets ``needs`` from a package index (PEP 503) of the files in ``folder``/index."""
+    for file in folder.glob("index/*"):
+        page = folder / "simple" / file.name.partition("-")[0] / "index.html"
+        page.parent.mkdir(parents=True, exist_ok=True)
+        url = f"{file.as_uri()}#sha256={hashlib.sha256(file.read_bytes()).hexdigest()}"
+        with page.open("a") as links:
+            links.write(f'<a href="{url}">{file.name}</a>')
+    requirements, lock = folder / "requirements.txt", folder / "uv.lock"
+    requirements.write_text("\n".join([f"--index-url {folder.as_uri()}/simple", *needs]))
+    lock.write_text("".join(f"[[package]]\nname='{n}'\nversion='{v}'\n" for n, v in (locked or {}).items()))
+    return App(wheel(folder, "shop"), "", folder, requirements, lock if locked else None)
+
+
+@pytest.mark.parametrize(
+    ("needs", "locked", "overrides", "version", "remark"),
+    [
+        ("redis", {}, [], "5", ""),
+        ("redis<5", {}, [], "4", ""),
+        ("redis", {"redis": "4"}, [], "4", ""),
+        ("redis<5", {"redis": "4"}, ["redis==6"], "6", ""),
+        ("redis>5", {"redis": "4"}, [], "6", "redis 6 (locked: 4)"),
+        ("redis", {}, ["reddis==6"], "5", "nothing requires reddis"),
+    ],
+)
+def test_overrides_requirements_and_lock_file_take_precedence_over_the_kit(  # noqa: PLR0913
+    kit: Path, *, needs: str, locked: dict[str, str], overrides: list[str], version: str, remark: str
+) -> None:
+    for offered in "456":
+        wheel(kit.parent / "index", "redis", offered)
+    resolved, pins = pack(kit.parent, kit, shop(kit.parent, needs, locked=locked), *overrides)
+    assert pins == [f"redis=={version}", "runtime==1", "shop==1"]
+    assert [remark in one for one in resolved.remarks] == ([True] if remark else [])
+
+
+def test_does_not_downgrade_an_indirect_dependency_for_the_kits_version(tmp_path: Path, kit: Path) -> None:
+    for package in (("frame", "1", "plugin"), ("plugin", "1"), ("plugin", "2", "redis<5"), ("redis", "4")):
+        wheel(tmp_path / "index", *package)
+    assert {"plugin==2", "redis==4"} <= set(pack(tmp_path, kit, shop(tmp_path, "frame"))[1])
+
+
+def test_uses_the_locked_version_for_the_hosts_python(tmp_path: Path, kit: Path) -> None:
+    forks = {"4": "< '3'", "6": ">= '3'", "7": ">= '4'"}
+    for version in forks:
+        wheel(tmp_path / "index", "redis", version)
+    app = shop(tmp_path, "redis", locked={"redis": "4"})
+    entry = "[[package]]\nname='redis'\nversion='{}'\nresolution-markers=[\"python_full_version {}\"]\n"
+    (tmp_path / "uv.lock").write_text("".join(entry.format(*fork) for fork in forks.items()))
+    assert "redis==6" in pack(tmp_path, kit, app)[1]
+
+
+@pytest.mark.parametrize(
+    ("needs", "locked", "kombu"), [("", {}, "5.6"), ("kombu>=5.7", {}, "5.7"), ("", {"kombu": "5.7"}, "5.7")]
+)
+def test_prefers_the_kombu_series_of_the_apps_celery(
+    tmp_path: Path, kit: Path, needs: str, locked: dict[str, str], kombu: str
+) -> None:
+    wheel(kit, "kombu", "5.7")
+    wheel(tmp_path / "index", "kombu", "5.6")
+    wheel(tmp_path / "index", "celery", "5.6.3", "kombu>=5.6")
+    assert f"kombu=={kombu}" in pack(tmp_path, kit, shop(tmp_path, "celery", needs, locked=locked))[1]
+
+
+def test_downloads_and_compiles_each_package_once(
+    tmp_path: Path, kit: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("brushes", "easel"):
+        wheel(tmp_path / "index", name)
+    sdist(tmp_path, "paint", "1")
+
+    def steps(*needs: str) -> list[str]:
+        assert {f"{name}==1" for name in needs} <= set(pack(tmp_path, kit, shop(tmp_path, *needs))[1])
+        return [line for line in capsys.readouterr().out.splitlines() if "==" in line]
+
+    assert steps("brushes", "paint") == ["downloading brushes==1 (1 of 1)", "building paint==1 (1 of 1)"]
+    assert steps("brushes", "paint", "easel") == ["downloading easel==1 (1 of 1)"]
+
+
+def test_reports_every_package_that_fails_to_compile(tmp_path: Path, kit: Path) -> None:
+    for name in ("paint", "varnish"):
+        sdist(tmp_path, name, "1", f"exit('{name}.h: No such file')")
+    with pytest.raises(ReleaseError, match=r"(?s)no wheel .*paint\.h.*varnish\.h") as refused:
+        pack(tmp_path, kit, shop(tmp_path, "paint", "varnish"))
+    assert "install the compiler" in refused.value.next_step
+
+
+def test_falls_back_to_a_version_with_a_wheel_unless_the_version_is_locked(tmp_path: Path, kit: Path) -> None:
+    wheel(tmp_path / "index", "paint", "1")
+    sdist(tmp_path, "paint", "2", "exit('no compiler')")
+    resolved, pins = pack(tmp_path, kit, shop(tmp_path, "paint"))
+    assert "paint==1" in pins
+    assert "paint could not be built" in resolved.remarks[0]
+    with pytest.raises(ReleaseError, match="no compiler"):
+        pack(tmp_path, kit, shop(tmp_path, "paint", locked={"paint": "2"}))
+
+
+def test_reports_all_conflicts_at_once(tmp_path: Path, kit: Path) -> None:
+    for package in (("frame", "1", "redis<4", "colours<2"), ("colours", "1"), ("redis", "3"), ("easel", "1")):
+        wheel(tmp_path / "index", *package)
+    wheel(tmp_path / "index", "paint", python=">=3.99")
+    with pytest.raises(ReleaseError) as refused:
+        pack(tmp_path, kit, shop(tmp_path, "frame", "colours>=2", "brushs", "easel>1", "paint"))
+    assert {line.strip() for line in str(refused.value).splitlines()[1:] if line[2] != " "} == {
+        "no version of redis satisfies all requirements:",
+        "no version of colours satisfies all requirements:",
+        "brushs is not in the package index:",
+        "the required version of easel is not in the package index:",
+        "paint needs Python >=3.99:",
+    }
 
 
 @pytest.mark.parametrize("extras", ["", "[paint]"])
@@ -80,8 +194,8 @@ def test_installs_the_dependencies_of_extras(tmp_path: Path, kit: Path, extras: 
     wheel(tmp_path / "index", "brushes")
     needs = tmp_path / "requirements.txt"
     needs.write_text("--no-index\n--find-links index\n")
-    shop = wheel(tmp_path, "shop", "1", "brushes; extra == 'paint'\nProvides-Extra: paint")
-    pins = pack(tmp_path, kit, App(shop, extras, tmp_path, needs))[1]
+    own = wheel(tmp_path, "shop", "1", "brushes; extra == 'paint'\nProvides-Extra: paint")
+    pins = pack(tmp_path, kit, App(own, extras, tmp_path, needs))[1]
     assert ("brushes==1" in pins) == bool(extras)
 
 
@@ -89,9 +203,9 @@ def test_overrides_the_apps_copy_of_the_runtime(tmp_path: Path, kit: Path) -> No
     theirs = wheel(tmp_path / "theirs", "runtime", "0")
     needs = tmp_path / "requirements.txt"
     needs.write_text(f"{theirs}\n")
-    shop = wheel(tmp_path, "shop", "1", f"runtime @ {theirs.as_uri()}")
-    pins = pack(tmp_path, kit, App(shop, folder=tmp_path, requirements=needs))[1]
-    assert pins == ["colours==2", "redis==5", "runtime==1", "shop==1"]
+    own = wheel(tmp_path, "shop", "1", f"runtime @ {theirs.as_uri()}")
+    pins = pack(tmp_path, kit, App(own, folder=tmp_path, requirements=needs))[1]
+    assert pins == ["redis==5", "runtime==1", "shop==1"]
 
 
 def test_builds_and_reports_sibling_projects(tmp_path: Path, kit: Path) -> None:
@@ -104,21 +218,21 @@ def test_builds_and_reports_sibling_projects(tmp_path: Path, kit: Path) -> None:
     project = workspace / "shop" / "pyproject.toml"
     project.write_text(project.read_text() + "[tool.uv.sources]\nshared = {workspace = true}\n")
     app = App(wheel(tmp_path, "shop", "1", "shared"), folder=project.parent, requirements=project)
-    siblings, pins = pack(tmp_path, kit, app)
-    assert siblings == {workspace / "shared"}
+    resolved, pins = pack(tmp_path, kit, app)
+    assert resolved.siblings == {workspace / "shared"}
     assert "shared==1" in pins
 
 
 @pytest.mark.parametrize(
-    ("project", "advice", "place"),
+    ("project", "cause", "place"),
     [
-        ("requires-python = '>=4'\ndependencies = ['redis']", "the app needs >=4: use hosts that have it", 2),
-        ("dependencies = [\n  'colours==3',\n]", "colours==3 needs >=4: use hosts that have it", 3),
-        ("dependencies = [\n  'colours', 'redis<5',\n]", "clusterkit needs redis==5", 3),
+        ("requires-python = '>=4'\ndependencies = ['redis']", "the app needs Python >=4", 2),
+        ("dependencies = [\n  'colours==3',\n]", "colours needs Python >=4", 3),
+        ("dependencies = [\n  'colours', 'redis<4',\n]", "no version of redis", 3),
     ],
 )
 def test_reports_a_conflict_with_its_line_and_the_hosts_python(
-    tmp_path: Path, kit: Path, project: str, advice: str, place: int
+    tmp_path: Path, kit: Path, project: str, cause: str, place: int
 ) -> None:
     wheel(tmp_path / "index", "colours", "3", python=">=4")
     folder = tmp_path / "shop"
@@ -129,19 +243,19 @@ def test_reports_a_conflict_with_its_line_and_the_hosts_python(
     app = App(plain_folder.wheel(folder, "shop", tmp_path / "app"), folder=folder, requirements=file)
     with pytest.raises(ReleaseError) as refused:
         pack(tmp_path, kit, app)
-    assert advice in refused.value.next_step
+    assert cause in str(refused.value)
     assert f"pyproject.toml:{place}: " in refused.value.next_step
-    assert ("the hosts have Python" in refused.value.next_step) == ("use hosts" in advice)
+    assert ("set python: " in refused.value.next_step) == ("Python" in cause)
 
 
 def test_finds_conflicts_in_included_files(tmp_path: Path, kit: Path) -> None:
     (tmp_path / "requirements.txt").write_text("-r more/base.txt\n")
     (tmp_path / "more").mkdir()
-    (tmp_path / "more" / "base.txt").write_text("# ours\nRedis[hiredis] < 5\n")
+    (tmp_path / "more" / "base.txt").write_text("# ours\nRedis[hiredis] < 4\n")
     app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=tmp_path / "requirements.txt")
     with pytest.raises(ReleaseError) as refused:
         pack(tmp_path, kit, app)
-    assert refused.value.next_step.endswith("more/base.txt:2: Redis[hiredis] < 5")
+    assert refused.value.next_step.endswith("more/base.txt:2: Redis[hiredis] < 4")
 
 
 def test_requirements_follow_included_files_and_locked_versions_but_not_the_apps_own(tmp_path: Path) -> None:
@@ -170,5 +284,4 @@ def test_a_dependency_that_is_a_file_does_not_count_as_pinned(
     needs = tmp_path / "requirements.txt"
     needs.write_text(f"--no-index\n--find-links index\n{line}\n")
     app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=needs)
-    resolved = wheelhouse.pack(tmp_path / "release.tar", app, wheel(tmp_path, "runtime"), kit, own_target())
-    assert resolved.pinned == pinned
+    assert resolve(tmp_path, kit, app).pinned == pinned

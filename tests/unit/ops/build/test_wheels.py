@@ -64,7 +64,7 @@ def test_uses_the_wheels_of_a_concurrent_download(tmp_path: Path, monkeypatch: p
         (theirs / "faster.whl").touch()
 
     monkeypatch.setattr(wheels, "_download_in_parallel", lambda pins, *_: pins)
-    monkeypatch.setattr(wheels, "_download", fetch)
+    monkeypatch.setattr(wheels, "pip_download", fetch)
     folder = wheels.kit_wheels(lock, tmp_path / "cache", TRIXIE)
     assert [path.name for path in folder.iterdir()] == ["faster.whl"]
 
@@ -75,3 +75,12 @@ def test_a_wheel_is_kept_only_if_it_has_a_locked_hash(tmp_path: Path) -> None:
     other_hash = f"{pins['vine'].split()[0]} --hash=sha256:{'0' * 64}"
     assert wheels._download_in_parallel([pins["six"], other_hash], tmp_path, BOOKWORM) == [other_hash]
     assert [path.name.partition("-")[0] for path in tmp_path.iterdir()] == ["six"]
+
+
+def test_discards_a_download_with_the_wrong_hash(tmp_path: Path) -> None:
+    (tmp_path / "thing.whl").write_text("altered")
+    (tmp_path / "downloads").mkdir()
+    assert (
+        wheels.IndexFile((tmp_path / "thing.whl").as_uri(), "0" * 64).download(tmp_path / "downloads") is None
+    )
+    assert not any((tmp_path / "downloads").iterdir())

@@ -88,6 +88,7 @@ def test_finds_the_directory_to_import_from(inventory: Inventory, file: str, roo
     ("source", "message"),
     [
         ("git+https://example.org/app@v1", "is not a folder"),
+        ("shop==1", "shop==1 is not a folder"),
         ("missing", "is not a folder"),
         ("deploy", "does not contain the module 'tasks'"),
     ],
@@ -96,6 +97,11 @@ def test_refuses_a_source_without_the_app(inventory: Inventory, source: str, mes
     with pytest.raises(BadInputError, match=message) as refused:
         Source.of(inventory.load(), source)
     assert "APP_SOURCE=" in refused.value.next_step
+
+
+def test_accepts_a_settings_folder_beside_requirements(inventory: Inventory) -> None:
+    inventory.settings(app_source="app_source: [shop==1, deploy]")
+    assert Source.of(inventory.load()).import_root == inventory.root / "deploy"
 
 
 def test_refuses_a_cluster_on_hosts_before_any_change(inventory: Inventory) -> None:

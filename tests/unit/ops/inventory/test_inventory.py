@@ -220,6 +220,39 @@ def test_accepts_app_names_in_celery_syntax(inventory: Inventory, name: str) -> 
     assert inventory.load().celery_app == name
 
 
+@pytest.mark.parametrize(
+    ("source", "kind", "requirements"),
+    [
+        ("apache-superset==6.1.0", "index", ("apache-superset==6.1.0",)),
+        ("['shop[a,b] >=1,<2', celery<5.7]", "index", ("shop[a,b] >=1,<2", "celery<5.7")),
+        ("[shop==1+local, deploy]", "path", ("shop==1+local",)),
+        ("['git+https://git.example/app#subdirectory=jobs', shop~=1.2]", "git", ("shop~=1.2",)),
+    ],
+)
+def test_app_source_may_list_requirements(
+    inventory: Inventory, source: str, kind: str, requirements: tuple[str, ...]
+) -> None:
+    inventory.settings(app_source=f"app_source: {source}")
+    app = inventory.load().app
+    assert (app.kind, app.requirements) == (kind, requirements)
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        ("app_source: [shop==1, setings]", "'setings' not found"),
+        ("app_source: [./deploy, psycopg]", "add a version: psycopg==VERSION"),
+        ("app_source: shop==one", "invalid requirement 'shop==one'"),
+        ("app_source: []", "is empty"),
+        ("dependency_overrides: [--no-index]", "invalid requirement"),
+        ("dependency_overrides: ['a @ https://me:secret@example.org/a.whl']", "must not contain credentials"),
+    ],
+)
+def test_refuses_invalid_requirements(inventory: Inventory, line: str, problem: str) -> None:
+    inventory.settings(x=line)
+    assert [problem in one for one in inventory.problems] == [True]
+
+
 def test_parses_extras_in_app_source(inventory: Inventory) -> None:
     inventory.settings(app_source="app_source: ./[worker,reports]")
     app = inventory.load().app
@@ -261,7 +294,12 @@ def test_ansible_variables_are_json_serializable(inventory: Inventory) -> None:
     assert dumped["worker_nodes"][1]["hosts"] == ["h1", "h2"]
     assert dumped["worker_nodes"][1]["auto_concurrency"] == {"per_core": 5, "plus": 0}
     assert dumped["expected_nodes"] == ["cpu@h1", "cpu@h2", "io@h1", "io@h2"]
-    assert dumped["app"] == {"kind": "path", "location": str(inventory.root), "extras": ""}
+    assert dumped["app"] == {
+        "kind": "path",
+        "location": str(inventory.root),
+        "extras": "",
+        "requirements": [],
+    }
 
 
 def test_cluster_is_immutable(inventory: Inventory) -> None:
@@ -319,7 +357,8 @@ MISTAKES = {
     "a key like nothing known": (
         {"x": "zzz: 5"},
         (
-            "7: zzz: unknown key. Keys: celery_app, app_source, environment, secrets, system_packages,"
+            "7: zzz: unknown key. Keys: celery_app, app_source, dependency_overrides, environment,"
+            " secrets, system_packages,"
             " writable, hooks, autoscale, service_backend, home, bind_address, port_base, ports,"
             " default_queue, queues, worker_nodes, producers, stop_timeout, result_expires, outbox,"
             " log_level, log_format,"
@@ -420,7 +459,10 @@ MISTAKES = {
     ),
     "an app that is not there": (
         {"app_source": "app_source: nowhere"},
-        "7: app_source: 'nowhere' not found: {root}/nowhere does not exist",
+        (
+            "7: app_source: 'nowhere' not found: {root}/nowhere does not exist."
+            " For a package from the index, add a version: nowhere==VERSION"
+        ),
     ),
     "packages of the operator's own that are not there": (
         {"x": "rabbitmq_packages: debs"},

@@ -15,7 +15,7 @@ from clusterkit.ops.inventory.app_variables import (
 from clusterkit.ops.inventory.autoscale import Autoscale
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.alerts import Alerts
-from clusterkit.ops.inventory.model.app import AppLocation
+from clusterkit.ops.inventory.model.app import AppLocation, Requirements
 from clusterkit.ops.inventory.model.fields import (
     AppName,
     CollectorUrl,
@@ -51,9 +51,14 @@ class Settings(Model):
     `mycompany.worker:app`."""
 
     app_source: AppLocation = "."
-    """Location of the app: a path (relative to the checkout), a wheel file, or a git URL
-    (`git+https://server/project@tag#subdirectory=worker`). Append extras as for pip:
-    `../mycompany[worker]`."""
+    """Location of the app: a path (relative to the checkout), a wheel file, a git URL
+    (`git+https://server/project@tag#subdirectory=worker`), or a requirement with a version
+    (`apache-superset==6.1.0`). Append extras as for pip: `../mycompany[worker]`. A list may have several
+    requirements, and one path, wheel or git URL."""
+
+    dependency_overrides: Requirements = ()
+    """Requirements, such as `redis==5.2.1`, that replace every other requirement for the same package,
+    including its extras and its locked version. Use them if a package declares wrong limits."""
 
     environment: Environment = Field(default={})
     """Environment variables for the app, as `NAME: value`. They are set for worker nodes, the scheduler and

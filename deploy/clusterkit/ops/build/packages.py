@@ -1,0 +1,171 @@
+"""Get a wheel for each of the app's resolved dependencies: from the cache, by download, or by a build.
+
+The cache has a folder for each file of an index, named after the file's SHA-256 hash. Packages without a
+hash, such as git URLs, are fetched every time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.build import project, wheels
+from clusterkit.ops.build.tools import COMPILER_ADVICE, ToolError, run
+from clusterkit.ops.common.errors import ReleaseError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from clusterkit.ops.build.wheels import IndexFile, Target
+
+#: Seconds after its last use until a wheel is removed from the cache: 30 days.
+_MAX_AGE: Final = 30 * 24 * 3600
+
+
+class CompileError(ReleaseError):
+    """Packages have no wheel and cannot be built. ``names`` are their names."""
+
+    def __init__(self, reasons: Mapping[str, str], target: Target) -> None:
+        self.names = {line.partition("==")[0] for line in reasons}
+        summary = f"no wheel for Python {target.python} on {target.machine}: {', '.join(reasons)}"
+        super().__init__("\n".join([summary, *reasons.values()]), next_step=COMPILER_ADVICE)
+
+
+@dataclass(frozen=True)
+class _Package:
+    line: str
+    file: IndexFile | None
+
+    @property
+    def requirement(self) -> str:
+        # The hash keeps pip from taking a package of the same name from another index.
+        return f"{self.line} --hash=sha256:{self.file.sha256}" if self.file else self.line
+
+
+@dataclass(frozen=True)
+class Fetcher:
+    """Puts wheels for ``target`` into ``folder``. ``report`` receives progress messages."""
+
+    folder: Path
+    cache: Path
+    target: Target
+    options: list[str]
+    """The index options, as lines of a requirements file."""
+    source: Path | None
+    """The folder that relative paths start from."""
+    report: Callable[[str], None]
+
+    def fetch(self, lines: list[str], files: Mapping[str, dict[str, Any]]) -> None:
+        """Fetch ``lines`` of a requirements file. ``files`` maps names to their ``pylock.toml`` tables.
+
+        Raises:
+            CompileError: lists every package that has no wheel and cannot be built.
+            ReleaseError: a download failed.
+        """
+        self.cache.mkdir(parents=True, exist_ok=True)
+        packages = [
+            _Package(line, wheels.best_file(files.get(line.partition("==")[0], {}), self.target))
+            for line in lines
+        ]
+        missing = [package for package in packages if not self._from_cache(package)]
+        binary = [package for package in missing if package.file and package.file.is_wheel]
+        self._download(binary)
+        self._build([package for package in missing if package not in binary])
+        for entry in self.cache.iterdir():
+            with contextlib.suppress(FileNotFoundError):  # a concurrent build's temporary folder
+                if entry.stat().st_mtime < time.time() - _MAX_AGE:
+                    shutil.rmtree(entry)
+
+    def _entry(self, file: IndexFile) -> Path:
+        return self.cache / (file.sha256 if file.is_wheel else f"{file.sha256}-{self.target}")
+
+    def _from_cache(self, package: _Package) -> bool:
+        wheel = next(self._entry(package.file).glob("*.whl"), None) if package.file else None
+        if wheel:
+            os.utime(wheel.parent)
+            project.hard_link(wheel, self.folder / wheel.name)
+        return wheel is not None
+
+    def _keep(self, package: _Package, wheel: Path) -> None:
+        project.hard_link(wheel, self.folder / wheel.name)
+        if package.file:
+            self._entry(package.file).mkdir(exist_ok=True)
+            wheel.replace(self._entry(package.file) / wheel.name)
+
+    @contextlib.contextmanager
+    def _scratch(self) -> Iterator[Path]:
+        with tempfile.TemporaryDirectory(dir=self.cache) as temporary:
+            yield Path(temporary)
+
+    def _download(self, packages: list[_Package]) -> None:
+        failed = {}
+        with self._scratch() as scratch, ThreadPoolExecutor(wheels.DOWNLOADS) as pool:
+            downloads = pool.map(lambda package: package.file and package.file.download(scratch), packages)
+            for number, package in enumerate(packages, 1):
+                self.report(f"downloading {package.line} ({number} of {len(packages)})")
+                if wheel := next(downloads):
+                    self._keep(package, wheel)
+                else:
+                    failed[package.line.partition("==")[0]] = package
+            if failed:  # pip is slower, but can log in to an index
+                self.report(f"downloading {len(failed)} packages with pip")
+                self._pip_download(list(failed.values()), scratch)
+                for wheel in list(scratch.glob("*.whl")):
+                    self._keep(failed[wheels.name_of(wheel)], wheel)
+
+    def _pip_download(self, packages: list[_Package], scratch: Path) -> None:
+        lines = [*self.options, *(package.requirement for package in packages)]
+        wheels.pip_download(lines, scratch, self.target, "downloading the app's dependencies", self.source)
+
+    def _build(self, packages: list[_Package]) -> None:
+        reasons = {}
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
+            builds = pool.map(self._build_one, packages)
+            for number, package in enumerate(packages, 1):
+                self.report(f"building {_label(package)} ({number} of {len(packages)})")
+                if reason := next(builds):
+                    reasons[_label(package)] = reason
+        if reasons:
+            raise CompileError(reasons, self.target)
+
+    def _build_one(self, package: _Package) -> str:
+        """Build a package's wheel. Return the reason for a failure, or an empty string."""
+        with self._scratch() as scratch:
+            try:
+                self._make_wheel(package, scratch)
+            except ToolError as error:
+                return str(error)
+            wheel = next(scratch.glob("*.whl"))
+            if not self.target.takes(wheel):
+                return f"this machine built {wheel.name}, which the hosts cannot install"
+            self._keep(package, wheel)
+        return ""
+
+    def _make_wheel(self, package: _Package, scratch: Path) -> None:
+        if not package.file and self.target != wheels.own_target():
+            with contextlib.suppress(ToolError):  # it may be a wheel for another platform
+                self._pip_download([package], scratch)
+            if any(scratch.glob("*.whl")):
+                return
+        python, action = sys.executable, f"building {_label(package)} from source"
+        if package.file and (sdist := package.file.download(scratch)):
+            # uv caches the build's own requirements; pip installs them for each package.
+            command = ["uv", "build", "--wheel", "--python", python, "--out-dir", str(scratch), str(sdist)]
+            run(command, action, folder=self.source)
+            return
+        with wheels.requirements_file([*self.options, package.requirement]) as name:
+            command = ["pip", "--python", python, "wheel", "--no-deps", "-w", str(scratch), "-r", name]
+            run([sys.executable, "-m", *command], action, folder=self.source)
+
+
+def _label(package: _Package) -> str:
+    """Return the package's line without its URL, which may contain a password."""
+    return package.line.partition(" @ ")[0]

@@ -1,0 +1,207 @@
+"""Choose the versions of the app's dependencies with uv.
+
+In order of precedence: `dependency_overrides`, the app's requirements, the app's lock file, clusterkit's lock
+file, the newest release. clusterkit's only limits are the ranges in the runtime's ``pyproject.toml``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+import tempfile
+import tomllib
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from packaging.markers import Marker
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+
+from clusterkit.ops.build import conflicts
+from clusterkit.ops.build.tools import ToolError, run
+from clusterkit.ops.build.wheels import GLIBC, name_of, version_of
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+
+    from clusterkit.ops.build.app_wheel import App
+    from clusterkit.ops.build.wheels import Target
+
+#: Celery series -> the libraries that it was released with. Celery's own limits admit later series too.
+_RELEASED_WITH: Final = {
+    (5, 4): ("kombu<5.5", "billiard<4.3", "amqp<5.4"),
+    (5, 5): ("kombu<5.6", "billiard<4.3", "amqp<5.4"),
+    (5, 6): ("kombu<5.7", "billiard<4.3", "amqp<5.4"),
+}
+_PIN: Final = re.compile(r"([\w.-]+)==(\S+)")
+
+
+@dataclass(frozen=True)
+class Additions:
+    """What the cluster adds to the app's own requirements."""
+
+    runtime_extras: str = ""
+    """Extras of clusterkit's runtime, in pip's syntax: ``[scheduler]``."""
+    packages: tuple[str, ...] = ()
+    overrides: tuple[str, ...] = ()
+    """The inventory's `dependency_overrides`."""
+
+
+@dataclass(frozen=True)
+class _Request:
+    """The inputs that differ between the runs of uv."""
+
+    preferred: Mapping[str, str] = field(default_factory=dict)
+    constraints: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    app_only: bool = False
+
+
+def pins(lines: Iterable[str]) -> dict[str, str]:
+    """Return name -> version for the lines of a requirements file that have the form ``name==version``."""
+    return {match[1]: match[2] for match in map(_PIN.fullmatch, lines) if match}
+
+
+def _exactly(versions: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(f"{name}=={version}" for name, version in versions.items())
+
+
+class Resolver:
+    """Resolves ``app`` and the wheel ``runtime``. The folder ``kit`` has clusterkit's preferred wheels."""
+
+    def __init__(self, app: App, runtime: Path, kit: Path, target: Target, additions: Additions) -> None:
+        self._app, self._runtime, self.kit = app, runtime, kit
+        self.target, self._additions = target, additions
+        self._overridden = {canonicalize_name(Requirement(one).name) for one in additions.overrides}
+        self.locked = _locked(app.lock, target) if app.lock else {}
+        """Name -> version in the app's lock file."""
+
+    def resolve(self, wheels_only: Collection[str] = ()) -> list[str]:
+        """Return the dependencies as lines of a requirements file, including the index options.
+
+        The packages named in ``wheels_only`` get a version that has a wheel.
+
+        Raises:
+            ReleaseError: the requirements cannot be satisfied, or the index cannot be reached.
+        """
+        kit = {name_of(wheel): str(version_of(wheel)) for wheel in self.kit.glob("*.whl")}
+        request = _Request(kit | self.locked, options=tuple(f"--only-binary={one}" for one in wheels_only))
+        if not (self.locked or self._app.packages or wheels_only):
+            with contextlib.suppress(ToolError):  # the cached wheels often suffice
+                return self._compile(replace(request, options=("--offline", "--no-index")))
+        try:
+            return self._with_celerys_libraries(self._app_first(request), request)
+        except ToolError as error:
+            raise conflicts.explain(
+                error, lambda names: self._compile(replace(request, excluded=names)), self.target, self._app
+            ) from None
+
+    def _app_first(self, request: _Request) -> list[str]:
+        """Resolve the app alone, then add the cluster's packages, if possible without changing a version.
+
+        In a single run, uv would choose the runtime's redis-py before it sees the app's indirect
+        dependencies, and then downgrade those until one accepts it.
+        """
+        own = pins(self._compile(replace(request, app_only=True)))
+        request = replace(request, preferred={**request.preferred, **own})
+        return self._if_possible(request, _exactly(own)) or self._compile(request)
+
+    def _with_celerys_libraries(self, lines: list[str], request: _Request) -> list[str]:
+        """Move kombu, billiard and amqp to the series of the resolved Celery, where the app allows it."""
+        celery = Version(pins(lines).get("celery", "0"))
+        for wanted in map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ())):
+            chosen = pins(lines)
+            if wanted.name not in self.locked and chosen.get(wanted.name, "0") not in wanted.specifier:
+                limits = (f"celery=={celery}", str(wanted))
+                preferred = {**request.preferred, **chosen}
+                lines = self._if_possible(replace(request, preferred=preferred), limits) or lines
+        return lines
+
+    def _if_possible(self, request: _Request, constraints: tuple[str, ...]) -> list[str]:
+        try:
+            return self._compile(replace(request, constraints=constraints))
+        except ToolError as error:
+            if conflicts.is_conflict(error):
+                return []
+            raise
+
+    def files(self, lines: list[str]) -> dict[str, dict[str, Any]]:
+        """Return name -> ``pylock.toml`` table (PEP 751), with URLs and hashes, for the result of `resolve`.
+
+        Raises:
+            ReleaseError: the index cannot be reached.
+        """
+        # The whole request again, so that each package comes from the index that the app assigns to it.
+        request = _Request(constraints=_exactly(pins(lines)))
+        with tempfile.TemporaryDirectory() as temporary:
+            text = self._run(request, Path(temporary, "pylock.toml"))
+        return {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
+
+    def remarks(self, lines: list[str]) -> list[str]:
+        """Return warnings about locked versions and overrides that the result of `resolve` does not use."""
+        remarks = []
+        changed = [
+            f"{name} {version} (locked: {self.locked[name]})"
+            for name, version in pins(lines).items()
+            if name not in self._overridden and Version(self.locked.get(name, version)) != Version(version)
+        ]
+        if changed:
+            remarks.append(
+                f"the requirements of the app and the cluster exclude versions in {self._app.lock}."
+                f" The release has {', '.join(changed)}"
+            )
+        if unused := self._overridden - {re.split("[= ]", line)[0] for line in lines}:
+            remarks.append(f"dependency_overrides: nothing requires {', '.join(sorted(unused))}")
+        return remarks
+
+    def _compile(self, request: _Request) -> list[str]:
+        options = ("--no-annotate", "--emit-index-url", "--emit-find-links", *request.options)
+        with tempfile.TemporaryDirectory() as temporary:
+            # uv prefers the versions that are already in its output file.
+            output = Path(temporary, "resolved.txt")
+            output.write_text("\n".join(_exactly(request.preferred)))
+            return self._run(replace(request, options=options), output).splitlines()
+
+    def _run(self, request: _Request, output: Path) -> str:
+        def file(name: str, lines: Iterable[str]) -> str:
+            output.with_name(name).write_text("\n".join(lines))
+            return str(output.with_name(name))
+
+        app, target, additions = self._app, self.target, self._additions
+        runtime = f"{name_of(self._runtime)}{additions.runtime_extras} @ {self._runtime.as_uri()}"
+        roots = [f"{name_of(app.wheel)}{app.extras} @ {app.wheel.as_uri()}", *app.packages]
+        roots += [] if request.app_only else [runtime, *additions.packages]
+        command = ["uv", "pip", "compile", "--quiet", "--no-header", *request.options]
+        command += ["--find-links", str(self.kit)]
+        command += ["--python", sys.executable, "--python-version", target.python]
+        command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
+        command += [f"--no-emit-package={name_of(wheel)}" for wheel in (app.wheel, self._runtime)]
+        # The app may depend on its own copy of the runtime. Override that with this one.
+        command += ["--overrides", file("overrides.txt", [runtime, *additions.overrides])]
+        command += ["--constraints", file("constraints.txt", request.constraints)]
+        command += ["--excludes", file("excludes.txt", request.excluded)]
+        command += ["--output-file", str(output), file("roots.in", roots)]
+        command += [str(app.requirements)] if app.requirements else []
+        run(command, f"resolving the app's dependencies for Python {target.python}", folder=app.folder)
+        return output.read_text()
+
+
+def _locked(lock: Path, target: Target) -> dict[str, str]:
+    """Return name -> version from a lock file. Of several versions, choose the one for ``target``."""
+
+    def applies(package: dict[str, Any]) -> bool:
+        # The keys of uv (a list), Poetry (a string, or one for each group) and PDM (a string).
+        found = package.get("resolution-markers") or package.get("markers") or package.get("marker") or []
+        markers = [found] if isinstance(found, str) else found.values() if isinstance(found, dict) else found
+        return any(Marker(marker).evaluate(target.markers) for marker in markers)
+
+    versions: dict[str, str] = {}
+    for package in tomllib.loads(lock.read_text()).get("package", []):
+        name = canonicalize_name(package["name"])
+        if "version" in package and (name not in versions or applies(package)):
+            versions[name] = package["version"]
+    return versions
