@@ -21,9 +21,11 @@ from packaging.requirements import Requirement
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
 from clusterkit.ops.build import app_wheel, plain_folder, project, repository, wheelhouse, wheels
+from clusterkit.ops.build.prune import KEEP_DEPLOYED, prune
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.state.releases import Record
 
 if TYPE_CHECKING:
     from clusterkit.ops.build.app_wheel import App
@@ -112,6 +114,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     # For a git source, the commit already identifies the sibling projects.
     recorded = siblings if cluster.app.kind == "path" else {}
     known.write_text(json.dumps({"release": built.id, "beside": recorded}))
+    prune(builds, [entry.id for entry in Record.load(cluster).entries], built.id)
     return replace(built, remarks=tuple(dict.fromkeys(remarks)))
 
 
@@ -197,7 +200,8 @@ def existing(cluster: Cluster, release_id: str, targets: Collection[Target]) -> 
     if missing:
         raise ReleaseError(
             f"there is no archive of release {release_id} for {', '.join(missing)}",
-            next_step="run make cluster-releases to list releases, or make cluster-release to build one",
+            next_step=f"run make cluster-releases to list releases (the last {KEEP_DEPLOYED} are kept),"
+            " or make cluster-release to build one",
         )
     return found
 

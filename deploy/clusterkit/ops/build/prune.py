@@ -1,0 +1,35 @@
+"""Delete old release archives from a cluster's state directory. A large app's archive has hundreds of MB."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+#: The number of deployed releases that stay available for a rollback.
+KEEP_DEPLOYED: Final = 10
+#: The number of newest builds to keep, deployed or not, so that a retry need not build again.
+_KEEP_BUILT: Final = 2
+
+
+def prune(builds: Path, deployed: Sequence[str], built: str) -> None:
+    """Delete old archives and their cache keys in ``builds``.
+
+    ``deployed`` has the release history's ids, oldest first. ``built`` is the release that comes next.
+    """
+    by_age = sorted(builds.glob("*-cp*.tar"), key=lambda archive: archive.stat().st_mtime_ns)
+    archives = {archive: archive.name.partition("-cp")[0] for archive in by_age}
+    kept = _last(deployed, KEEP_DEPLOYED) | _last([*archives.values(), built], _KEEP_BUILT)
+    for archive, release_id in archives.items():
+        if release_id not in kept:
+            archive.unlink()
+    for key in (*builds.glob("sources-*.json"), *builds.glob("requirements-*.json")):
+        if json.loads(key.read_text())["release"] not in kept:
+            key.unlink()
+
+
+def _last(ids: Sequence[str], count: int) -> set[str]:
+    return set(list(dict.fromkeys(reversed(ids)))[:count])
