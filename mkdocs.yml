@@ -55,6 +55,7 @@ nav:
           - howto/dev.md
           - howto/django.md
           - howto/fastapi.md
+          - howto/app-settings.md
           - howto/secrets.md
           - howto/producers.md
           - howto/routing.md

@@ -13,7 +13,7 @@ from celery import bootsteps
 from clusterkit.runtime._builtin import calls, drill, errbacks, probe, stock
 from clusterkit.runtime._compat import apps, registry
 from clusterkit.runtime._compat.registry import Role
-from clusterkit.runtime._config import json_log, schedule_keys
+from clusterkit.runtime._config import app_choices, json_log, schedule_keys
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime._config.no_loss import NO_LOSS
 from clusterkit.runtime._config.queues import queues
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 #: Settings for operating the cluster; `NO_LOSS` has the ones that protect tasks.
 OPERATION: Final[dict[str, Any]] = {
     "worker_send_task_events": True,  # Flower needs them
+    "event_serializer": "json",  # Flower accepts nothing else
     "result_extended": True,  # stores the task name and the worker node with a result
     "redbeat_key_prefix": schedule_keys.PREFIX,
     "beat_scheduler": "clusterkit.runtime.services.scheduler:scheduler_of",
@@ -106,6 +107,8 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
     _connect(protect(app), cluster)
     if not cluster.producer:  # services and the operator's command may compute due times
         registry.apply(Role.SCHEDULER)
+    if (cluster.serializers or cluster.app_backend) and not _is_tool(app, cluster):
+        apps.derive(app, lambda: app_choices.kept(apps.own(app), cluster))
     if cluster.drills:  # the task lets any producer kill worker processes
         drill.register(app)
     if cluster.stock:
@@ -113,6 +116,11 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
         stock.undo(app, cluster, NO_LOSS)
         apps.renew_tasks(app, NO_LOSS)
     return app
+
+
+def _is_tool(app: Celery, cluster: ClusterFile) -> bool:
+    """Return whether ``app`` is one of clusterkit's own. These read only JSON, from the cluster's store."""
+    return cluster.role in {"operator", "flower"} or getattr(app, "clusterkit_tool", False)
 
 
 def _connect(app: Celery, cluster: ClusterFile) -> None:

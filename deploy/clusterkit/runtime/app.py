@@ -7,4 +7,6 @@ from celery import Celery
 
 from clusterkit.runtime import configure
 
-app = configure(Celery("clusterkit"))
+app = Celery("clusterkit")
+app.clusterkit_tool = True
+configure(app)

@@ -25,6 +25,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat import internals
+from clusterkit.runtime._config.app_choices import COPY_RESULT
 from clusterkit.runtime._config.cluster_file import (
     CONFIG_VARIABLE,
     DEFAULT_CLUSTER,
@@ -68,9 +69,14 @@ class ScriptApp(Celery):
 
     #: Keep the results of tasks that workers send for this app, too, such as the last task of a chain.
     requests_results = True
+    #: Read only JSON, from the cluster's result store, whatever the deployed app uses.
+    clusterkit_tool = True
 
     def send_task(self, name: str, *args: Any, **options: Any) -> AsyncResult:
         """Send a task by name. `ignore_result` defaults to False, so that the script can get the result."""
+        cluster = self.conf.get("clusterkit_cluster_file")
+        if cluster and cluster.app_backend:
+            options["headers"] = {**(options.get("headers") or {}), COPY_RESULT: True}
         return super().send_task(name, *args, **{"ignore_result": False, **options})
 
 

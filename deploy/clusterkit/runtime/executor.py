@@ -473,7 +473,7 @@ class ClusterExecutor(Executor):
 
 def _connected(app: Celery | None) -> Celery:
     found: Celery = app or internals.unwrap_proxy(current_app)
-    if isinstance(found.backend, backend.Backend):
+    if backend.store_of(found):
         return found
     if app is None:
         return client.connect()

@@ -16,7 +16,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import images as compose_images
 from clusterkit.ops.compose import plan
-from clusterkit.ops.config import cluster_files, routes, topology, urls
+from clusterkit.ops.config import choices, cluster_files, routes, topology, urls
 from clusterkit.ops.operations import rollout
 from clusterkit.ops.remote import session, status
 from clusterkit.ops.remote.hooks import ReleaseHooks
@@ -97,6 +97,8 @@ def up(
         project = replace(project, cluster=cluster)
         if refusal := routes.refusal(cluster, manifest):
             raise refusal
+        choices.check(cluster, manifest)
+        progress.notify(*choices.warnings(cluster))
         record = releases.Record.load(cluster)
         if not allow_missing:
             rollout.check_tasks(cluster, record.tasks(), manifest["tasks"])

@@ -44,6 +44,9 @@ def cluster_file(
         traces=cluster.traces,
         stock=cluster.stock,
         drills=cluster.drills,
+        serializers=cluster.serializers,
+        app_backend=cluster.result_backend == "app",
+        app_scheduler=cluster.beat_scheduler == "app",
         tasks=tasks or {},
     )
 

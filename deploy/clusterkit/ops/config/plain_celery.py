@@ -95,6 +95,8 @@ def _broker(file: ClusterFile) -> dict[str, Any]:
 
 
 def _results(producer: Producer, file: ClusterFile) -> dict[str, Any]:
+    if file.app_backend:
+        return {}
     if not producer.results:  # Celery would subscribe to the result of each task that it sends
         return {"result_backend": "disabled"}
     login = store_addresses(file)[0]
@@ -103,6 +105,8 @@ def _results(producer: Producer, file: ClusterFile) -> dict[str, Any]:
     return {
         "result_backend": file.result_url,
         "result_expires": file.result_expires,
+        "result_serializer": "json",  # the loader adds the app's own format
+        "result_accept_content": ["json"],
         "redis_username": login.username,  # Celery 5.5 ignores the user name in a Sentinel URL
         "redis_backend_use_ssl": tls or None,
         "result_backend_transport_options": (

@@ -122,6 +122,7 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
         name: (value, used)
         for name, (value, used) in manifest.get("settings", {}).items()
         if (name, value) != ("task_default_queue", cluster.default_queue)
+        and not (name in {"result_backend", "beat_scheduler"} and getattr(cluster, name) == "app")
     }
     if not settings:
         return []

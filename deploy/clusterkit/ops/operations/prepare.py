@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from clusterkit.ops.build import broker_packages, release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, host_requirements, routes
+from clusterkit.ops.config import addresses, choices, host_requirements, routes
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.operations import broker_versions, extra_vars
 from clusterkit.ops.operations.broker_versions import Offer
@@ -262,6 +262,7 @@ def task_names(
     If the release is ``new``, also report the app's configuration settings that have no effect.
     """
     manifest = outcome.manifest()
+    progress.notify(*choices.warnings(cluster))
     if new:
         progress.notify(*session.remarks(cluster, manifest))
     tasks: dict[str, str | None] = manifest["tasks"]

@@ -107,7 +107,7 @@ class DeadLetter:
             reason=_X_DEATH_REASONS.get(_text(death.get("reason")), Reason.UNKNOWN),
             died=_datetime(death.get("time")),
             times=x_death.times(headers),
-            arguments=_arguments(payload, decoded.body),
+            arguments=_described_arguments(message) or _arguments(payload, decoded.body),
             expires=_datetime(headers.get("expires", old.get("expires"))),
         )
 
@@ -183,6 +183,13 @@ def _payload(body: Any) -> Any:
         return json.loads(body)
     except (ValueError, TypeError, RecursionError):
         return None
+
+
+def _described_arguments(message: Message) -> str:
+    """Return the sender's description of the arguments if the body is not JSON: decoding may run code."""
+    if message.properties.get("content_type") in {None, "application/json"}:
+        return ""
+    return readable(" ".join(_text(message.headers.get(name)) for name in _ARGUMENT_HEADERS).strip())
 
 
 def _arguments(payload: Any, body: bytes | str) -> str:

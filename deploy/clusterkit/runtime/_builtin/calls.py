@@ -25,6 +25,7 @@ from kombu.utils import json as kombu_json
 from kombu.utils.functional import maybe_list
 
 from clusterkit.runtime._config import size_limits
+from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime._store.exception_names import stored_module
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
 
@@ -144,7 +145,7 @@ def register(app: Celery) -> None:
     """Register the task `clusterkit.call` with `app`."""
 
     @app.task(  # type: ignore[untyped-decorator]
-        name=CALL, bind=True, ignore_result=True, store_errors_even_if_ignored=True, shared=False
+        name=CALL, ignore_result=True, store_errors_even_if_ignored=True, **BUILT_IN
     )
     def call(  # noqa: PLR0913, PLR0917 - the message's arguments
         task: celery.Task,

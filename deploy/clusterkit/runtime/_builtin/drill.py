@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from celery.exceptions import Reject
 
+from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime._store.connection import NotConfirmedError, RetryPolicy, store_client
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def register(app: Celery) -> None:
     """Register the task `clusterkit.drill` with `app`."""
     log = ExecutionLog(app)
 
-    @app.task(name=DRILL, bind=True, ignore_result=False, shared=False)  # type: ignore[untyped-decorator]
+    @app.task(name=DRILL, ignore_result=False, **BUILT_IN)  # type: ignore[untyped-decorator]
     def drill(
         task: celery.Task, drill_id: str, number: int, milliseconds: int = 10, kind: Kind = "ok"
     ) -> int:

@@ -1,16 +1,23 @@
 """The task that calls the errbacks (`link_error` callbacks) of a dead-lettered task.
 
 Celery calls some errbacks in-process, which needs the app's code. The process that handles dead letters does
-not have that code, so it sends this task to a worker.
+not have that code, so it sends this task to a worker. If the message is not JSON, or the app has its own
+result backend, the worker also fails the task's chain and chord.
 """
 
 from __future__ import annotations
 
+import base64
+import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
+from celery import states
 from celery.app.task import Context
+from kombu import Message
+from kombu.serialization import prepare_accept_content
 
 from clusterkit.runtime._compat import internals
+from clusterkit.runtime._store.backend import BUILT_IN
 
 if TYPE_CHECKING:
     import celery
@@ -22,8 +29,46 @@ ERRBACKS: Final = "clusterkit.errbacks"
 def register(app: Celery) -> None:
     """Register the task `clusterkit.errbacks` with `app`."""
 
-    @app.task(name=ERRBACKS, bind=True, ignore_result=True, shared=False)  # type: ignore[untyped-decorator]
-    def errbacks(task: celery.Task, request: dict[str, Any], error: dict[str, Any]) -> None:
-        """Call the errbacks of `request`, whose task failed with `error`."""
-        backend = task.backend
-        internals.call_errbacks(backend, Context(request), backend.exception_to_python(error))
+    @app.task(name=ERRBACKS, ignore_result=True, **BUILT_IN)  # type: ignore[untyped-decorator]
+    def errbacks(
+        task: celery.Task,
+        request: dict[str, Any],
+        error: dict[str, Any],
+        message: dict[str, Any] | None = None,
+    ) -> None:
+        """Call the errbacks of `request`, whose task failed with `error`.
+
+        `message` has the task's final `state`, and the dead letter's `body` (Base64), `content_type`,
+        `content_encoding` and `headers`. If it is given, also record the failure in the app's backend.
+        """
+        store, backend = task.backend, app.backend
+        failure = store.exception_to_python(error)
+        if message is None:
+            internals.call_errbacks(backend, Context(request), failure)
+            return
+        state = message["state"]
+        context = Context(request | _decoded(app, message))
+        if not context.ignore_result:
+            if store.get_state(context.id) != state or backend.get_state(context.id) == states.SUCCESS:
+                return  # replayed in the meantime, or an earlier delivery succeeded
+            if backend is not store:
+                backend.store_result(context.id, failure, state, request=context)
+        if context.chord:
+            backend.on_chord_part_return(context, state, failure)
+        internals.fail_chain(backend, context.chain, failure, state=state)
+        if context.errbacks:
+            internals.call_errbacks(backend, context, failure)
+
+
+def _decoded(app: Celery, message: dict[str, Any]) -> dict[str, Any]:
+    """Return the request fields in the body of `message`, or none if the app cannot or may not decode it."""
+    with contextlib.suppress(Exception):  # a decoder may raise anything
+        args, kwargs, embed = Message(
+            base64.b64decode(message["body"]),
+            accept=prepare_accept_content(app.conf.accept_content),
+            **{name: message[name] for name in ("content_type", "content_encoding", "headers")},
+        ).decode()
+        return {"args": args, "kwargs": kwargs} | {
+            name: embed.get(name) for name in ("errbacks", "chain", "chord")
+        }
+    return {}

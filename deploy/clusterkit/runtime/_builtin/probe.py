@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from clusterkit.runtime._store.backend import BUILT_IN
+
 if TYPE_CHECKING:
     import celery
     from celery import Celery
@@ -15,7 +17,7 @@ PROBE = "clusterkit.probe"
 def register(app: Celery) -> None:
     """Register the task `clusterkit.probe` with `app`."""
 
-    @app.task(name=PROBE, bind=True, ignore_result=False, shared=False)  # type: ignore[untyped-decorator]
+    @app.task(name=PROBE, ignore_result=False, **BUILT_IN)  # type: ignore[untyped-decorator]
     def probe(task: celery.Task, note: str = "") -> dict[str, str | int]:
         """Return the worker's node name, process id and app release id, together with the caller's `note`."""
         return {

@@ -12,6 +12,7 @@ from celery.app.amqp import AMQP
 from celery.app.annotations import resolve_all
 from celery.app.defaults import _TO_NEW_KEY, DEFAULTS
 from celery.app.utils import Settings
+from celery.utils.imports import load_extension_class_names
 from celery.utils.text import match_case
 from kombu.utils.imports import symbol_by_name
 
@@ -62,8 +63,9 @@ class _Overrides:
         self._written: dict[str, Any] = {}
         self.replaced: dict[str, Any] = {}
         self.held: dict[str, Any] = {}
+        self.derive: Callable[[], Mapping[str, Any]] = dict
         self.ignores_environment = False
-        app.on_after_configure.connect(self._after_load, weak=False)
+        app.on_after_configure.connect(self.after_load, weak=False)
 
     @classmethod
     def of(cls, app: Celery) -> _Overrides:
@@ -100,10 +102,11 @@ class _Overrides:
                 key = match_case(conf.prefix + name, conf.prefix)
                 conf[key] = self._written[key] = conf.changes[name]
 
-    def _after_load(self, **_: Any) -> None:
+    def after_load(self, **_: Any) -> None:
         if self.ignores_environment:
             ignore_environment(self._app)
         self.write(self.held)
+        self.write(self.derive())
         renew_tasks(self._app, self._written)  # an earlier receiver may have used tasks
 
 
@@ -121,6 +124,14 @@ def hold(app: Celery, **settings: Any) -> None:
     assign(app, **settings)
 
 
+def derive(app: Celery, settings: Callable[[], Mapping[str, Any]]) -> None:
+    """Apply ``settings()`` last, whenever the configuration of ``app`` is loaded. It may call `own`."""
+    overrides = _Overrides.of(app)
+    overrides.derive = settings
+    if app.configured:
+        overrides.after_load()
+
+
 def own(app: Celery) -> Settings:
     """Load the configuration of ``app``, and return a copy without the effects of `assign` and `hold`."""
     conf, overrides = app.conf.finalize(), _Overrides.of(app)
@@ -129,6 +140,11 @@ def own(app: Celery) -> Settings:
         overrides.replaced | overrides.assigned_by_app(), conf.defaults[:-1], conf._keys, conf.prefix
     )
     return Settings({name: given.get(name, default) for name, default in DEFAULTS.items()})
+
+
+def own_scheduler(app: Celery) -> Any:
+    """Import and return the scheduler class that the app's own settings name, as `celery beat` does."""
+    return symbol_by_name(own(app).beat_scheduler, dict(load_extension_class_names("celery.beat_schedulers")))
 
 
 def ignore_environment(app: Celery) -> None:

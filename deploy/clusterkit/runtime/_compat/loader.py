@@ -6,6 +6,7 @@ It runs in programs that have only Celery, so it must not import clusterkit. No 
 
 from __future__ import annotations
 
+import base64
 import copy
 import functools
 import importlib
@@ -17,7 +18,10 @@ from celery.app import base, routes
 from celery.app.utils import Settings
 from celery.loaders.app import AppLoader
 from celery.utils.collections import lpmerge
+from celery.utils.serialization import get_pickled_exception
+from kombu import serialization
 from kombu.transport.native_delayed_delivery import MAX_NUMBER_OF_BITS_TO_USE, calculate_routing_key
+from kombu.utils import json
 
 from .bindings import DESTINATION, Bindings, UnroutableError
 
@@ -38,6 +42,9 @@ class Loader(AppLoader):
 
     def _override(self, source: Any, **_: Any) -> None:
         settings = {name: copy.copy(value) for name, value in self._settings.items()}
+        if "result_serializer" in settings and source.result_serializer != "json":
+            name = _result_serializer(source.result_serializer)
+            settings |= {"result_serializer": name, "result_accept_content": [name]}
         # Before Celery 5.7, a name with a namespace, as in Django's settings, wins in whichever layer it is.
         names = {source._to_keys(name)[0]: value for name, value in settings.items()}
         source.maps.insert(0, {**settings, **names})
@@ -73,6 +80,23 @@ class Router(routes.Router):
             "queue": self.queues[queue],
             "mandatory": True,  # otherwise the broker confirms a message that no queue receives
         }
+
+
+def _result_serializer(own: str) -> str:
+    """Register a serializer for results that `_store.encoding` stored in format ``own``. Return its name."""
+
+    def decode(payload: Any) -> Any:
+        data = json.loads(payload)
+        if "clusterkit-exact" not in data:
+            return data
+        content_type, encoding, text = data.pop("clusterkit-exact")
+        accept = serialization.prepare_accept_content([own])
+        exact = serialization.loads(base64.b64decode(text), content_type, encoding, accept=accept)
+        return data | exact | {"result": get_pickled_exception(exact["result"])}
+
+    name = f"clusterkit-{own}"
+    serialization.register(name, json.dumps, decode, f"application/x-{name}")
+    return name
 
 
 def _add_publish_time(headers: dict[str, Any], **_: Any) -> None:

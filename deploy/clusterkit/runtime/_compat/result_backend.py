@@ -19,6 +19,9 @@ class BaseBackend(SentinelBackend):
     write_chord_key: Callable[..., None]
     count_chord_part: Callable[..., Any]
 
+    def _add_global_keyprefix(self) -> None:
+        """Ignore the app's `global_keyprefix`: the result store's ACLs allow only Celery's standard keys."""
+
     def _create_client(self, **_: Any) -> Any:
         return self.create_client()
 

@@ -49,7 +49,8 @@ class ClusterFile:
     ``result_expires`` is in seconds, ``log_format`` is ``text`` or ``json``, and ``traces`` is the URL of the
     trace collector. If ``stock`` is true, the app keeps Celery's default settings (for comparison tests only:
     tasks can be lost). If ``drills`` is true, the app registers the task that clusterkit's fault injection
-    tests send.
+    tests send. ``serializers`` names the serializers that the app may use besides JSON. If ``app_backend`` or
+    ``app_scheduler`` is true, the app keeps its own result backend or beat scheduler.
     """
 
     cluster: str
@@ -67,6 +68,9 @@ class ClusterFile:
     traces: str = ""
     stock: bool = False
     drills: bool = False
+    serializers: tuple[str, ...] = ()
+    app_backend: bool = False
+    app_scheduler: bool = False
     tasks: dict[str, str | None] = field(default_factory=dict)
 
     @classmethod

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.queues import EXCHANGE
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ NO_LOSS: Final[dict[str, Any]] = {
     "worker_proc_alive_timeout": 30.0,
     # Retry storing a result; the message stays unacknowledged until then.
     "result_backend_always_retry": True,
-    # JSON only, so that no message can carry code.
+    # JSON only, so that no message can carry code. The inventory key `serializers` allows more.
     "accept_content": ["json"],
     "task_serializer": "json",
     "result_serializer": "json",
@@ -68,7 +69,7 @@ def weakened(app: Celery) -> dict[str, tuple[Any, Any]]:
     changed = {
         name: (app.conf.get(name), value)
         for name, value in NO_LOSS.items()
-        if name != transport_options and app.conf.get(name) != value
+        if name != transport_options and name not in app.conf.get(KEPT, ()) and app.conf.get(name) != value
     }
     if not app.conf.get(transport_options, {}).get("confirm_publish"):
         changed[f"{transport_options}.confirm_publish"] = (False, True)

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
 #: Describes what replaces a setting. For other settings the effective value is shown.
 _INSTEAD: Final = {
-    "beat_scheduler": "clusterkit's scheduler, which runs beat_schedule and django-celery-beat's schedule",
-    "result_backend": "the cluster's result store",
+    "beat_scheduler": "its own scheduler (to keep yours, set `beat_scheduler: app` in the inventory)",
+    "result_backend": "its result store (to keep yours, set `result_backend: app` in the inventory)",
     "task_default_queue": "default_queue of the inventory",
     "task_queue_max_priority": "the broker's priorities; RabbitMQ 3 has none (docs/howto/scale.md)",
     "task_queues": "the cluster's quorum queues; bindings apply, queue arguments and Broadcast do not",

@@ -25,6 +25,7 @@ from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
 from clusterkit.runtime._config import overridden_settings, queues
 from clusterkit.runtime._config.no_loss import NO_LOSS
+from clusterkit.runtime._deploy import choices
 from clusterkit.runtime._deploy.user_app import load
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util.memory import resident
@@ -50,6 +51,7 @@ def manifest(app: Celery) -> dict[str, Any]:
     their queues, and `named` maps `task_routes` patterns to their queues. `urgent` lists the tasks that have
     a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
     `declared` lists the app's own `task_queues`, and `default_queue` is its own `task_default_queue`.
+    `choices` is the result of `choices.of`.
 
     Raises:
         BadInputError: The app has no tasks, an async or generator task, or a task for several queues.
@@ -85,6 +87,7 @@ def manifest(app: Celery) -> dict[str, Any]:
         "declared": sorted(bindings.queues.keys() - {DEFAULT}) if own.task_queues else [],
         "default_queue": own.task_default_queue if own.task_default_queue != DEFAULT else None,
         "urgent": [name for name in tasks if _has_priority(app, name)],
+        "choices": choices.of(app),
         "memory": resident(os.getpid()),
     }
 

@@ -20,7 +20,7 @@ from kombu.utils.imports import symbol_by_name
 
 from clusterkit.runtime._config.queues import EXCHANGE, REVOKES
 from clusterkit.runtime._store import revokes
-from clusterkit.runtime._store.backend import Backend
+from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
@@ -42,6 +42,10 @@ _REVOKE_BATCH = 5_000
 
 class Mailbox(kombu.pidbox.Mailbox):
     """Celery's mailbox for control commands, changed to give each worker a quorum queue."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        # Celery would use `task_serializer`, but Flower and the `clusterkit` command accept only JSON.
+        super().__init__(*args, **options | {"serializer": "json", "accept": ["json"]})
 
     @property
     def node_cls(self) -> Any:
@@ -155,8 +159,8 @@ class Control(celery.app.control.Control):
 
     def _store_revokes(self, names: list[str], longest_delay: int) -> bool:
         """Record revokes in the result store. Return False if the app is not connected to a cluster."""
-        backend = self.app.backend
-        if not isinstance(backend, Backend):
+        backend = store_of(self.app)
+        if backend is None:
             return False
         backend.record_revokes(names, longest_delay)
         return True
@@ -166,7 +170,7 @@ class Control(celery.app.control.Control):
 
         Celery's delay queue of level n holds a task for 2^n s and then passes the task to the lower levels.
         """
-        if not isinstance(self.app.backend, Backend):
+        if store_of(self.app) is None:
             return 0
         with self._live_connection() as connection:
             connection.connect()  # a pooled connection may have been closed by an error

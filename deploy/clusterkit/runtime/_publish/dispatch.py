@@ -121,7 +121,7 @@ class Dispatcher:
 
     def __init__(self, app: Celery, work: Work, *, queue: str | None) -> None:
         self._app, self._work = app, work
-        self._backend: backend.Backend = app.backend
+        self._backend: backend.Backend = app.tasks[calls.CALL].backend
         self._options: dict[str, Any] = {"queue": queue} if queue else {}
         self._channel = self._backend.get_key_for_task(uuid()).decode()
         self._makers: dict[str, Maker] = {}

@@ -13,7 +13,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
-from celery import states
+from celery import signals, states
 from celery.app.task import Context
 from celery.contrib.abortable import ABORTED
 from celery.exceptions import Reject, SoftTimeLimitExceeded
@@ -22,10 +22,10 @@ from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.result_consumer import ResultConsumer
-from clusterkit.runtime._config import hidden_arguments, publish_ids, size_limits
+from clusterkit.runtime._config import app_choices, hidden_arguments, publish_ids, size_limits
 from clusterkit.runtime._store import revokes
-from clusterkit.runtime._store.chords import ChordBackend
 from clusterkit.runtime._store.connection import retry_timeout_of, store_addresses, store_client
+from clusterkit.runtime._store.encoding import EncodingBackend
 from clusterkit.runtime._store.exception_names import stored_module, with_current_module
 from clusterkit.runtime.errors import NotAllowedError
 
@@ -51,6 +51,7 @@ def store_settings(cluster: ClusterFile) -> dict[str, Any]:
     addresses = ";".join(f"redis://{one.host}:{one.port}/{one.database}" for one in store_addresses(cluster))
     return {
         "result_backend": f"{__name__}:Backend+{addresses}",
+        "redis_backend_use_ssl": None,  # `store_client` sets up TLS
         "redbeat_redis_url": addresses,
         "clusterkit_cluster_file": cluster,
     }
@@ -62,6 +63,41 @@ def attach(app: Celery, cluster: ClusterFile) -> None:
     # RedBeat 2.4 keeps its client in this attribute. Its own Sentinel client would reconnect for every
     # schedule entry, and give up during a failover.
     app.redbeat_redis = store_client(cluster, retry_for=retry_timeout_of(cluster), decode_responses=True)
+    if cluster.app_backend:
+        signals.task_postrun.connect(_copy_result)
+
+
+def store_of(app: Celery) -> Backend | None:
+    """Return the backend of the cluster's result store, even if ``app`` keeps results elsewhere.
+
+    Return None if ``app`` is not connected to a cluster, or uses stock Celery's backend.
+    """
+    cluster = app.conf.get("clusterkit_cluster_file")
+    if not (cluster and cluster.app_backend):
+        return app.backend if isinstance(app.backend, Backend) else None
+    if not hasattr(app, "clusterkit_store"):
+        app.clusterkit_store = Backend(app=app, expires=cluster.result_expires)
+    store: Backend = app.clusterkit_store
+    return store
+
+
+#: Options of the built-in tasks. Their senders have neither the app's serializers nor its result backend.
+BUILT_IN: Final = {
+    "bind": True,
+    "shared": False,
+    "serializer": "json",
+    "backend": property(lambda task: store_of(task.app) or task.app.backend),
+}
+
+
+def _copy_result(task: Any, task_id: str, retval: Any, state: str, **_: Any) -> None:
+    """Copy a task's outcome to the cluster's result store if its sender, such as `make submit`, asked."""
+    wanted = task.request.get(app_choices.COPY_RESULT) and not isinstance(task.backend, Backend)
+    if isinstance(retval, Reject) and not retval.requeue:
+        state = states.FAILURE
+    if wanted and state in states.READY_STATES and (store := store_of(task.app)):
+        outcome = store.preview(retval) if state == states.SUCCESS else retval
+        store.store_result(task_id, outcome, state, request=task.request)
 
 
 def tasks_of(result: Any) -> Iterator[Any]:
@@ -70,7 +106,7 @@ def tasks_of(result: Any) -> Iterator[Any]:
         yield from tasks_of(one) if isinstance(one, ResultSet) else [one]
 
 
-class Backend(ChordBackend):
+class Backend(EncodingBackend):
     """Result backend for task states and revokes. With Sentinel, each write waits for a replica."""
 
     ResultConsumer = ResultConsumer
@@ -160,6 +196,8 @@ class Backend(ChordBackend):
             for field in ("args", "kwargs"):
                 if meta.get(field) and (text := hidden_arguments.text(self.app, request, field)) is not None:
                     meta[field] = text
+                elif meta.get(field) and self.cluster.serializers:  # the message may not have been JSON
+                    meta[field] = self.preview(meta[field])
         return meta
 
     def prepare_exception(self, exc: Any, serializer: str | None = None) -> Any:

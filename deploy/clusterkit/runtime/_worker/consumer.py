@@ -25,6 +25,7 @@ from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatche
 from clusterkit.runtime._compat.green_pools import Greenlets
 from clusterkit.runtime._compat.request import snapshot
 from clusterkit.runtime._config import profiles
+from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.no_loss import weakened
 from clusterkit.runtime._config.node_name import pool_of
 from clusterkit.runtime._store import rejections
@@ -125,7 +126,8 @@ class Consumer(Lifecycle):
         elif self.pool.is_green:
             self.app.events.dispatcher_cls = GreenDispatcher
             # Otherwise Celery creates a backend and a connection per greenlet: half of the worker's CPU time.
-            self.app.conf.result_backend_thread_safe = True
+            if "result_backend" not in self.app.conf.get(KEPT, ()):
+                self.app.conf.result_backend_thread_safe = True
             if pool_of(type(self.pool).__module__) == "gevent":
                 Greenlets(self.pool)
                 registry.apply(registry.Role.GEVENT_WORKER)

@@ -62,10 +62,10 @@ class RequeueLog:
 def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
     """Set the request's ``redelivered`` flag to False if no earlier delivery ever started the task."""
     earlier = _earlier_deliveries(request)
-    if not earlier or not isinstance(app.backend, backend.Backend):
+    if not earlier or not (store := backend.store_of(app)):
         return
     try:
-        with app.backend.fail_fast_client.pipeline(transaction=False) as commands:
+        with store.fail_fast_client.pipeline(transaction=False) as commands:
             commands.lrange(_key(request), 0, -1)
             commands.delete(_key(request))
             recorded, _ = commands.execute()

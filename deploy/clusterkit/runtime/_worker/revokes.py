@@ -67,8 +67,8 @@ def is_revoked(app: Celery, task_id: str, request: Mapping[str, Any]) -> bool:
     # A delayed task is always checked, in case the revoke command has not reached this worker.
     if not (marked or request.get("eta")):
         return False
-    backend = app.backend
-    return isinstance(backend, results.Backend) and revokes.has(backend.client, names)
+    backend = results.store_of(app)
+    return backend is not None and revokes.has(backend.client, names)
 
 
 def _mark(names: Iterable[bytes]) -> None:
@@ -107,16 +107,16 @@ def load(app: Celery, consumer: _Consumer) -> None:
     A ``solo`` worker receives no commands while a task runs, so it keeps checking every task in the store.
     """
     token = invalidate()
-    if isinstance(app.backend, results.Backend):
+    if backend := results.store_of(app):
         worker_state.revoked.maxlen = _LISTED
         if not isinstance(consumer.pool, solo.TaskPool):
-            consumer.timer.call_after(_PAGE_DELAY, _load_page, (app, consumer, token, 0))
+            consumer.timer.call_after(_PAGE_DELAY, _load_page, (backend, consumer, token, 0))
 
 
-def _load_page(app: Celery, consumer: _Consumer, token: object, cursor: int) -> None:
+def _load_page(backend: results.Backend, consumer: _Consumer, token: object, cursor: int) -> None:
     if token not in _current_load:  # the connection was lost again, and a newer load has started
         return
-    store, delay = app.backend.fail_fast_client, _PAGE_DELAY
+    store, delay = backend.fail_fast_client, _PAGE_DELAY
     try:
         if not cursor:
             revokes.forget(store)
@@ -129,7 +129,7 @@ def _load_page(app: Celery, consumer: _Consumer, token: object, cursor: int) -> 
         if not cursor:
             marks[COMPLETE] = 1
             return
-    consumer.timer.call_after(delay, _load_page, (app, consumer, token, cursor))
+    consumer.timer.call_after(delay, _load_page, (backend, consumer, token, cursor))
 
 
 @control_command(variadic="task_id", signature="[id1 [id2 [... [idN]]]]")  # type: ignore[untyped-decorator]
@@ -163,8 +163,7 @@ def _revoke(
     known = set(list(worker_state.requests.values()))  # noqa: C414 - `list` copies atomically
     known |= snapshot(worker_state.reserved_requests) | snapshot(worker_state.active_requests)
     here = [each for each in known if not wanted.isdisjoint(revokes.names_of(each.id, each.stamps))]
-    backend = state.app.backend
-    if isinstance(backend, results.Backend):
+    if backend := results.store_of(state.app):
         # A plain Celery sender has recorded nothing. A task held here may run, so it is not reported revoked.
         unstored = () if options.get(revokes.ALREADY_STORED) else names
         backend.record_revokes([*unstored, *(revokes.RUNS + request.id for request in here)])

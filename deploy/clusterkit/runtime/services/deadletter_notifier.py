@@ -7,6 +7,7 @@ failure loses no notification. A copy may arrive twice, so the result store reco
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import logging
@@ -57,6 +58,8 @@ _RETRY_DELAY: Final = 2.0
 _SHUTDOWN_TIMEOUT: Final = 5.0
 #: Of a body with more bytes than this, only the third part is decoded: the callbacks, chain and chord.
 _MAX_DECODED: Final = 2**20
+#: The largest body that is passed on to a worker, in bytes. In Base64, it must fit in a message.
+_MAX_DELEGATED: Final = 8 * 2**20
 #: How Celery starts the third part of a protocol 2 body.
 _THIRD_PART: Final = b'{"callbacks": '
 #: The message fields that are copied to the request.
@@ -213,6 +216,35 @@ def channel_of(request: Context) -> str | None:
     return args[_CHANNEL] if isinstance(args[_CHANNEL], str) else None
 
 
+def _is_json(message: amqp.Message) -> bool:
+    return bool(message.properties.get("content_type") == "application/json")
+
+
+def _needs_app(request: Context, message: amqp.Message) -> bool:
+    """Return whether reporting the failure takes the app's result backend or one of its serializers."""
+    cluster = app.conf.clusterkit_cluster_file
+    if request.task.startswith("clusterkit."):  # or a dead-lettered ERRBACKS task would cause another
+        return False
+    return bool(cluster.app_backend or (cluster.serializers and not _is_json(message)))
+
+
+def _delegate(notification: Notification, message: amqp.Message, error: Exception) -> None:
+    """Send a task that makes a worker report the failure. This process decodes nothing but JSON."""
+    request, body = notification.request, bytes(message.body or b"")
+    names = (*_ERRBACK_FIELDS, "chain", "chord", "group_index", "ignore_result")
+    fields = {name: request.get(name) for name in names} | {"delivery_info": {}}
+    details = {
+        "state": notification.state,
+        "body": "" if _is_json(message) or len(body) > _MAX_DELEGATED else base64.b64encode(body).decode(),
+        "headers": {"compression": (message.headers or {}).get("compression")},
+        **{name: message.properties.get(name) for name in ("content_type", "content_encoding")},
+    }
+    arguments = (fields, app.backend.prepare_exception(error), details)
+    app.send_task(
+        ERRBACKS, arguments, queue=notification.queue, argsrepr=f"({request.id!r},)", ignore_result=True
+    )
+
+
 class _Current(threading.local):
     """The source queue and dead-letter count of the notification that this thread is handling."""
 
@@ -254,11 +286,14 @@ class Notifier:
         if rejection and rejection.ran:
             pass  # the worker already reported the failure, even if the task ignores its result
         elif (request.ignore_result and request.task != CALL) or backend.store_failure(notification, error):
-            if request.chord:
-                backend.on_chord_part_return(request, notification.state, error)
-            internals.fail_chain(backend, request.chain, error, state=notification.state)
-            if request.errbacks:
-                internals.call_errbacks(backend, request, error)
+            if _needs_app(request, message):
+                _delegate(notification, message, error)
+            else:
+                if request.chord:
+                    backend.on_chord_part_return(request, notification.state, error)
+                internals.fail_chain(backend, request.chain, error, state=notification.state)
+                if request.errbacks:
+                    internals.call_errbacks(backend, request, error)
             self._send_event(notification, error)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
         settled.settle(backend.client, notification.death)

@@ -23,6 +23,7 @@ from clusterkit.runtime._compat import registry
 from clusterkit.runtime._compat.beat import EntryClock
 from clusterkit.runtime._compat.crontabs import EPOCH
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
+from clusterkit.runtime.services import app_scheduler
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -161,7 +162,10 @@ class Scheduler(RedBeatScheduler):
 
 
 def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
-    """Return a beat scheduler: django-celery-beat's if that Django app is installed, otherwise RedBeat's."""
+    """Return the app's scheduler if the inventory says so, else django-celery-beat's or RedBeat's."""
+    cluster = app.conf.get("clusterkit_cluster_file")
+    if cluster and cluster.app_scheduler:
+        return app_scheduler.create(app, **options)
     django = sys.modules.get("django.apps")
     if django and django.apps.ready and django.apps.is_installed("django_celery_beat"):
         from clusterkit.runtime.services.database_scheduler import DatabaseScheduler  # noqa: PLC0415 - few have Django

@@ -360,8 +360,8 @@ MISTAKES = {
             "7: zzz: unknown key. Keys: celery_app, app_source, dependency_overrides, environment,"
             " secrets, system_packages,"
             " writable, hooks, autoscale, service_backend, home, bind_address, port_base, ports,"
-            " default_queue, queues, worker_nodes, producers, stop_timeout, result_expires, outbox,"
-            " log_level, log_format,"
+            " default_queue, queues, worker_nodes, producers, stop_timeout, serializers, result_backend,"
+            " beat_scheduler, result_expires, outbox, log_level, log_format,"
             " traces, logs, client_networks, firewall, prometheus, alerts, rabbitmq_packages, allow_untested,"
             " drills, celery_settings"
         ),

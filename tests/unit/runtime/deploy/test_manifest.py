@@ -125,7 +125,7 @@ print("loading")
 subprocess.run(["echo", "the licence"])
 app = Celery("talks", broker="redis://localhost", backend="db+postgresql://me:secret@db/results?key=secret")
 app.conf.update(
-    task_default_queue="mine", task_serializer="pickle", timezone="Europe/Berlin", worker_concurrency=3,
+    task_default_queue="mine", accept_content=["pickle"], timezone="Europe/Berlin", worker_concurrency=3,
     beat_scheduler="django_celery_beat.schedulers:DatabaseScheduler",
 )
 configure(app)
@@ -137,9 +137,7 @@ def work():
 """
 
 
-def run_manifest(
-    folder: Path, code: str, *outbox: str, stock: bool = False
-) -> subprocess.CompletedProcess[str]:
+def run_manifest(folder: Path, code: str, *outbox: str, **keys: Any) -> subprocess.CompletedProcess[str]:
     """Run the manifest command on an app whose source is `code`."""
     (folder / "talks.py").write_text(code)
     file = ClusterFile(
@@ -153,11 +151,11 @@ def run_manifest(
         ca_file="/nowhere/ca.pem",
         broker_name="brokers",
         result_master="results",
-        stock=stock,
+        **keys,
     )
     (folder / "cluster-file").write_text(json.dumps(asdict(file)))
     command = [sys.executable, "-m", "clusterkit.runtime.manifest", "talks:app", *outbox]
-    environment = {"CLUSTERKIT_CONFIG": str(folder / "cluster-file")}
+    environment = {"CLUSTERKIT_CONFIG": str(folder / "cluster-file"), "C_FORCE_ROOT": "1"}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 
@@ -193,7 +191,7 @@ def test_lists_overridden_settings_without_passwords(tmp_path: Path, call: str) 
     assert values == {
         "result_backend": "db+postgresql://...",
         "task_default_queue": "mine",
-        "task_serializer": "pickle",
+        "accept_content": "pickle",
         "worker_concurrency": "3",
     }
     assert "secret" not in done.stdout
@@ -214,6 +212,41 @@ def test_an_app_that_no_worker_could_run_is_refused(
     done = run_manifest(tmp_path, NOISY_APP.replace(was, becomes))
     assert (done.returncode, done.stdout) == (2, "")
     assert message in done.stderr
+
+
+def test_names_everything_that_needs_a_serializer_that_is_not_enabled(tmp_path: Path) -> None:
+    code = NOISY_APP.replace("@app.task", "@app.task(serializer='pickle')").replace(
+        "configure(app)",
+        "app.conf.result_serializer = 'yaml'\n"
+        "app.add_periodic_task(60, app.signature('talks.work'), name='often', serializer='pickle')",
+    )
+    refused = run_manifest(tmp_path, code)
+    assert refused.returncode == 2
+    for text in (
+        "task talks.work: pickle",
+        "result_serializer: yaml",
+        "'often'",
+        "serializers: [pickle, yaml]",
+    ):
+        assert text in refused.stderr
+    assert run_manifest(tmp_path, code, serializers=("pickle", "yaml")).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"serializers": ("pikle",)}, "the app has no pikle"),
+        ({"app_backend": True}, "result_backend is rpc"),
+        ({"app_scheduler": True}, "No module named 'absent'"),
+    ],
+)
+def test_refuses_inventory_keys_that_the_app_cannot_meet(
+    tmp_path: Path, keys: dict[str, Any], message: str
+) -> None:
+    code = NOISY_APP.replace("db+postgresql", "rpc").replace("django_celery_beat", "absent")
+    refused = run_manifest(tmp_path, code, **keys)
+    assert refused.returncode
+    assert message in refused.stderr
 
 
 async def fetch(_: int = 0) -> None:

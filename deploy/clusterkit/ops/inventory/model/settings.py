@@ -33,6 +33,7 @@ from clusterkit.ops.inventory.strict import Model, none_as_empty
 
 Backend = Literal["systemd", "supervisor", "compose"]
 CelerySettings = Literal["no-loss", "stock"]
+Provider = Literal["cluster", "app"]
 LogFormat = Literal["text", "json"]
 LogLevel = Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"]
 
@@ -120,6 +121,18 @@ class Settings(Model):
     stop_timeout: int | None = Field(default=None, ge=1)
     """Seconds that a stopping worker may spend finishing its running tasks. Unfinished tasks are then
     requeued. Default with systemd: the node's `time_limit` plus 30 s. Default without systemd: 60 s."""
+
+    serializers: tuple[str, ...] = Field(default=(), strict=False)
+    """Serializers that the app may use besides JSON: `msgpack`, `yaml`, `pickle`, or the name of one that the
+    app registers. With `pickle`, every producer can run any code on the workers."""
+
+    result_backend: Provider = "cluster"
+    """Where task results are stored: `cluster` for the cluster's result store, or `app` for the backend in
+    the app's `result_backend` setting. With `app`, some guarantees depend on that backend."""
+
+    beat_scheduler: Provider = "cluster"
+    """The beat scheduler: `cluster` for clusterkit's, or `app` for the class in the app's `beat_scheduler`
+    setting. In both cases, only one scheduler is active at a time."""
 
     result_expires: int = Field(default=86_400, ge=1)
     """Seconds to keep a task result."""

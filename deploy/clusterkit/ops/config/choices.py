@@ -1,0 +1,40 @@
+"""Check the inventory keys `serializers`, `result_backend` and `beat_scheduler`, and state their effects."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.runtime._config import app_choices
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+
+
+def check(cluster: Cluster, manifest: dict[str, Any]) -> None:
+    """Raise `ReleaseError` if the app does not match the keys. On hosts, the import check does this."""
+    try:
+        app_choices.check(
+            manifest["choices"], cluster.serializers, app_backend=cluster.result_backend == "app"
+        )
+    except BadInputError as error:
+        raise ReleaseError(str(error), next_step=error.next_step) from None
+
+
+def warnings(cluster: Cluster) -> list[str]:
+    """Return one warning for each key that weakens a guarantee."""
+    found = []
+    if "pickle" in cluster.serializers:
+        found.append("serializers: with pickle, anyone who can submit a task can run any code on the workers")
+    if cluster.result_backend == "app":
+        found.append(
+            "result_backend: app: results and chords are only as durable as the app's backend, and a"
+            " redelivered task runs again even if it had succeeded"
+        )
+    if cluster.beat_scheduler == "app":
+        found.append(
+            "beat_scheduler: app: a takeover can repeat or skip a run unless the scheduler keeps its state in"
+            " a shared database, and the schedule is not monitored or backed up"
+        )
+    return [f"{warning} ({app_choices.GUIDE})" for warning in found]

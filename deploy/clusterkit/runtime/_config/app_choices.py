@@ -1,0 +1,63 @@
+"""The settings that the inventory keys `serializers` and `result_backend` leave to the app."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from clusterkit.runtime._config.cluster_file import ClusterFile
+
+GUIDE: Final = "docs/howto/app-settings.md"
+SERIALIZER_SETTINGS: Final = ("task_serializer", "result_serializer")
+#: The setting that lists the settings which the inventory leaves to the app.
+KEPT: Final = "clusterkit_kept"
+#: The header of a message whose sender cannot read the app's own result backend.
+COPY_RESULT: Final = "clusterkit-copy-result"
+_BACKEND_SETTINGS: Final = ("result_expires", "result_extended", "redis_backend_use_ssl")
+
+
+def kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
+    """Return the settings that replace clusterkit's in an app whose own Celery settings are ``own``."""
+    enabled = ["json", *cluster.serializers]
+    settings: dict[str, Any] = {name: own[name] for name in SERIALIZER_SETTINGS if own[name] in enabled}
+    settings["accept_content"] = enabled
+    settings["result_accept_content"] = sorted({"json", settings.get("result_serializer", "json")})
+    if cluster.app_backend and own.result_backend:
+        settings |= {name: own[name] for name in _BACKEND_SETTINGS}
+        settings["result_backend"] = own.result_backend  # the attribute also reads $CELERY_RESULT_BACKEND
+    return {**settings, KEPT: tuple(settings)}
+
+
+def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backend: bool) -> None:
+    """Check the `choices` in a release's manifest against the inventory.
+
+    Raises:
+        BadInputError: the app needs a serializer that is not enabled, or lacks what the inventory names.
+    """
+    used: dict[str, str] = choices["serializers"]
+    if "auth" in used.values():
+        raise BadInputError(
+            "the app signs its messages (serializer auth), but workers must also accept unsigned JSON",
+            next_step="remove setup_security() from the app; the broker authenticates every producer",
+        )
+    if lines := [f"{what}: {name}" for what, name in used.items() if name not in serializers]:
+        names = ", ".join(sorted({*serializers, *used.values()}))
+        raise BadInputError(
+            "\n  ".join(["the app uses serializers that the inventory does not enable:", *lines]),
+            next_step=f"set `serializers: [{names}]` in the inventory, or use JSON; see {GUIDE}",
+        )
+    if missing := sorted(set(serializers) - set(choices["installed"])):
+        raise BadInputError(
+            f"serializers: the app has no {', '.join(missing)}; it has {', '.join(choices['installed'])}",
+            next_step="correct the name, or add the serializer's package to the app's dependencies",
+        )
+    if app_backend and choices["result_backend"] in {"", "disabled", "rpc"}:
+        found = "rpc, whose reply queues are not allowed" if choices["result_backend"] == "rpc" else "not set"
+        raise BadInputError(
+            f"the inventory has `result_backend: app`, but the app's result_backend is {found}",
+            next_step="remove the key to use the cluster's result store, or set a backend in the app",
+        )

@@ -1,0 +1,58 @@
+"""Finds the serializers and the result backend that an app uses, for a release's manifest."""
+
+from __future__ import annotations
+
+import os
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.app import backends
+from kombu.serialization import registry
+
+from clusterkit.runtime._compat import apps
+from clusterkit.runtime._config import app_choices
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: kombu registers these serializers even if the modules of the same names are missing.
+_OPTIONAL: Final = ("msgpack", "yaml")
+
+
+def of(app: Celery) -> dict[str, Any]:
+    """Describe the choices of `app`, and check them if the app is connected to a cluster.
+
+    `serializers` maps each setting, task or schedule entry that does not use JSON to its serializer.
+    `installed` lists the available serializers. `result_backend` is the URL scheme or name, or "".
+
+    Raises:
+        BadInputError: The choices do not match the inventory.
+        ImportError: The app's own result backend or scheduler cannot be imported.
+    """
+    own = apps.own(app)
+    used = {f"setting {name}": own[name] for name in app_choices.SERIALIZER_SETTINGS}
+    for name, task in sorted(app.tasks.items()):
+        if task.serializer != own.task_serializer:
+            used[f"task {name}"] = task.serializer
+    for name, entry in app.conf.beat_schedule.items():
+        used[f"schedule entry {name!r}"] = (dict(entry).get("options") or {}).get("serializer")
+    found = {
+        "serializers": {what: name for what, name in used.items() if name not in {None, "json"}},
+        "installed": sorted(
+            name for name in registry.name_to_type if name not in _OPTIONAL or find_spec(name)
+        ),
+        "result_backend": str(own.result_backend or "").partition("://")[0],
+    }
+    if cluster := app.conf.get("clusterkit_cluster_file"):
+        app_choices.check(found, cluster.serializers, app_backend=cluster.app_backend)
+        if "pickle" in cluster.serializers and os.geteuid() == 0 and not os.environ.get("C_FORCE_ROOT"):
+            raise BadInputError(
+                "serializers: Celery refuses to start a worker that accepts pickle as root",
+                next_step='run this cluster as another user, or set `environment: {C_FORCE_ROOT: "1"}`',
+            )
+        if cluster.app_backend:
+            backends.by_url(own.result_backend, app.loader)
+        if cluster.app_scheduler:
+            apps.own_scheduler(app)
+    return found

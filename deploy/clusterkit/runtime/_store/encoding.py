@@ -1,0 +1,80 @@
+"""Keeps every stored result readable as JSON, whatever the app's `result_serializer`.
+
+With another serializer, a stored value is a JSON preview plus the exact value in the app's format. Flower,
+the dead-letter notifier and the `clusterkit` command read only the preview, so they never unpickle.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+from typing import Any, Final
+
+from celery.utils.serialization import get_pickled_exception
+from kombu import serialization
+from kombu.utils import json as kombu_json
+from kombu.utils.encoding import ensure_bytes, safe_repr
+
+from clusterkit.runtime._store.chords import ChordBackend
+
+#: The field with the exact value: its content type, its content encoding and its bytes in Base64.
+_EXACT: Final = "clusterkit-exact"
+#: The field with the preview of a value that is not a dict, such as a chord's part.
+_PREVIEW: Final = "clusterkit-preview"
+#: Levels of containers that a preview keeps around a value that is not JSON. This also ends cycles.
+_DEPTH: Final = 4
+
+
+class EncodingBackend(ChordBackend):
+    """The part of the result backend that serializes values."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options | {"serializer": "json", "accept": ["json"]})
+        self._app_serializer: str = self.app.conf.result_serializer
+
+    def encode(self, data: Any) -> Any:
+        """Return ``data`` in its stored form. Raise kombu's `EncodeError` if the app's serializer fails."""
+        if self._app_serializer == "json":
+            return super().encode(data)
+        fields = self.preview(data if isinstance(data, dict) else {_PREVIEW: data})
+        if isinstance(data, dict):  # the arguments came in the message's format, which may have other types
+            data = {name: value for name, value in data.items() if name not in {"args", "kwargs"}}
+        content_type, encoding, exact = serialization.dumps(data, self._app_serializer)
+        text = base64.b64encode(ensure_bytes(exact)).decode()
+        return super().encode({**fields, _EXACT: [content_type, encoding, text]})
+
+    def decode(self, payload: Any) -> Any:
+        """Return a stored value, or its preview if the value is not in this app's `result_serializer`."""
+        data = super().decode(payload)
+        if not isinstance(data, dict) or _EXACT not in data:
+            return data
+        content_type, encoding, text = data.pop(_EXACT)
+        if content_type != serialization.registry.name_to_type[self._app_serializer]:
+            return data.get(_PREVIEW, data)
+        exact = serialization.loads(base64.b64decode(text), content_type, encoding, accept=[content_type])
+        return exact if _PREVIEW in data else data | exact
+
+    def preview(self, value: Any, depth: int = _DEPTH) -> Any:
+        """Return ``value`` with a `repr` in place of each part that JSON cannot represent."""
+        with contextlib.suppress(TypeError, ValueError, RecursionError):
+            kombu_json.dumps(value)
+            return value
+        if isinstance(value, BaseException):
+            value = self.prepare_exception(value, "json")
+        if depth and isinstance(value, dict):
+            return {str(key): self.preview(item, depth - 1) for key, item in value.items()}
+        if depth and isinstance(value, (list, tuple)):
+            return [self.preview(item, depth - 1) for item in value]
+        return safe_repr(value)
+
+    def prepare_value(self, result: Any) -> Any:
+        """Return a task's return value as Celery prepares it for the app's serializer."""
+        return result if self._app_serializer == "pickle" else super().prepare_value(result)
+
+    def prepare_exception(self, exc: Any, serializer: str | None = None) -> Any:
+        """Return an exception as Celery prepares it for ``serializer``, by default the app's."""
+        return super().prepare_exception(exc, serializer or self._app_serializer)
+
+    def exception_to_python(self, exc: Any) -> Any:
+        """Rebuild a stored exception."""
+        return super().exception_to_python(get_pickled_exception(exc))

@@ -1,0 +1,58 @@
+"""Runs the app's own beat scheduler under the cluster's lock, so that a standby sends no task."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from celery.utils.log import get_logger
+from redbeat import RedBeatScheduler
+
+from clusterkit.runtime._compat import apps
+from clusterkit.runtime._config.schedule_keys import LOCK
+
+if TYPE_CHECKING:
+    from celery import Celery
+    from celery.beat import Scheduler
+
+_log = get_logger("celery.beat")
+
+
+def create(app: Celery, **options: Any) -> Scheduler:
+    """Return an instance of the class in the app's own `beat_scheduler` setting."""
+    own: Any = apps.own_scheduler(app)
+    # A lazy instance is only for the start-up banner. RedBeat takes the same lock itself.
+    if options.get("lazy") or issubclass(own, RedBeatScheduler):
+        return own(app=app, **options)
+    lock = app.redbeat_redis.lock(LOCK, timeout=app.conf.redbeat_lock_timeout, thread_local=False)
+    interval: float = app.conf.beat_max_loop_interval
+
+    class Locked(own):
+        """Loads its schedule only once it has the lock: until then, another scheduler changes it."""
+
+        __active = False
+        lock_key = getattr(own, "lock_key", None)  # RedBeat's receiver of `beat_init` reads it
+
+        def tick(self, *args: Any, **kwargs: Any) -> float:
+            if not self.__active:
+                if not lock.acquire(blocking=False):
+                    return interval
+                _log.info("beat: Acquired lock")
+                self.setup_schedule()
+                self.__active = True
+            lock.reacquire()  # raises if the lock was lost; the service then restarts as a standby
+            return min(super().tick(*args, **kwargs) or 0.0, interval)
+
+        def should_sync(self) -> bool:
+            return self.__active and super().should_sync()
+
+        def close(self) -> None:
+            if self.__active:
+                self.__active = False
+                super().close()
+                if lock.owned():
+                    lock.release()
+
+    scheduler = Locked(app=app, **options | {"lazy": True})
+    # Save after every task, not every three minutes, or a standby that takes over would repeat tasks.
+    scheduler.sync_every_tasks = 1
+    return scheduler

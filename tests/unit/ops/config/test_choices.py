@@ -1,0 +1,33 @@
+"""A deployment states what the app's own serializers, result backend and scheduler change."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.config import choices, routes
+from clusterkit.ops.inventory import loader
+
+CLUSTER = loader.load("local", Path(__file__).parents[4])
+KEYS = {"serializers": ("pickle",), "result_backend": "app", "beat_scheduler": "app"}
+OWN = CLUSTER.model_copy(update=KEYS)
+
+
+def test_warns_about_each_key_that_weakens_a_guarantee() -> None:
+    assert [line.partition(":")[0] for line in choices.warnings(OWN)] == list(KEYS)
+    assert choices.warnings(CLUSTER.model_copy(update={"serializers": ("msgpack",)})) == []
+
+
+def test_a_kept_setting_is_not_reported_as_overridden() -> None:
+    manifest = {"settings": {"result_backend": ["django-db", "its result store"]}}
+    assert routes.remarks(CLUSTER, manifest)
+    assert not routes.remarks(OWN, manifest)
+
+
+def test_refuses_an_image_that_needs_another_serializer() -> None:
+    found = {"serializers": {"task a": "pickle"}, "installed": ["pickle"], "result_backend": "django-db"}
+    choices.check(OWN, {"choices": found})
+    with pytest.raises(ReleaseError, match="task a: pickle"):
+        choices.check(CLUSTER, {"choices": found})

@@ -1,0 +1,44 @@
+"""Results in the app's serializer stay readable for processes that accept only JSON."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.app.task import Context
+from resultstore import cluster_file
+
+from clusterkit.runtime._config.no_loss import weakened
+from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.client import ScriptApp
+
+THIRD = Fraction(1, 3)
+
+
+def joined(role: str = "worker", kind: type = Celery, serializer: str = "pickle") -> Celery:
+    app = kind(set_as_current=False, task_serializer="pickle", result_serializer=serializer)
+    return join(configure(app), cluster_file(role, serializers=("pickle",)))
+
+
+@pytest.mark.parametrize(
+    ("role", "kind"), [("operator", Celery), ("flower", Celery), ("producer", ScriptApp)]
+)
+@pytest.mark.parametrize(
+    ("value", "preview"),
+    [({"result": {1j: THIRD}}, {"result": {"1j": "Fraction(1, 3)"}}), ([1, THIRD], [1, "Fraction(1, 3)"])],
+)
+def test_only_the_app_unpickles(role: str, kind: type, value: Any, preview: Any) -> None:
+    app, tool = joined(), joined(role, kind)
+    stored = app.backend.encode(value)
+    assert app.backend.decode(stored) == value
+    assert tool.backend.decode(stored) == preview
+    assert tool.conf.accept_content == ["json"]
+    assert weakened(app) == {}
+
+
+def test_pickled_arguments_do_not_prevent_storing_a_json_result() -> None:
+    backend = joined(serializer="json").backend
+    meta = backend.result_meta(1, "SUCCESS", None, Context(args=(THIRD,), kwargs={}))
+    assert backend.decode(backend.encode(meta))["args"] == ["Fraction(1, 3)"]
