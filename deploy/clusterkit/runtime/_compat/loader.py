@@ -25,6 +25,8 @@ from kombu.utils import json
 
 from .bindings import DESTINATION, Bindings, UnroutableError
 
+_stock_route = routes.Router.route
+
 
 class Loader(AppLoader):
     """Gives the cluster's settings precedence over the app's own, whenever and however the app sets those."""
@@ -37,7 +39,7 @@ class Loader(AppLoader):
         self.deployed_routes = self._settings.pop("task_routes")
         app.on_after_configure.connect(self._override, weak=False)
         signals.before_task_publish.connect(_add_publish_time)
-        routes.Router = Router
+        routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
         base.calculate_routing_key = _delayed_key
 
     def _override(self, source: Any, **_: Any) -> None:
@@ -49,37 +51,35 @@ class Loader(AppLoader):
         names = {source._to_keys(name)[0]: value for name, value in settings.items()}
         source.maps.insert(0, {**settings, **names})
 
-
-class Router(routes.Router):
-    """Routes each task to a queue of the cluster, after evaluating the app's own bindings."""
-
     @functools.cached_property
-    def _bindings(self) -> Bindings:
+    def bindings(self) -> Bindings:
+        """The exchanges and routing keys in the app's own settings."""
         conf = self.app.conf
-        return Bindings(Settings(conf.changes, conf.defaults, conf._keys, conf.prefix), self.queues)
+        return Bindings(Settings(conf.changes, conf.defaults, conf._keys, conf.prefix), self.app.amqp.queues)
 
-    def route(
-        self, options: Any, name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
-    ) -> Any:
-        """Return the publish options of task ``name``. Raise `QueueNotFound` if it has no queue."""
-        if not isinstance(self.app.loader, Loader):  # the app names its own loader
-            return super().route(options, name, args, kwargs, task_type)
-        route = self.lookup_route(name, args, kwargs or {}, options, task_type)
-        route = route or self.app.loader.deployed_routes.get(name, {})
-        queue = self._bindings.resolve(options, route) or self.app.conf.task_default_queue
-        if queue not in self.queues:
-            raise UnroutableError(
-                f"queue {queue!r} is not among the exported queues ({', '.join(self.queues)})",
-                "add the queue to the cluster's inventory, then export this producer again",
-            )
-        merged = lpmerge({} if isinstance(route, str) else route, options)
-        return {
-            # `send_task` would use priority 0, which waits behind all other tasks from RabbitMQ 4.3 on.
-            "priority": self.app.conf.task_default_priority,
-            **{key: value for key, value in merged.items() if key not in DESTINATION},
-            "queue": self.queues[queue],
-            "mandatory": True,  # otherwise the broker confirms a message that no queue receives
-        }
+
+def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
+    router: Any, options: Any, name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
+) -> Any:
+    """Return the publish options of task ``name``. Raise `QueueNotFound` if it has no queue."""
+    if not isinstance(router.app.loader, Loader):  # the app names its own loader
+        return _stock_route(router, options, name, args, kwargs, task_type)
+    route = router.lookup_route(name, args, kwargs or {}, options, task_type)
+    route = route or router.app.loader.deployed_routes.get(name, {})
+    queue = router.app.loader.bindings.resolve(options, route) or router.app.conf.task_default_queue
+    if queue not in router.queues:
+        raise UnroutableError(
+            f"queue {queue!r} is not among the exported queues ({', '.join(router.queues)})",
+            "add the queue to the cluster's inventory, then export this producer again",
+        )
+    merged = lpmerge({} if isinstance(route, str) else route, options)
+    return {
+        # `send_task` would use priority 0, which waits behind all other tasks from RabbitMQ 4.3 on.
+        "priority": router.app.conf.task_default_priority,
+        **{key: value for key, value in merged.items() if key not in DESTINATION},
+        "queue": router.queues[queue],
+        "mandatory": True,  # otherwise the broker confirms a message that no queue receives
+    }
 
 
 def _result_serializer(own: str) -> str:

@@ -84,3 +84,10 @@ def test_reads_results_only_from_a_verified_server(tmp_path: Path, replicated: b
 def test_sends_with_a_publish_time_and_without_access_to_results(tmp_path: Path) -> None:
     export(Producer(name="sensor", results=False), cluster_file(), tmp_path)  # no result store is running
     assert SENT in stockcelery.run(SEND, tmp_path)
+
+
+def test_routes_apply_if_the_router_is_created_before_the_configuration_is_loaded(tmp_path: Path) -> None:
+    """That is the order in the `send_task` of Celery 5.5 and 5.6."""
+    export(Producer(name="web"), cluster_file(queues=("default", "cpu"), tasks={"add": "cpu"}), tmp_path)
+    program = "import celery; print(celery.Celery().amqp.router.route({}, 'add')['queue'].name)"
+    assert stockcelery.run(program, tmp_path) == ["cpu"]
