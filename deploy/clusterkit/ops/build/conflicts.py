@@ -27,7 +27,8 @@ _NAME: Final = r"([A-Za-z0-9][\w.-]*)(?:\[[\w,.-]+\])?(?:\{[^}]*\})?"
 _PACKAGE: Final = re.compile(rf"{_NAME}[=<>!~]=?\d")
 #: A package that is a link in uv's chain of reasons, not its end: `shop==1 depends on redis<5`.
 _DEPENDENT: Final = re.compile(rf"(?<!\S){_NAME}\S* depends? on (?!Python)")
-_NEWER_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* (?:depends? on|requires?) Python ?([>~=][\d.=]*\d)")
+_NEWER_PYTHON: Final = re.compile(r"(?:does not satisfy|requires?) Python ?([>~=][\d.=]*\d)")
+_NEEDS_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* (?:depends? on|requires?) Python")
 _OTHER_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* ha(?:s|ve) no wheels with a matching Python")
 _MISSING: Final = re.compile(
     rf"{_NAME} was not found in|there (?:is no version|are no versions) of {_NAME}"
@@ -82,8 +83,10 @@ def explain(
 
 def _diagnose(text: str, target: Target, app: App) -> tuple[set[str], str, str]:
     """Return the packages at the root of uv's explanation ``text``, a title for it, and a fix."""
-    if newer := _NEWER_PYTHON.search(text):
-        name, needed = newer.groups()
+    names = set(_PACKAGE.findall(text)) - set(_DEPENDENT.findall(text)) - {"Python"}
+    # For a requirement with extras, uv omits the step that names the package.
+    if (newer := _NEWER_PYTHON.search(text)) and (needing := _NEEDS_PYTHON.findall(text) or sorted(names)):
+        name, needed = needing[0], newer[1]
         version = ".".join(needed.lstrip(">~=").split(".")[:2])
         title = f"{'the app' if name == name_of(app.wheel) else name} needs Python {needed}"
         return {name}, title, f'set python: "{version}" in the inventory'
@@ -94,7 +97,6 @@ def _diagnose(text: str, target: Target, app: App) -> tuple[set[str], str, str]:
         name = next(filter(None, missing.groups()))
         title = f"{name if missing[1] else f'the required version of {name}'} is not in the package index"
         return {name}, title, "check the name and the version, or set UV_INDEX for a private package"
-    names = set(_PACKAGE.findall(text)) - set(_DEPENDENT.findall(text))
     return (
         names,
         f"no version of {', '.join(sorted(names)) or 'a package'} satisfies all requirements",

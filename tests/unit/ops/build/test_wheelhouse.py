@@ -174,12 +174,13 @@ def test_falls_back_to_a_version_with_a_wheel_unless_the_version_is_locked(tmp_p
         pack(tmp_path, kit, shop(tmp_path, "paint", locked={"paint": "2"}))
 
 
-def test_reports_all_conflicts_at_once(tmp_path: Path, kit: Path) -> None:
+@pytest.mark.parametrize("paint", ["paint", "paint[gloss]==1"])
+def test_reports_all_conflicts_at_once(tmp_path: Path, kit: Path, paint: str) -> None:
     for package in (("frame", "1", "redis<4", "colours<2"), ("colours", "1"), ("redis", "3"), ("easel", "1")):
         wheel(tmp_path / "index", *package)
     wheel(tmp_path / "index", "paint", python=">=3.99")
     with pytest.raises(ReleaseError) as refused:
-        pack(tmp_path, kit, shop(tmp_path, "frame", "colours>=2", "brushs", "easel>1", "paint"))
+        pack(tmp_path, kit, shop(tmp_path, "frame", "colours>=2", "brushs", "easel>1", paint))
     assert {line.strip() for line in str(refused.value).splitlines()[1:] if line[2] != " "} == {
         "no version of redis satisfies all requirements:",
         "no version of colours satisfies all requirements:",
