@@ -21,6 +21,8 @@ _NETWORK: Final = re.compile(
     r"|after connection broken by|Max retries exceeded|HTTP error \d{3}|Read timed out"
     r"|Could not resolve host|Failed to connect to|valid authentication credentials"
 )
+#: An error of gcc or clang. A build may print many more lines after it.
+_COMPILER_ERROR: Final = re.compile(r"^ *\S+:\d+: (fatal )?error: .*", re.MULTILINE)
 COMPILER_ADVICE: Final = (
     "install the compiler and the headers that the output names on this machine (build-essential,"
     " python3-dev, lib...-dev), and list the matching libraries in system_packages. Or choose a version that"
@@ -67,7 +69,10 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
     if not done.returncode:
         return done.stdout
     output = done.stdout + done.stderr
-    tail = "\n".join(f"  {line}" for line in end_of(output, _TAIL_LINES))
+    lines = end_of(output, _TAIL_LINES)
+    if (first := _COMPILER_ERROR.search(output)) and first[0] not in lines:
+        lines = [first[0], "...", *lines]
+    tail = "\n".join(f"  {line}" for line in lines)
     if _NETWORK.search(tail):
         raise ReleaseError(
             f"{action} failed with a network error:\n{tail}",

@@ -30,3 +30,8 @@ def test_reports_a_network_error_as_such(command: str, monkeypatch: pytest.Monke
     with pytest.raises(ReleaseError, match="trying failed with a network error") as failed:
         tools.run([*command.split(), f"http://127.0.0.1:{free_ports(1)[0]}/"], "trying")
     assert not isinstance(failed.value, tools.ToolError), "callers must not take it for a conflict"
+
+
+def test_shows_a_compiler_error_that_is_far_from_the_end() -> None:
+    with pytest.raises(ReleaseError, match=r"(?s)lz4\.h: No such file.*100"):
+        tools.run(["sh", "-c", "echo a.c:1:10: fatal error: lz4.h: No such file; seq 100; exit 1"], "trying")
