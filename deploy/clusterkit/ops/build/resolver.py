@@ -113,10 +113,13 @@ class Resolver:
     def _with_celerys_libraries(self, lines: list[str], request: _Request) -> list[str]:
         """Move kombu, billiard and amqp to the series of the resolved Celery, where the app allows it."""
         celery = Version(pins(lines).get("celery", "0"))
-        for wanted in map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ())):
+        series = map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ()))
+        wanted = [one for one in series if one.name not in self.locked]
+        # Try all together first: for a large app, each run of uv takes seconds.
+        for group in (wanted, *([one] for one in wanted)):
             chosen = pins(lines)
-            if wanted.name not in self.locked and chosen.get(wanted.name, "0") not in wanted.specifier:
-                limits = (f"celery=={celery}", str(wanted))
+            if any(chosen.get(one.name, "0") not in one.specifier for one in group):
+                limits = (f"celery=={celery}", *map(str, group))
                 preferred = {**request.preferred, **chosen}
                 lines = self._if_possible(replace(request, preferred=preferred), limits) or lines
         return lines
