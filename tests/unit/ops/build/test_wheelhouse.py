@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import base64
+import functools
 import hashlib
 import shutil
 import tarfile
+import threading
 import zipfile
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -83,7 +87,7 @@ def shop(folder: Path, *needs: str, locked: dict[str, str] | None = None) -> App
     for file in folder.glob("index/*"):
         page = folder / "simple" / file.name.partition("-")[0] / "index.html"
         page.parent.mkdir(parents=True, exist_ok=True)
-        url = f"{file.as_uri()}#sha256={hashlib.sha256(file.read_bytes()).hexdigest()}"
+        url = f"../../index/{file.name}#sha256={hashlib.sha256(file.read_bytes()).hexdigest()}"
         with page.open("a") as links:
             links.write(f'<a href="{url}">{file.name}</a>')
     requirements, lock = folder / "requirements.txt", folder / "uv.lock"
@@ -154,6 +158,36 @@ def test_downloads_and_compiles_each_package_once(
 
     assert steps("brushes", "paint") == ["downloading brushes==1 (1 of 1)", "building paint==1 (1 of 1)"]
     assert steps("brushes", "paint", "easel") == ["downloading easel==1 (1 of 1)"]
+
+
+class PrivateIndex(SimpleHTTPRequestHandler):
+    """Serves files only to the user `me` with the password `secret`."""
+
+    def parse_request(self) -> bool:
+        if not super().parse_request():
+            return False
+        allowed = self.headers.get("Authorization") == f"Basic {base64.b64encode(b'me:secret').decode()}"
+        if not allowed:
+            self.send_error(401)
+        return allowed
+
+
+def test_fetches_from_an_index_that_needs_a_login(tmp_path: Path, kit: Path) -> None:
+    wheel(tmp_path / "index", "brushes")
+    sdist(tmp_path, "paint", "1")
+    app = shop(tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(PrivateIndex, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        needs = f"--index-url http://me:secret@127.0.0.1:{server.server_port}/simple\nbrushes\npaint"
+        try:
+            (tmp_path / "requirements.txt").write_text(needs.replace("secret", "mistyped"))
+            with pytest.raises(ReleaseError, match=r"(?s)network error.*401") as refused:
+                pack(tmp_path, kit, app)
+            assert "mistyped" not in str(refused.value)
+            (tmp_path / "requirements.txt").write_text(needs)
+            assert {"brushes==1", "paint==1"} <= set(pack(tmp_path, kit, app)[1])
+        finally:
+            server.shutdown()
 
 
 def test_reports_every_package_that_fails_to_compile(tmp_path: Path, kit: Path) -> None:
