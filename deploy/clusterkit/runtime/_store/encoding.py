@@ -73,7 +73,10 @@ class EncodingBackend(ChordBackend):
 
     def prepare_exception(self, exc: Any, serializer: str | None = None) -> Any:
         """Return an exception as Celery prepares it for ``serializer``, by default the app's."""
-        return super().prepare_exception(exc, serializer or self._app_serializer)
+        prepared = super().prepare_exception(exc, serializer or self._app_serializer)
+        if isinstance(prepared, dict) and self._app_serializer != "json":  # `encode` accepted more than JSON
+            prepared["exc_message"] = self.preview(prepared["exc_message"])
+        return prepared
 
     def exception_to_python(self, exc: Any) -> Any:
         """Rebuild a stored exception."""

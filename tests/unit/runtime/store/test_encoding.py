@@ -42,3 +42,10 @@ def test_pickled_arguments_do_not_prevent_storing_a_json_result() -> None:
     backend = joined(serializer="json").backend
     meta = backend.result_meta(1, "SUCCESS", None, Context(args=(THIRD,), kwargs={}))
     assert backend.decode(backend.encode(meta))["args"] == ["Fraction(1, 3)"]
+
+
+def test_an_exception_keeps_its_class_for_a_reader_of_json() -> None:
+    backend = joined().backend
+    stored = backend.encode({"status": "FAILURE", "result": backend.prepare_exception(LookupError(THIRD))})
+    assert backend.decode_result(stored)["result"].args == (THIRD,)
+    assert repr(joined("operator").backend.decode_result(stored)["result"]) == "LookupError('Fraction(1, 3)')"
