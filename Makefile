@@ -89,6 +89,7 @@ reference: .venv/.ready ## Generate docs/reference/ from the code.
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.
 	$(call only)@requirements/pin .venv/bin/uv
 	@.venv/bin/python -m clusterkit.ops.build.conda requirements/servers.in requirements/servers.json
+	@.venv/bin/python -m clusterkit.ops.build.interpreter
 
 # The virtual environment is created on first use and updated when a pinned requirement changes.
 .venv/.ready: requirements/bootstrap.txt requirements/control.txt pyproject.toml deploy/pyproject.toml deploy/bootstrap

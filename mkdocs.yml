@@ -52,6 +52,7 @@ nav:
   - How-to:
       - Write and submit tasks:
           - howto/bring-your-own-app.md
+          - howto/python.md
           - howto/dev.md
           - howto/django.md
           - howto/fastapi.md

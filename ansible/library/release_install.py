@@ -5,20 +5,22 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import hashlib
 import io
 import json
 import os
 import shutil
 import subprocess
+import sys
 import tarfile
 import zipfile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_files import read, replace
-from ansible.module_utils.clusterkit_venv import Venv
+from ansible.module_utils.clusterkit_venv import HOST_PYTHON, Python, Venv, run
 
 DOCUMENTATION = r"""
 ---
@@ -27,10 +29,11 @@ short_description: Install a release and import its app
 description:
   - Installs the release's dependencies into C(environments/DIGEST) in O(directory), unless they exist. The
     release gets a virtual environment with hard links to those files, plus the app's own wheel.
+  - If the archive has an interpreter, installs it into C(pythons/NAME) and uses it instead of the host's.
   - Imports the app, unless it was already imported with the same options. Then removes old releases and
-    unused environments.
-  - The action plugin of the same name reads the archive on the control machine, sets O(wheels), O(app_wheels)
-    and O(upload) or O(inline), and uploads only the wheels that the host lacks.
+    unused environments and interpreters.
+  - The action plugin of the same name reads the archive on the control machine, sets the options from
+    O(wheels) on, and uploads only the files that the host lacks.
 options:
   directory:
     description: Directory with one directory per release.
@@ -68,6 +71,10 @@ options:
     description: Number of releases to keep. The current one and those with processes are always kept.
     type: int
     default: 5
+  helpers:
+    description: Whether to install O(helper_wheels), and link their environment as C(helpers) in the release.
+    type: bool
+    default: false
   wheels:
     description: The digest of each wheel of the release, by file name.
     type: dict
@@ -77,6 +84,14 @@ options:
     type: list
     elements: str
     default: []
+  helper_wheels:
+    description: Like O(wheels), for Flower and the metrics exporter. They run on the host's Python.
+    type: dict
+    default: {}
+  interpreter:
+    description: Path of the app's interpreter in the archive, such as C(python/python-3.13.9-DIGEST.tar.gz).
+    type: str
+    default: ""
   upload:
     description: A tar file on the host with wheels of the release.
     type: path
@@ -104,10 +119,10 @@ EXAMPLES = r"""
 
 RETURN = r"""
 missing:
-  description: File names of the wheels that O(upload) must contain. Nothing was changed.
+  description: The files of the archive that O(upload) must contain. Nothing was changed.
   type: list
   elements: str
-  returned: when the host lacks wheels
+  returned: when the host lacks files
 manifest:
   description: Output of C(clusterkit.runtime.manifest), such as the task names.
   type: dict
@@ -123,14 +138,25 @@ import_failed:
 """
 
 _ENVIRONMENTS = "environments"
-# Symlink from a release to its environment. Releases installed by earlier kit versions lack it.
-_LINK = "environment"
+_PYTHONS = "pythons"
+# Symlinks from a release to its dependencies and to Flower's. Releases of earlier kit versions lack them.
+_LINK, _HELPERS = "environment", "helpers"
+# Symlink from a release to its interpreter, unless that is the host's.
+_PYTHON = "python"
 # The environment that the `service` role gives services. Nothing is inherited from the operator's shell.
 _VARIABLES = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8")
 
 
 def _digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
+
+
+class _Part(NamedTuple):
+    """A shared environment, its wheels (file name -> digest), and the environments that may have them."""
+
+    environment: Venv
+    wheels: dict[str, str]
+    sources: list[Venv]
 
 
 class Release:
@@ -144,35 +170,87 @@ class Release:
         # specific to a Python version, so that a Python upgrade also triggers a reinstallation.
         self.manifest = self._path / f"{Path(options['archive']).stem}.json"
         self._inputs = self._path / "import.sha256"
+        self.changed = False
 
     def install(self) -> list[str]:
-        """Install the app and its dependencies. If wheels are missing, return their file names instead."""
-        wheels, own = self._options["wheels"], self._options["app_wheels"]
-        shared = {name: digest for name, digest in sorted(wheels.items()) if name not in own}
-        python = self.manifest.stem.removeprefix(self._options["id"])
-        place = Path(_ENVIRONMENTS, _digest([python, shared])[:12])
-        environment = Venv(self._releases / place)
-        current = Venv(self._releases / _ENVIRONMENTS / (self._releases / "current" / _LINK).resolve().name)
-        if current.path == environment.path:  # so that its files are checked only once
-            current = environment
-        uninstalled = [name for name, digest in shared.items() if digest not in environment.intact]
-        missing = [*own, *(name for name in uninstalled if shared[name] not in current.intact)]
+        """Install the parts of the release that the host lacks, or return the files that must be uploaded."""
+        python, parts = self._python(), self._missing_parts()
+        # relocate.py writes that file last.
+        lacks_python = python != HOST_PYTHON and not Path(python.prefix, "complete.json").exists()
+        if not parts and not lacks_python:
+            return []
+        # Digest -> file. Both environments may need the same wheel; the first one's file is uploaded.
+        lacking = {
+            digest: name
+            for part in reversed(parts.values())
+            for name, digest in part.wheels.items()
+            if not any(digest in source.intact for source in part.sources)
+        }
+        missing = [*lacking.values(), *(self._options["app_wheels"] if _LINK in parts else ())]
+        missing += [self._options["interpreter"]] if lacks_python else []
         folder = self._path / "wheels"
         with _uploaded(self._options) as tar:
             if not set(missing) <= set(tar.getnames()):
                 return missing
-            folder.mkdir(parents=True, exist_ok=True)
             _extract(tar, missing, folder)
-        if uninstalled:
-            environment.install(shared, current, folder)
-        for stale in (self._path / _LINK, *self._path.glob("*.json")):  # e.g. from a previous Python
-            stale.unlink(missing_ok=True)
-        (self._path / _LINK).symlink_to(".." / place)
-        release = Venv(self._path)
-        release.clear()
-        release.install(shared | wheels, environment, folder)  # the app's files win
+        self.changed = True
+        if lacks_python:
+            _install_python(folder / self._options["interpreter"], Path(python.prefix))
+        for link, (environment, wheels, sources) in parts.items():
+            if not environment.intact.keys() >= set(wheels.values()):
+                files = {lacking.get(digest, name): digest for name, digest in wheels.items()}
+                environment.install(files, sources, folder)
+            self._link(link, environment.path.parent)
+        if _LINK in parts:
+            self._install_app(parts[_LINK], folder)
         shutil.rmtree(folder)
         return []
+
+    def _missing_parts(self) -> dict[str, _Part]:
+        """Return the environments that the release has yet to link to, by the name of the link."""
+        options, new, wanted = self._options, not self.manifest.exists(), {}
+        if new:
+            names = sorted(options["wheels"].keys() - options["app_wheels"])
+            wanted[_LINK] = (self._python(), {name: options["wheels"][name] for name in names})
+        # A host can become a monitor after it has received the release.
+        if options["helpers"] and options["helper_wheels"] and (new or not (self._path / _HELPERS).exists()):
+            wanted[_HELPERS] = (HOST_PYTHON, options["helper_wheels"])
+        places = {link: self._place(*one) for link, one in wanted.items()}
+        current = ((self._releases / "current" / link).resolve().name for link in (_LINK, _HELPERS))
+        known = [*places.values(), *(self._releases / _ENVIRONMENTS / name for name in current)]
+        venv = functools.cache(Venv)  # so that an environment's files are checked only once
+        return {
+            link: _Part(venv(places[link], python), wheels, [venv(place, python) for place in known])
+            for link, (python, wheels) in wanted.items()
+        }
+
+    def _install_app(self, dependencies: _Part, folder: Path) -> None:
+        python = self._python()
+        for stale in (self._path / _PYTHON, *self._path.glob("*.json")):  # e.g. from a previous Python
+            stale.unlink(missing_ok=True)
+        if python != HOST_PYTHON:
+            self._link(_PYTHON, Path(python.prefix))
+        release = Venv(self._path, python)
+        release.clear()
+        wheels = dependencies.wheels | self._options["wheels"]  # the app's files win
+        release.install(wheels, [dependencies.environment], folder)
+
+    def _python(self) -> Python:
+        """Return the interpreter that runs the app."""
+        name = Path(self._options["interpreter"]).name.removesuffix(".tar.gz")
+        if not name:
+            return HOST_PYTHON
+        return Python(name.split("-")[1].rpartition(".")[0], str(self._releases / _PYTHONS / name))
+
+    def _place(self, python: Python, wheels: dict[str, str]) -> Path:
+        """Return the directory of the environment that has exactly these wheels."""
+        platform = self.manifest.stem.removeprefix(self._options["id"])
+        key = platform if python == HOST_PYTHON else str(python)
+        return self._releases / _ENVIRONMENTS / _digest([key, wheels])[:12]
+
+    def _link(self, name: str, target: Path) -> None:
+        (self._path / name).unlink(missing_ok=True)
+        (self._path / name).symlink_to(".." / target.relative_to(self._releases))
 
     def _wanted_inputs(self) -> bytes:
         """Return a digest of the options that affect the result of the import."""
@@ -210,8 +288,8 @@ class Release:
         return self._path.resolve() == (self._releases / "current").resolve()
 
     def prune(self) -> None:
-        """Remove old releases and their virtual environments, unless a running process uses them."""
-        protected = {self._path.name, (self._releases / "current").resolve().name, _ENVIRONMENTS}
+        """Remove old releases with their environments and interpreters, unless a process uses them."""
+        protected = {self._path.name, (self._releases / "current").resolve().name, _ENVIRONMENTS, _PYTHONS}
         others = [
             path
             for path in self._releases.iterdir()
@@ -219,8 +297,17 @@ class Release:
         ]
         others.sort(key=lambda path: path.stat().st_mtime, reverse=True)
         _remove_unused(others[max(self._options["keep"] - 2, 0) :])
-        used = {link.resolve().name for link in self._releases.glob(f"*/{_LINK}")}
-        _remove_unused([path for path in self._releases.glob(f"{_ENVIRONMENTS}/*") if path.name not in used])
+        links = (link for name in (_LINK, _HELPERS, _PYTHON) for link in self._releases.glob(f"*/{name}"))
+        used = {link.resolve().name for link in links}
+        for folder in (_ENVIRONMENTS, _PYTHONS):
+            _remove_unused([path for path in self._releases.glob(f"{folder}/*") if path.name not in used])
+
+
+def _install_python(archive: Path, prefix: Path) -> None:
+    shutil.rmtree(prefix, ignore_errors=True)
+    prefix.mkdir(parents=True)
+    run("tar", "-xzf", archive, "-C", prefix)
+    run(sys.executable, "-I", prefix / "relocate.py")
 
 
 def _uploaded(options: dict[str, Any]) -> tarfile.TarFile:
@@ -232,11 +319,13 @@ def _uploaded(options: dict[str, Any]) -> tarfile.TarFile:
 
 
 def _extract(tar: tarfile.TarFile, names: list[str], folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
     for name in names:
         source = tar.extractfile(name)
-        if source is None:
-            raise ValueError(f"{name} in the release's archive is not a file")
-        with (folder / Path(name).name).open("wb") as file:
+        if source is None or name.startswith("/") or ".." in Path(name).parts:
+            raise ValueError(f"{name} in the release's archive is not a file with a relative path")
+        (folder / name).parent.mkdir(exist_ok=True)
+        with (folder / name).open("wb") as file:
             shutil.copyfileobj(source, file)
 
 
@@ -254,14 +343,14 @@ def _remove_unused(directories: list[Path]) -> None:
 
 
 def _apply(release: Release) -> dict[str, Any]:
-    if not release.manifest.exists() and (missing := release.install()):
+    if missing := release.install():
         return {"changed": False, "missing": missing}
     changed = not release.is_imported()
     if changed:
         release.import_app()
         release.prune()
     manifest = json.loads(release.manifest.read_bytes())
-    return {"changed": changed, "manifest": manifest, "current": release.is_current()}
+    return {"changed": changed or release.changed, "manifest": manifest, "current": release.is_current()}
 
 
 def main() -> None:
@@ -277,8 +366,11 @@ def main() -> None:
             "outbox": {"type": "str", "default": ""},
             "user": {"type": "str", "default": ""},
             "keep": {"type": "int", "default": 5},
+            "helpers": {"type": "bool", "default": False},
             "wheels": {"type": "dict", "default": {}},
             "app_wheels": {"type": "list", "elements": "str", "default": []},
+            "helper_wheels": {"type": "dict", "default": {}},
+            "interpreter": {"type": "str", "default": ""},
             "upload": {"type": "path"},
             "inline": {"type": "str", "default": "", "no_log": True},  # too long for a log
         }

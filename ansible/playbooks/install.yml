@@ -24,6 +24,7 @@
       release_required_tasks: "{{ cluster_required_tasks | default([]) }}"
       release_outbox: "{{ cluster.outbox }}"
       release_directory: "{{ cluster.home }}/releases"
+      release_helpers: "{{ 'monitors' in group_names }}"
       # Never import the app as root.
       release_user: "{{ 'nobody' if cluster.tls else '' }}"
       release_switch: "{{ not cluster_release_sent | default(false) }}"

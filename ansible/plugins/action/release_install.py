@@ -19,20 +19,29 @@ _MAX_INLINE_BYTES = 2_000_000
 
 
 def describe(archive: tarfile.TarFile) -> dict[str, Any]:
-    """Return `wheels` (a digest per wheel) and `app_wheels` (the app's wheel names) for an app `archive`.
+    """Return the module options `wheels`, `app_wheels`, `helper_wheels` and `interpreter` for an `archive`.
 
     A digest covers the files inside the wheel, not the wheel's bytes, because a rebuild changes timestamps.
     """
-    wheels, own = {}, []
+    wheels: dict[str, dict[str, str]] = {"": {}, "helpers": {}}
+    own, python = [], ""
     for member in archive:
         file = archive.extractfile(member)
+        folder, _, name = member.name.rpartition("/")
         if file and member.name == _APP:
             own = file.read().decode().split()
-        elif file and member.name.endswith(".whl"):
+        elif folder == "python":
+            python = member.name
+        elif file and name.endswith(".whl"):
             with zipfile.ZipFile(file) as wheel:
                 files = sorted((one.filename, one.file_size, one.CRC) for one in wheel.infolist())
-            wheels[member.name] = hashlib.sha256(repr((member.name, files)).encode()).hexdigest()[:32]
-    return {"wheels": wheels, "app_wheels": own}
+            wheels[folder][member.name] = hashlib.sha256(repr((name, files)).encode()).hexdigest()[:32]
+    return {
+        "wheels": wheels[""],
+        "app_wheels": own,
+        "helper_wheels": wheels["helpers"],
+        "interpreter": python,
+    }
 
 
 class ActionModule(ActionBase):

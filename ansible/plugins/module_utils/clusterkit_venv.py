@@ -6,37 +6,34 @@ already resolved, so each wheel is just unpacked as the "Binary distribution for
 
 from __future__ import annotations
 
-import compileall
 import configparser
 import functools
-import importlib.util
 import json
-import multiprocessing
 import os
 import re
 import shlex
 import shutil
+import subprocess
 import sys
 import venv
 import zipfile
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ansible.module_utils.clusterkit_files import replace
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
-_PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
-_PACKAGES = f"lib/{_PYTHON}/site-packages"
-# Where the folders of a wheel's `.data` directory go.
+_PACKAGES = "lib/python{}/site-packages"
+# Where the folders of a wheel's `.data` directory go. {} is the Python version.
 _SCHEME = {
     "purelib": _PACKAGES,
     "platlib": _PACKAGES,
     "scripts": "bin",
     "data": "",
-    "headers": f"include/site/{_PYTHON}",
+    "headers": "include/site/python{}",
 }
 _SCRIPT = """\
 import sys
@@ -49,18 +46,32 @@ _ENTRY_POINT = re.compile(r"(?P<module>[\w.]+)\s*:\s*(?P<function>(?P<name>\w+)[
 _LONGEST_SHEBANG = 127
 # Services import neither pip nor the test suites shipped in packages.
 _NOT_COMPILED = re.compile(r"site-packages/(pip/|.+/tests?/)")
-# Files that one process compiles at a time.
+# The number of files that justifies another compiler process.
 _CHUNK = 32
 
 
+class Python(NamedTuple):
+    """An interpreter: its version, such as 3.13, and the directory that it is installed in."""
+
+    version: str
+    prefix: str
+
+    def __str__(self) -> str:
+        return f"python{self.version} {self.prefix}"
+
+
+HOST_PYTHON = Python(f"{sys.version_info.major}.{sys.version_info.minor}", sys.base_prefix)
+
+
 class Venv:
-    """The virtual environment in `directory`/venv, built for the Python interpreter that runs this code.
+    """The virtual environment in `directory`/venv, built for the interpreter `python`.
 
     `directory`/wheels.index records the size and modification time of each installed file. The index is
     written last, so a missing index means that the installation was interrupted.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, python: Python) -> None:
+        self._python = python
         self.path = directory / "venv"
         self._index = directory / "wheels.index"
 
@@ -71,7 +82,7 @@ class Venv:
             index = json.loads(self._index.read_bytes())
         except (OSError, ValueError):
             return {}
-        if index["python"] != _interpreter():
+        if index["python"] != str(self._python):
             return {}
         return {
             digest: list(files)
@@ -92,22 +103,22 @@ class Venv:
         shutil.rmtree(self.path, ignore_errors=True)
         self.intact = {}
 
-    def install(self, wheels: Mapping[str, str], source: Venv, folder: Path) -> None:
+    def install(self, wheels: Mapping[str, str], sources: Collection[Venv], folder: Path) -> None:
         """Install `wheels` (file name -> digest), skipping those that are installed and unmodified.
 
-        Wheels installed in the environment `source` are hard-linked. Other wheels are unpacked from `folder`.
+        Wheels installed in one of `sources` are hard-linked. Other wheels are unpacked from `folder`.
 
         Raises:
             OSError, ValueError, zipfile.BadZipFile: A wheel cannot be installed.
         """
         if not self.intact:
             self.clear()
-            venv.EnvBuilder(symlinks=True).create(self.path)
+            self._create()
         files, unpacked = dict(self.intact), []
         for name, digest in wheels.items():
             if digest in files:
                 continue
-            if digest in source.intact:
+            if source := next((one for one in sources if digest in one.intact), None):
                 files[digest] = source.intact[digest]
                 self._link(source, files[digest])
             else:
@@ -115,12 +126,20 @@ class Venv:
                 unpacked += files[digest]
         self._compile(unpacked)
         stamps = {digest: {name: self._stamp(name) for name in names} for digest, names in files.items()}
-        replace(self._index, json.dumps({"python": _interpreter(), "wheels": stamps}).encode(), 0o644)
+        replace(self._index, json.dumps({"python": str(self._python), "wheels": stamps}).encode(), 0o644)
         self.intact = files
+
+    def _create(self) -> None:
+        if self._python == HOST_PYTHON:
+            venv.EnvBuilder(symlinks=True).create(self.path)
+        else:
+            run(f"{self._python.prefix}/bin/python3", "-I", "-m", "venv", "--without-pip", self.path)
 
     def _link(self, source: Venv, names: Collection[str]) -> None:
         """Hard-link files and their bytecode from `source`. Copy scripts, whose shebang must change."""
-        cached = [importlib.util.cache_from_source(name) for name in names if name.endswith(".py")]
+        tag = f"cpython-{self._python.version.replace('.', '')}"  # PEP 3147
+        modules = (name.removesuffix(".py").rpartition("/") for name in names if name.endswith(".py"))
+        cached = [f"{folder}/__pycache__/{module}.{tag}.pyc" for folder, _, module in modules]
         cached = [name for name in cached if source._stamp(name)]
         for folder in {name.rpartition("/")[0] for name in (*names, *cached)}:
             (self.path / folder).mkdir(parents=True, exist_ok=True)
@@ -141,7 +160,8 @@ class Venv:
             for member in archive.infolist():
                 if member.is_dir():
                     continue
-                name, content = _destination(member.filename, wheel), archive.read(member)
+                name = _destination(member.filename, wheel, self._python)
+                content = archive.read(member)
                 script = name.startswith("bin/")
                 if script and content.startswith(b"#!python"):
                     content = self._shebang() + content.partition(b"\n")[2]
@@ -178,23 +198,33 @@ class Venv:
 
         Errors are ignored: an invalid file, such as a template named *.py, matters only if it is imported.
         """
+        packages = _PACKAGES.format(self._python.version)
         paths = [
             f"{self.path}/{name}"
             for name in names
-            if name.startswith(_PACKAGES) and name.endswith(".py") and not _NOT_COMPILED.search(name)
+            if name.startswith(packages) and name.endswith(".py") and not _NOT_COMPILED.search(name)
         ]
-        compile_file = functools.partial(compileall.compile_file, force=True, quiet=2)
+        # -S: a .pth file would run the app's code as root.
+        command = [f"{self.path}/bin/python", "-I", "-S", "-m", "compileall", "-f", "-qq", "-i", "-"]
         processes = min(os.cpu_count() or 1, len(paths) // _CHUNK + 1)
-        with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
-            list(pool.map(compile_file, paths, chunksize=_CHUNK))
+
+        def compile_share(number: int) -> None:
+            if share := "\n".join(paths[number::processes]):
+                subprocess.run(command, input=os.fsencode(share), capture_output=True, check=False)
+
+        with ThreadPoolExecutor(processes) as pool:
+            list(pool.map(compile_share, range(processes)))
 
 
-def _interpreter() -> str:
-    """Return this Python's version and prefix, to detect an environment built for another interpreter."""
-    return f"{_PYTHON} {sys.base_prefix}"
+def run(*command: str | Path) -> None:
+    """Run `command`. Raise OSError with its output if it fails."""
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    if done.returncode:
+        output = (done.stdout + done.stderr).decode(errors="replace").strip()
+        raise OSError(f"{shlex.join(map(str, command))} failed: {output}")
 
 
-def _destination(member: str, wheel: Path) -> str:
+def _destination(member: str, wheel: Path, python: Python) -> str:
     """Return where a file in a wheel goes in the environment. Raise ValueError for a path outside it."""
     parts = member.split("/")
     folder: str | None = _PACKAGES
@@ -202,7 +232,7 @@ def _destination(member: str, wheel: Path) -> str:
         folder, parts = _SCHEME.get(parts[1]), parts[2:]
     if folder is None or not parts[0] or ".." in parts:
         raise ValueError(f"{wheel.name} has a file outside of its installation folders: {member}")
-    return "/".join([folder, *parts] if folder else parts)
+    return "/".join([folder.format(python.version), *parts] if folder else parts)
 
 
 def _commands(entry_points: str, wheel: Path) -> Iterator[tuple[str, str]]:

@@ -4,17 +4,27 @@ ARG DEBIAN=trixie
 FROM debian:${DEBIAN}-slim AS release
 
 RUN apt-get -qq update \
- && DEBIAN_FRONTEND=noninteractive apt-get install --yes -qq --no-install-recommends python3 python3-venv \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes -qq --no-install-recommends python3 python3-venv ca-certificates \
  && rm -rf /var/lib/apt/lists/*
 
 ARG RELEASE
 WORKDIR /opt/clusterkit/releases/${RELEASE}
 ADD release.tar /wheels/
-# Run pip directly from its wheel. Byte-compile now, because the file system is read-only at run time.
-RUN python3 -m venv --without-pip venv \
- && venv/bin/python "$(echo /wheels/pip-*.whl)/pip" install --quiet --no-compile --no-deps --no-index --no-cache-dir \
-      --disable-pip-version-check --root-user-action ignore --find-links /wheels --requirement /wheels/requirements.txt \
- && { venv/bin/python -m compileall -qq -j 0 -x 'site-packages/.+/tests?/' venv/lib || true; }
+# A release has an interpreter if Debian's does not fit the app. Flower and the exporter have their own environment.
+# Byte-compile now, because the file system is read-only at run time.
+RUN python=python3 \
+ && if [ -d /wheels/python ]; then \
+      mkdir python && tar -xzf /wheels/python/*.tar.gz -C python && python3 -I python/relocate.py \
+      && python=python/bin/python3; \
+    fi \
+ && environment() { \
+      $1 -m venv --without-pip $2 \
+      && $2/bin/python "$(echo /usr/share/python-wheels/pip-*.whl)/pip" install --quiet --no-compile --no-deps --no-index \
+           --no-cache-dir --disable-pip-version-check --root-user-action ignore --ignore-requires-python $3/*.whl \
+      && { $2/bin/python -m compileall -qq -j 0 -x 'site-packages/.+/tests?/' $2/lib || true; }; \
+    } \
+ && environment $python venv /wheels \
+ && environment python3 helpers/venv /wheels/helpers
 
 FROM debian:${DEBIAN}-slim
 

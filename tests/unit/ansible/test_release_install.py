@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import importlib.util
+import platform
 import subprocess
+import sys
 import tarfile
 import zipfile
 from collections.abc import Callable
@@ -13,6 +15,8 @@ from typing import Any
 
 import pytest
 from harness import ROOT
+
+from clusterkit.ops.build import interpreter
 
 #: Replaces the kit's runtime, which would need Celery. It imports the app and prints a manifest.
 MANIFEST = "import sys\n__import__(sys.argv[1])\nprint('{\"tasks\": {}}')\n"
@@ -52,6 +56,11 @@ class Host:
     releases: Path
     call: Callable[..., dict[str, Any]]
     uploaded: set[str] = field(default_factory=set)
+    #: The modules for Flower's environment, and whether the host installs them.
+    helpers: dict[str, str] = field(default_factory=dict)
+    is_monitor: bool = True
+    #: The archive of an interpreter to ship.
+    python: Path | None = None
 
     def run(self, name: str, more: dict[str, str] | None = None, **modules: str) -> dict[str, Any]:
         """Install a release whose app prints ``name``, with ``more`` files and dependencies ``modules``."""
@@ -61,12 +70,17 @@ class Host:
         wheel(folder, "runtime", "", {"clusterkit/runtime/manifest.py": MANIFEST})
         for module, text in modules.items():
             wheel(folder, module, text)
+        for module, text in self.helpers.items():
+            (folder / "helpers").mkdir(exist_ok=True)
+            wheel(folder / "helpers", module, text)
         archive = folder.with_name(f"{name}-cp3.tar")
         with tarfile.open(archive, "w") as tar:
             for path in folder.iterdir():
                 tar.add(path, path.name)
+            if self.python:
+                tar.add(self.python, f"python/{self.python.name}")
         options = {"directory": str(self.releases), "id": name, "archive": str(archive), "keep": 2}
-        options |= {"app": "app", "cluster_file": "{}", **describe(archive)}
+        options |= {"app": "app", "cluster_file": "{}", "helpers": self.is_monitor, **describe(archive)}
         result = self.call("release_install", **options)
         self.uploaded = {file.partition("-")[0] for file in result.get("missing", ())}
         return self.call("release_install", upload=str(archive), **options) if self.uploaded else result
@@ -121,6 +135,32 @@ def test_changed_dependencies_get_a_new_environment_that_links_the_unchanged_one
     assert outputs(two, "library", "updated", "added") == ["same", "new", "new"]
     assert outputs(one, "library", "updated", "dropped") == ["same", "old", "old"]
     assert not list(two.glob("venv/**/dropped*"))
+
+
+def test_helpers_keep_their_versions_and_their_environment_when_the_app_changes(host: Host) -> None:
+    host.helpers = {"library": "same", "contested": "kit", "flower": "kit"}
+    one = host.install("one", library="same", contested="old")
+    assert host.uploaded == {"app", "runtime", "library", "contested", "helpers/contested", "helpers/flower"}
+    assert installed(one, "library.py").samefile(installed(one / "helpers", "library.py"))
+    helpers = (one / "helpers").resolve()
+    host.install("two", contested="newer")
+    last = host.install("last", contested="newest")
+    assert host.uploaded == {"app", "contested"}
+    assert not one.exists()
+    assert (last / "helpers").resolve() == helpers
+    assert outputs(last, "contested") + outputs(helpers, "contested", "library") == ["newest", "kit", "same"]
+    assert not list(last.glob("venv/**/flower*"))
+
+
+def test_a_host_gets_the_helpers_when_it_becomes_a_monitor(host: Host) -> None:
+    host.helpers, host.is_monitor = {"library": "same", "flower": "kit"}, False
+    one = host.install("one", library="same")
+    assert not (one / "helpers").exists()
+    host.is_monitor = True
+    assert host.run("one", library="same")["changed"]
+    assert host.uploaded == {"helpers/flower"}
+    assert outputs(one / "helpers", "flower", "library") == ["kit", "same"]
+    assert not host.run("one", library="same")["changed"]
 
 
 def test_a_package_that_was_edited_by_hand_is_installed_again(host: Host) -> None:
@@ -183,3 +223,30 @@ def test_pruning_keeps_the_environments_of_kept_releases_and_of_running_processe
     host.install("next", library="5")
     assert set(host.releases.glob("environments/*")) == {environment(last)}
     assert not draining.exists()
+
+
+@pytest.mark.integration
+def test_a_shipped_interpreter_runs_the_app_and_is_removed_with_its_last_release(host: Host) -> None:
+    shipped = interpreter.pinned("3.13" if sys.version_info[:2] == (3, 12) else "3.12", platform.machine())
+    assert shipped
+    host.python, host.helpers = shipped.archive(), {"library": "same"}
+    one = host.install("one", library="same")
+    assert host.uploaded == {"app", "runtime", "library", "python/python"}
+    two = host.install("two", library="same")
+    assert host.uploaded == {"app"}
+    bytecode = "__pycache__/library.*.pyc"
+    assert installed(two, bytecode).samefile(installed(one, bytecode))
+
+    def evaluate(release: Path, expression: str) -> str:
+        code = f"import ctypes, library, lzma, platform, sqlite3, ssl, zoneinfo; print({expression})"
+        return subprocess.check_output([release / "venv/bin/python", "-c", code], text=True, env={}).strip()
+
+    assert evaluate(two / "helpers", "platform.python_version()") == platform.python_version()
+    assert evaluate(two, "zoneinfo.ZoneInfo('Asia/Tokyo')") == "Asia/Tokyo"
+    trusted = Path(evaluate(two, "ssl.get_default_verify_paths().cafile"))
+    assert trusted.samefile("/etc/ssl/certs/ca-certificates.crt")
+    host.python = None
+    host.install("three", library="same")
+    assert evaluate(two, "platform.python_version()") == shipped.version, "kept for a rollback"
+    host.install("four", library="same")
+    assert not list(host.releases.glob("pythons/*"))

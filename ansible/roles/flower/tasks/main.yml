@@ -1,6 +1,6 @@
 ---
-# Flower and the exporter import nothing of the app. They run in the release's environment, so a release that changes only
-# the app's code restarts neither. A release that an earlier kit installed is its own environment. If it has no exporter,
+# Flower and the exporter import nothing of the app. They have their own environment, so a change to the app restarts
+# neither. A release of an earlier kit has them among its dependencies, or is its own environment. If it has no exporter,
 # the newest release that has one serves the metrics.
 - name: Find the environments of Flower and the metrics exporter
   ansible.builtin.shell:
@@ -8,7 +8,7 @@
     chdir: "{{ flower_release_directory }}"
     cmd: |
       environment() {
-        link=$(readlink "$1/environment") && echo "${link#../}" || echo "$1"
+        link=$(readlink "$1/helpers" || readlink "$1/environment") && echo "${link#../}" || echo "$1"
       }
       environment {{ flower_release | quote }}
       for id in {{ flower_release | quote }} $(ls -t --ignore=current); do

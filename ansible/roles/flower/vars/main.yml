@@ -2,8 +2,8 @@
 __flower_directory: "{{ flower_home }}/flower"
 __flower_config: "{{ __flower_directory }}/cluster.json"
 __flower_state: "{{ __flower_directory }}/state"
-# A container uses the release's own environment.
-__flower_places: "{{ __flower_found.stdout_lines | default([]) or [flower_release] }}"
+# In a container, `helpers` is a directory.
+__flower_places: "{{ __flower_found.stdout_lines | default([]) or [flower_release ~ '/helpers'] }}"
 __flower_programs: "{{ flower_release_directory }}/{{ __flower_places | first }}/venv/bin"
 __flower_exporter_programs: "{{ flower_release_directory }}/{{ __flower_places | last }}/venv/bin"
 __flower_environment:

@@ -52,6 +52,10 @@ argument_specs:
         type: str
         default: ""
         description: The user who imports the app; empty for the installing user.
+      release_helpers:
+        type: bool
+        default: false
+        description: Whether to install the environment of Flower and the metrics exporter.
       release_keep:
         type: int
         default: 5

@@ -10,6 +10,7 @@
     app_environment: "{{ release_app_environment }}"
     outbox: "{{ release_outbox }}"
     user: "{{ release_user }}"
+    helpers: "{{ release_helpers }}"
     keep: "{{ release_keep }}"
   register: release_result
 

@@ -18,6 +18,8 @@ from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
     from clusterkit.ops.inventory.model import AppSource
 
 #: Supported lock files. Each lists ``[[package]]`` tables with a name and a version.
@@ -52,8 +54,13 @@ class App:
     """The requirements that `app_source` lists."""
 
 
-def make(source: AppSource, name: str, target: Path) -> App:
-    """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path."""
+def make(
+    source: AppSource, name: str, target: Path, python: Callable[[Path], str] = lambda _: sys.executable
+) -> App:
+    """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path.
+
+    ``python`` returns the interpreter to build a project's folder with.
+    """
     if source.kind == "wheel":
         return App(Path(source.location), source.extras, packages=source.requirements)
     if source.kind == "index":  # an empty wheel, so that all releases have the same layout
@@ -65,7 +72,7 @@ def make(source: AppSource, name: str, target: Path) -> App:
     if source.kind == "git":
         folder = repository.fetch(source.location, target / "source")
     if plain_folder.is_package(folder):
-        wheel = build(folder, target / "wheel")
+        wheel = build(folder, target / "wheel", python(folder))
         _check_module(re.split("[.:]", name)[0], folder, wheel)
         requirements = folder / "pyproject.toml" if _uses_uv(folder) else None
         remarks = _remarks(project.left_out(folder, wheel), _PACKAGING_ADVICE)
@@ -105,7 +112,7 @@ def _read_build_file(archive: zipfile.ZipFile, name: str) -> str:
     return text.partition("\n\n")[0] if name.endswith("/METADATA") else text
 
 
-def build(folder: Path, target: Path) -> Path:
+def build(folder: Path, target: Path, python: str = sys.executable) -> Path:
     """Build the project in ``folder`` with its build backend. Return the wheel or raise `ReleaseError`."""
     backend = plain_folder.pyproject(folder).get("build-system", {}).get("build-backend", "setuptools")
     with tempfile.TemporaryDirectory() as temporary:
@@ -118,8 +125,8 @@ def build(folder: Path, target: Path) -> Path:
             if (folder / ".git").exists():
                 (source / ".git").symlink_to(folder / ".git")  # some projects read their version from git
         # --quiet would hide the backend's errors. --python overrides the project's .python-version.
-        command = ["uv", "build", "--wheel", "--python", sys.executable, "--out-dir", str(target)]
-        if _has_build_requirements(folder):
+        command = ["uv", "build", "--wheel", "--python", python, "--out-dir", str(target)]
+        if python == sys.executable and _has_build_requirements(folder):
             command.append("--no-build-isolation")
         run([*command, str(source)], f"building {folder}")
     return next(target.glob("*.whl"))
@@ -162,8 +169,13 @@ def _remarks(missing: list[str], advice: str) -> tuple[str, ...]:
 
 def lock(folder: Path) -> Path | None:
     """Return the lock file in the project or in a parent folder within its git repository, if any."""
+    return find_upwards(folder, _LOCKS)
+
+
+def find_upwards(folder: Path, names: Sequence[str]) -> Path | None:
+    """Return the closest file with one of ``names``, from ``folder`` up to the root of its git repository."""
     parents = [folder, *folder.parents]
     top = next((index for index, parent in enumerate(parents) if (parent / ".git").exists()), 0)
     return next(
-        (parent / name for parent in parents[: top + 1] for name in _LOCKS if (parent / name).exists()), None
+        (parent / name for parent in parents[: top + 1] for name in names if (parent / name).exists()), None
     )

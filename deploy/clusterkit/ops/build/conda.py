@@ -7,6 +7,7 @@ Installing reads only the lock file, so it needs neither a package index nor a d
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import hashlib
 import json
@@ -25,13 +26,14 @@ import httpx
 from clusterkit.ops.common.errors import PreflightError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
 #: The environment variable with the URL of a mirror of the channel.
 MIRROR: Final = "CLUSTERKIT_CONDA_MIRROR"
+RETRY: Final = f"check the network, or set {MIRROR} to a mirror of conda-forge"
 _CHANNEL: Final = "conda-forge"
 #: `uname -m` -> conda's name of the platform.
-_PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
+PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 #: The oldest glibc that the pinned packages must support: that of RHEL 8 and Debian 10.
 _GLIBC: Final = "2.28"
 #: Dependencies that the servers never load. Erlang's package requires Perl: 13 MB and 2,500 files.
@@ -54,7 +56,7 @@ def pinned(lock: Path) -> dict[str, str]:
         UnavailableError: the lock has no packages for this processor or C library.
     """
     machine, (library, version) = platform.machine(), platform.libc_ver()
-    packages: dict[str, str] | None = json.loads(lock.read_bytes()).get(_PLATFORMS.get(machine))
+    packages: dict[str, str] | None = json.loads(lock.read_bytes()).get(PLATFORMS.get(machine))
     if not packages:
         raise UnavailableError(f"no packages are pinned for {machine}")
     if library != "glibc" or _numbers(version) < _numbers(_GLIBC):
@@ -66,13 +68,26 @@ def _numbers(version: str) -> list[int]:
     return [int(part) for part in version.split(".")[:2]]
 
 
+def cache() -> Path:
+    """Return clusterkit's directory in the user's cache."""
+    folder = Path(os.environ.get("XDG_CACHE_HOME", ""))
+    # The XDG specification says to ignore a relative path.
+    return (folder if folder.is_absolute() else Path.home() / ".cache") / "clusterkit"
+
+
+@contextlib.contextmanager
+def locked(entry: Path) -> Iterator[None]:
+    """Hold an exclusive lock on an ``entry`` of the cache, which need not exist. May raise `OSError`."""
+    entry.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with entry.with_name(f"{entry.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def prefix_of(packages: Mapping[str, str]) -> Path:
     """Return the directory in the user's cache where ``packages`` are installed."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME", ""))
-    if not cache.is_absolute():  # the XDG specification says to ignore a relative path
-        cache = Path.home() / ".cache"
     digest = hashlib.sha256(json.dumps(packages, sort_keys=True).encode()).hexdigest()
-    return cache / "clusterkit" / f"servers-{digest[:12]}"
+    return cache() / f"servers-{digest[:12]}"
 
 
 def is_installed(prefix: Path) -> bool:
@@ -94,16 +109,14 @@ def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], N
     report(f"downloading the servers from {_CHANNEL}")
     work = prefix.with_suffix(".partial")
     try:
-        prefix.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with prefix.with_suffix(".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with locked(prefix):
             if is_installed(prefix):
                 return
             for leftover in (prefix, work):
                 shutil.rmtree(leftover, ignore_errors=True)
             work.mkdir()
             try:
-                archives = _download_all(packages, work)
+                archives = download(packages, work)
                 report("unpacking the servers")
                 asyncio.run(_link(archives, prefix, work))
             finally:
@@ -119,8 +132,8 @@ def _channel() -> str:
     return (os.environ.get(MIRROR) or rattler.Channel(_CHANNEL).base_url).rstrip("/")
 
 
-def _download_all(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
-    """Download and verify ``packages``; return each file with its hash.
+def download(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
+    """Download and verify ``packages``; return each file with its hash. Raises like `install`.
 
     rattler is not used here: it unpacks an archive before checking its hash, and has no connect timeout.
     """
@@ -133,10 +146,10 @@ def _download_all(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
             ) as client,
             ThreadPoolExecutor(_DOWNLOADS) as pool,
         ):
-            download = partial(_download, client, folder)
+            fetch = partial(_download, client, folder)
             # Download the first one alone, so that an unreachable channel costs only one timeout.
             first, *others = packages.items()
-            return dict([download(first), *pool.map(download, others)])
+            return dict([fetch(first), *pool.map(fetch, others)])
     # httpx raises the last two for a proxy variable with a scheme that it does not support, such as SOCKS.
     except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
         raise UnavailableError(f"the download failed: {str(error) or type(error).__name__}") from error
@@ -180,7 +193,7 @@ async def _link(archives: Mapping[Path, str], prefix: Path, work: Path) -> None:
         raise UnavailableError(f"cannot install into {prefix.parent}: {error}") from error
 
 
-async def _solve(specs: list[str], subdir: str) -> dict[str, str]:
+async def _solve(specs: list[str], subdir: str, unused: Collection[str]) -> dict[str, str]:
     import rattler  # noqa: PLC0415 - as above
 
     system = [
@@ -194,23 +207,33 @@ async def _solve(specs: list[str], subdir: str) -> dict[str, str]:
     return {
         f"{record.subdir}/{record.file_name}": record.sha256.hex()
         for record in records
-        if record.sha256 and record.name.normalized not in _UNUSED
+        if record.sha256 and record.name.normalized not in unused
     }
 
 
-def _pin(specs_file: Path, lock: Path) -> None:
+def solve(
+    specs: list[str], required: Collection[str], unused: Collection[str] = ()
+) -> dict[str, dict[str, str]]:
+    """Resolve match specs. Return platform -> URL path -> SHA-256, without the packages named in ``unused``.
+
+    A platform without a solution is omitted with a warning, unless it is among the ``required`` ones.
+    """
     from rattler.exceptions import SolverError  # noqa: PLC0415 - as above
 
-    lines = (line.partition("#")[0].strip() for line in specs_file.read_text(encoding="utf-8").splitlines())
-    specs = [line for line in lines if line]
-    solved = json.loads(lock.read_bytes())
-    for subdir in _PLATFORMS.values():
+    solved = {}
+    for subdir in PLATFORMS.values():
         try:
-            solved[subdir] = asyncio.run(_solve(specs, subdir))
+            solved[subdir] = asyncio.run(_solve(specs, subdir, unused))
         except SolverError as error:
-            if subdir in solved:
+            if subdir in required:
                 raise
             sys.stderr.write(f"warning: no packages pinned for {subdir}: {error}\n")
+    return solved
+
+
+def _pin(specs_file: Path, lock: Path) -> None:
+    lines = (line.partition("#")[0].strip() for line in specs_file.read_text(encoding="utf-8").splitlines())
+    solved = solve([line for line in lines if line], json.loads(lock.read_bytes()), _UNUSED)
     lock.write_text(json.dumps(solved, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 

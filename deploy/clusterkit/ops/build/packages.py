@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.build import project, wheels
+from clusterkit.ops.build import interpreter, project, wheels
 from clusterkit.ops.build.tools import COMPILER_ADVICE, ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 
@@ -155,7 +155,7 @@ class Fetcher:
                 self._pip_download([package], scratch)
             if any(scratch.glob("*.whl")):
                 return
-        python, action = sys.executable, f"building {_label(package)} from source"
+        python, action = interpreter.executable(self.target.python), f"building {_label(package)} from source"
         if package.file and (sdist := package.file.download(scratch)):
             # uv caches the build's own requirements; pip installs them for each package.
             command = ["uv", "build", "--wheel", "--python", python, "--out-dir", str(scratch), str(sdist)]

@@ -1,7 +1,8 @@
 """Build a release on the control machine: archives of wheels that hosts install without a package index.
 
 A release contains the app, the clusterkit runtime and their dependencies. Its id is a digest of the contents,
-so an unchanged app gives the same release. It has one archive per Python version and architecture.
+so an unchanged app gives the same release. It has one archive per Python version and architecture of the
+hosts. The archive also has the wheels of Flower, and an interpreter if the host's does not fit the app.
 """
 
 from __future__ import annotations
@@ -20,7 +21,16 @@ from typing import TYPE_CHECKING, Final
 from packaging.requirements import Requirement
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
-from clusterkit.ops.build import app_wheel, plain_folder, project, repository, wheelhouse, wheels
+from clusterkit.ops.build import (
+    app_wheel,
+    interpreter,
+    plain_folder,
+    project,
+    python_version,
+    repository,
+    wheelhouse,
+    wheels,
+)
 from clusterkit.ops.build.prune import KEEP_DEPLOYED, prune
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
@@ -61,14 +71,14 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     Raises:
         ReleaseError: the app cannot be found or built, or its dependencies are unavailable.
     """
-    _check_source(cluster.app, targets)
+    _check_source(cluster.app)
     lock = cluster.root / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
     builds = cluster.state_dir / "builds"
     builds.mkdir(parents=True, exist_ok=True)
     fingerprint = [_fingerprint(cluster.app), cluster.celery_app, tree_digest(RUNTIME), _file_digest(lock)]
     additions = _additions(cluster)
     fingerprint += [cluster.app.extras, *cluster.app.requirements, repr(additions)]
-    sources = _digest([*fingerprint, str(own_target())])
+    sources = _digest([*fingerprint, cluster.python, interpreter.digest(), str(own_target())])
     # The source fingerprint is only a cache key. The release id is derived from the built contents.
     known = builds / f"sources-{sources}.json"
     if found := _built_before(known, targets):
@@ -76,13 +86,19 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     with tempfile.TemporaryDirectory(dir=builds) as temporary, ThreadPoolExecutor() as pool:
         work = Path(temporary)
         report("building the app and the clusterkit runtime; fetching wheels")
-        app_future = pool.submit(app_wheel.make, cluster.app, cluster.celery_app, work / "app")
+        app_future = pool.submit(python_version.build_app, cluster, targets, work / "app", report)
         runtime = pool.submit(runtime_wheel, cluster.root)
         cache = cluster.root / ".cluster" / "wheels"
         kit = {target: pool.submit(wheels.kit_wheels, lock, cache, target) for target in targets}
-        app = app_future.result()
-        _check_compatible(app.wheel, targets)
+        app, wanted = app_future.result()
+        runs_on = {target: wanted.on(target) for target in targets}
+        _check_compatible(app.wheel, set(runs_on.values()))
+        kit |= {one: pool.submit(wheels.kit_wheels, lock, cache, one) for one in {*runs_on.values()} - {*kit}}
+        for shipped in filter(None, (one.shipped for one in runs_on.values())):
+            report(f"fetching Python {shipped.version} from conda-forge")
+            shipped.archive()
         kit_digests = [_wheel_digest(runtime.result()), _file_digest(lock), repr(additions)]
+        kit_digests += [repr(wanted), interpreter.digest()]
         remarks = list(app.remarks)
         built = _release(builds, _digest([*_contents(app), *kit_digests]), targets)
         missing = {
@@ -97,8 +113,8 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         else:
             inputs = wheelhouse.Inputs(app, runtime.result(), additions, cache / "packages", report)
             packed = [
-                pool.submit(wheelhouse.pack, archive, inputs, kit[target].result(), target)
-                for target, archive in missing.items()
+                pool.submit(wheelhouse.pack, archive, inputs, kit[runs_on[host]].result(), runs_on[host])
+                for host, archive in missing.items()
             ]
             siblings = {
                 str(folder): tree_digest(folder) for done in packed for folder in done.result().siblings
@@ -108,6 +124,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         if siblings:
             built = _release(builds, _digest([built.id, *sorted(siblings.values())]), targets)
         for target, archive in missing.items():
+            wheelhouse.complete(archive, runtime.result(), kit[target].result(), runs_on[target])
             archive.rename(built.archives[target])
         if missing and pinned:
             resolved.write_text(json.dumps({"release": built.id, "beside": siblings, "app": str(app.folder)}))
@@ -127,7 +144,7 @@ def _pools(cluster: Cluster) -> frozenset[str]:
 
 def _additions(cluster: Cluster) -> Additions:
     extras = "[scheduler,traces]" if cluster.traces else "[scheduler]"
-    return Additions(extras, ("flower", "pip", *sorted(_pools(cluster))), cluster.dependency_overrides)
+    return Additions(extras, tuple(sorted(_pools(cluster))), cluster.dependency_overrides)
 
 
 def check_pools(cluster: Cluster, built: Release) -> None:
@@ -142,9 +159,12 @@ def check_pools(cluster: Cluster, built: Release) -> None:
 
 
 def is_outdated(cluster: Cluster, release_id: str) -> bool:
-    """Return whether a release lacks the package for a pool, or contradicts `dependency_overrides`."""
+    """Return whether a release lacks a pool's package, or contradicts `python` or `dependency_overrides`."""
     overrides = {canonicalize_name(one.name): one for one in map(Requirement, cluster.dependency_overrides)}
     archives = existing(cluster, release_id, targets_of(cluster, release_id)).archives
+    pythons = {wheelhouse.shipped_python(archive) or host.python for host, archive in archives.items()}
+    if cluster.python and pythons - {cluster.python}:
+        return True
     return any(
         _pools(cluster) - found.keys()
         or any(found[name] not in one.specifier for name, one in overrides.items() if name in found)
@@ -244,7 +264,7 @@ def _contents(app: App) -> list[str]:
     return [_wheel_digest(app.wheel), app.extras, *app.packages, *map(_file_digest, files)]
 
 
-def _check_source(source: AppSource, targets: Collection[Target]) -> None:
+def _check_source(source: AppSource) -> None:
     path = Path(source.location)
     if source.kind in {"git", "index"}:
         return
@@ -261,7 +281,6 @@ def _check_source(source: AppSource, targets: Collection[Target]) -> None:
                 f"app_source: {error}",
                 next_step="keep the name the wheel was built with: name-version-python-abi-platform.whl",
             ) from None
-        _check_compatible(path, targets)
     elif not plain_folder.is_package(path):
         plain_folder.requirements(path, optional=bool(source.requirements))
 
@@ -274,8 +293,8 @@ def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
         raise ReleaseError(
             f"the app's wheel {wheel.name} is not pure Python, and cannot be installed on hosts with "
             + " or ".join(incompatible),
-            next_step="build it with the hosts' Python (python3 -m pip wheel --no-deps PROJECT) and set "
-            "app_source to that wheel; all hosts must then have the same Python",
+            next_step="set python in the inventory to the wheel's Python version, or build the wheel on a"
+            " machine like the hosts (python3 -m pip wheel --no-deps PROJECT) and set app_source to it",
         )
 
 
@@ -288,8 +307,8 @@ def _fingerprint(source: AppSource) -> str:
     if source.kind == "wheel":
         return _file_digest(path)
     tree = tree_digest(path, () if plain_folder.is_package(path) else plain_folder.ignored(path))
-    lock = app_wheel.lock(path)  # in a monorepo, it is outside the app's folder
-    return _digest([tree, _file_digest(lock)]) if lock else tree
+    outside = (app_wheel.lock(path), python_version.version_file(path))  # as in a monorepo
+    return _digest([tree, *map(_file_digest, filter(None, outside))])
 
 
 def _digest(parts: Iterable[str]) -> str:

@@ -180,7 +180,7 @@ class Resolver:
         roots += [] if request.app_only else [runtime, *additions.packages]
         command = ["uv", "pip", "compile", "--quiet", "--no-header", *request.options]
         command += ["--find-links", str(self.kit)]
-        command += ["--python", sys.executable, "--python-version", target.python]
+        command += ["--python", sys.executable, "--python-version", target.full_version]
         command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
         command += [f"--no-emit-package={name_of(wheel)}" for wheel in (app.wheel, self._runtime)]
         # The app may depend on its own copy of the runtime. Override that with this one.

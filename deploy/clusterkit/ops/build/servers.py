@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 LOCK: Final = "requirements/servers.json"
 #: Paths that RabbitMQ's start scripts can handle. The preflight check requires the same of a cluster's home.
 _PLAIN_PATH: Final = re.compile(r"[\w./+@,=~-]+")
-_RETRY: Final = f"check the network, or set {conda.MIRROR} to a mirror of conda-forge"
 
 
 @contextlib.contextmanager
@@ -73,7 +72,7 @@ def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
         cached(conda.pinned(cluster.root / LOCK), report).save(cluster)
     except conda.UnavailableError as error:
         reason = f"cannot get RabbitMQ and Valkey from conda-forge ({error})"
-        _check_system(reason, f"{_RETRY}; or ")
+        _check_system(reason, f"{conda.RETRY}; or ")
         servers.forget(cluster)
         return (f"{reason}. This cluster uses the machine's own packages until it is destroyed.",)
     return ()
@@ -106,7 +105,7 @@ def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
             raise PreflightError(
                 f"RabbitMQ and Valkey are missing from {installed.prefix}, and cannot be reinstalled from"
                 f" conda-forge ({error}); the cluster needs the same versions that wrote its data",
-                next_step=_RETRY,
+                next_step=conda.RETRY,
             ) from error
         installed.save(cluster)
     return installed

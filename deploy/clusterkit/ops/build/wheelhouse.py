@@ -7,7 +7,6 @@ import re
 import tarfile
 import tempfile
 import tomllib
-import zipfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -15,10 +14,11 @@ from urllib.parse import unquote
 
 from packaging.utils import canonicalize_name
 
+from clusterkit.ops.build import helpers
 from clusterkit.ops.build.app_wheel import build
 from clusterkit.ops.build.packages import CompileError, Fetcher
 from clusterkit.ops.build.resolver import Resolver, pins
-from clusterkit.ops.build.wheels import name_of, version_of
+from clusterkit.ops.build.wheels import metadata, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
         folder = Path(temporary)
         for sibling in siblings:
             inputs.report(f"building {sibling}")
-            build(sibling, folder)
+            build(sibling, folder, resolver.target.builder())
         if missing:
             fetcher = Fetcher(folder, inputs.cache, resolver.target, options, app.folder, inputs.report)
             fetcher.fetch(missing, resolver.files(lines))
@@ -123,6 +123,27 @@ def repack(archive: Path, app: App, earlier: Path) -> None:
         _add_app(tar, app)
 
 
+def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
+    """Append ``helpers/`` to ``archive``, and ``python/`` if the app's ``target`` has its own interpreter.
+
+    ``kit`` has clusterkit's wheels for the host's Python. Raises `ReleaseError` if a download fails.
+    """
+    files = {f"helpers/{wheel.name}": wheel for wheel in (*helpers.wheels(kit), runtime)}
+    if target.shipped:
+        python = target.shipped.archive()
+        files[f"python/{python.name}"] = python
+    with tarfile.open(archive, "a") as tar:
+        for name, path in files.items():
+            tar.add(path, name)
+
+
+def shipped_python(archive: Path) -> str:
+    """Return the version of the interpreter in a release's ``archive``, such as ``3.13``; "" for none."""
+    with tarfile.open(archive) as tar:
+        found = (re.match(r"python/python-(\d+\.\d+)", name) for name in tar.getnames())
+    return next((match[1] for match in found if match), "")
+
+
 def versions(archive: Path) -> dict[str, str]:
     """Return name -> version for the packages that a release's ``archive`` installs for the app."""
     with tarfile.open(archive) as tar:
@@ -136,8 +157,7 @@ def _wheels(tar: tarfile.TarFile) -> list[Path]:
 def _add_app(tar: tarfile.TarFile, app: App) -> None:
     tar.add(app.wheel, arcname=app.wheel.name)
     lists = {
-        # Image builds run pip directly from its wheel, so the release need not install it.
-        "requirements.txt": [_pin(wheel) for wheel in sorted(_wheels(tar)) if name_of(wheel) != "pip"],
+        "requirements.txt": [_pin(wheel) for wheel in sorted(_wheels(tar))],
         # Hosts share all other wheels between releases (role release).
         "app.txt": [app.wheel.name],
     }
@@ -150,11 +170,8 @@ def _add_app(tar: tarfile.TarFile, app: App) -> None:
 def requirements(app: App) -> str:
     """Return a cache key that changes with the app's requirements, but not with its code or version."""
     name = name_of(app.wheel)
-    with zipfile.ZipFile(app.wheel) as wheel:
-        found = [one for one in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", one)]
-        lines = [line for one in found for line in wheel.read(one).partition(b"\n\n")[0].splitlines()]
     parts: list[object] = [name, app.extras, app.packages]
-    parts += [line for line in lines if line.startswith(b"Requires-")]
+    parts += [line for line in metadata(app.wheel).splitlines() if line.startswith("Requires-")]
     files = [path for path in (app.requirements, app.lock, app.folder and app.folder / "uv.toml") if path]
     for path in files:  # included files are appended during the loop
         text = path.read_text(errors="replace") if path.is_file() else ""

@@ -12,8 +12,9 @@ import ssl
 import sys
 import tempfile
 import tomllib
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.client import HTTPException
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,7 @@ from packaging.requirements import Requirement
 from packaging.tags import compatible_tags, cpython_tags
 from packaging.utils import canonicalize_name, parse_wheel_filename
 
+from clusterkit.ops.build import interpreter
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 
@@ -47,6 +49,8 @@ class Target:
 
     python: str
     machine: str
+    shipped: interpreter.Interpreter | None = field(default=None, compare=False, repr=False)
+    """The interpreter that comes with the release, or None for the host's own."""
 
     def __str__(self) -> str:
         return f"cp{self.python.replace('.', '')}-{self.machine}"
@@ -56,6 +60,15 @@ class Target:
         """The Python version as (major, minor)."""
         major, minor = self.python.split(".")
         return int(major), int(minor)
+
+    @property
+    def full_version(self) -> str:
+        """The Python version with its patch level, which counts as 0 for a host's own Python."""
+        return self.shipped.version if self.shipped else f"{self.python}.0"
+
+    def builder(self) -> str:
+        """Return the interpreter to build a project with. Download it only if the release ships it anyway."""
+        return interpreter.executable(self.python) if self.shipped else sys.executable
 
     @property
     def platforms(self) -> list[str]:
@@ -98,6 +111,13 @@ class Target:
 def own_target() -> Target:
     """Return the Python version and CPU architecture of the running interpreter."""
     return Target(f"{sys.version_info.major}.{sys.version_info.minor}", platform.machine())
+
+
+def metadata(wheel: Path) -> str:
+    """Return the header fields of a wheel's METADATA file, one per line."""
+    with zipfile.ZipFile(wheel) as archive:
+        found = [one for one in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", one)]
+        return "".join(archive.read(one).partition(b"\n\n")[0].decode(errors="replace") for one in found)
 
 
 def name_of(wheel: Path) -> str:
@@ -246,7 +266,7 @@ def pip_download(
         ReleaseError: pip failed. The message starts with ``action``.
     """
     platforms = [option for tag in target.platforms for option in ("--platform", tag)]
-    python = ["--python-version", target.python, "--implementation", "cp", *platforms]
+    python = ["--python-version", target.full_version, "--implementation", "cp", *platforms]
     command = [sys.executable, "-m", "pip", "download", "--no-deps", "--only-binary=:all:", *python]
     with requirements_file(lines) as name:
         run([*command, "-d", str(folder), "-r", name], action, folder=source)

@@ -25,7 +25,7 @@ _MANAGED: Final = (
 #: Excluded names: files that the services write themselves, and the many files of a release.
 _EXCLUDED: Final = (
     *("data*", "log", "state", "run", "tmp", "appendonlydir", "*.rdb", "*.aof", "valkey.conf"),
-    *("sentinel.conf", "supervisord.pid", "supervisord.sock*", "wheels", "venv"),
+    *("sentinel.conf", "supervisord.pid", "supervisord.sock*", "wheels", "venv", "python-3.*"),
 )
 #: Paths outside the cluster's home that clusterkit writes to with systemd.
 _OUTSIDE: Final = (

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.build import app_wheel, plain_folder, project
+from clusterkit.ops.build import app_wheel, plain_folder, project, python_version
 from clusterkit.ops.inventory.model import app_source
 from clusterkit.runtime.errors import BadInputError
 
@@ -64,8 +64,8 @@ class Source:
     def dependency_files(self) -> set[Path]:
         """Return the existing files that declare or pin the app's dependencies."""
         found = {path for pattern in _DEPENDENCY_FILES for path in self.folder.glob(pattern)}
-        lock = app_wheel.lock(self.folder)
-        return found | {lock} if lock else found
+        outside = (app_wheel.lock(self.folder), python_version.version_file(self.folder))
+        return found | {path for path in outside if path}
 
 
 @dataclass(frozen=True)

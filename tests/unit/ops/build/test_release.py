@@ -31,6 +31,7 @@ def cluster(tmp_path: Path, source: str, pool: str = "gevent") -> Any:
         root=ROOT,
         state_dir=tmp_path / "state",
         traces="",
+        python="",
         service_backend="systemd",
         worker_nodes=[SimpleNamespace(pool=pool)],
         dependency_overrides=(),
@@ -122,8 +123,9 @@ def test_caches_the_runtime_wheel_for_all_clusters(monkeypatch: pytest.MonkeyPat
 
 def test_archive_has_everything_a_host_installs(built: tuple[Path, Release]) -> None:
     found = names(built[1].archives[OWN])
-    for wanted in ("plain-1-", "clusterkit_runtime-", "celery-5.7", "pip-", "flower-", "requirements.txt"):
+    for wanted in ("plain-1-", "clusterkit_runtime-", "celery-5.7", "helpers/flower-", "requirements.txt"):
         assert any(name.startswith(wanted) for name in found), wanted
+    assert not [name for name in found if name.startswith(("flower", "tornado", "helpers/gevent", "python/"))]
 
 
 def test_one_release_has_an_archive_per_python(

@@ -1307,3 +1307,11 @@ def test_make_commands_name_the_cluster_unless_it_is_the_default(
         "fix it; make cluster-logs CLUSTER=example SERVICE=rabbitmq, then make cluster-up CLUSTER=example"
     )
     assert load("local", ROOT).named(advice) == advice
+
+
+def test_accepts_only_supported_python_versions(inventory: Inventory) -> None:
+    inventory.settings(python="3.13")
+    assert inventory.load().python == "3.13"
+    inventory.settings(python="'3.10'")
+    with pytest.raises(InventoryError, match=r"unsupported Python version '3\.10'"):
+        inventory.load()

@@ -15,6 +15,9 @@ from clusterkit.ops.inventory.yaml_source import describe_value
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+#: The Python versions that an app can run on, oldest first.
+PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 _QUEUE = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,99}")
 _APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*(:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*)?")
@@ -63,6 +66,12 @@ def _app_name(value: str) -> str:
         hint = f"Did you mean {guess!r}?" if _APP.fullmatch(guess) else "Use the value you pass to celery -A"
         raise ValueError(f"invalid app name {value!r}. {hint}")
     return value
+
+
+def _python(value: Any) -> str:
+    if str(value) not in {"", *PYTHONS}:  # YAML reads an unquoted 3.13 as a number
+        raise ValueError(f"unsupported Python version {value!r}: use one of {', '.join(PYTHONS)}")
+    return str(value)
 
 
 def _outbox(value: str) -> str:
@@ -134,6 +143,7 @@ Directories = Annotated[
     tuple[Annotated[str, AfterValidator(app_requirements.directory)], ...], Field(strict=False)
 ]
 AppName = Annotated[str, AfterValidator(_app_name)]
+PythonVersion = Annotated[str, BeforeValidator(_python)]
 Outbox = Annotated[str, AfterValidator(_outbox)]
 CollectorUrl = Annotated[str, AfterValidator(_collector)]
 IpAddress = Annotated[str, AfterValidator(_ip_address)]

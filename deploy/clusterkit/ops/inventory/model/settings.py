@@ -24,6 +24,7 @@ from clusterkit.ops.inventory.model.fields import (
     Networks,
     Outbox,
     Packages,
+    PythonVersion,
     QueueName,
 )
 from clusterkit.ops.inventory.model.ports import HIGHEST_PORT_BASE, LOWEST_PORT_BASE, Ports, default_ports
@@ -60,6 +61,11 @@ class Settings(Model):
     dependency_overrides: Requirements = ()
     """Requirements, such as `redis==5.2.1`, that replace every other requirement for the same package,
     including its extras and its locked version. Use them if a package declares wrong limits."""
+
+    python: PythonVersion = ""
+    """The Python version that runs the app, from `"3.11"` to `"3.14"`. By default, the app's
+    `.python-version` or `requires-python` decides. A host whose own Python does not fit gets an interpreter
+    with the release."""
 
     environment: Environment = Field(default={})
     """Environment variables for the app, as `NAME: value`. They are set for worker nodes, the scheduler and

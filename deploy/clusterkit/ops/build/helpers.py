@@ -1,0 +1,32 @@
+"""Select the wheels for Flower and the metrics exporter.
+
+These helpers do not import the app. They get clusterkit's pinned versions, whatever the app requires.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from clusterkit.ops.build.wheels import metadata, name_of
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+_PACKAGES: Final = ("celery", "flower", "prometheus-client", "redis")
+#: A dependency that belongs to no extra.
+_DEPENDENCY: Final = re.compile(r"^Requires-Dist: (?!.*\bextra\b)(.*\S)", re.MULTILINE)
+
+
+def wheels(kit: Path) -> list[Path]:
+    """Return the helpers' wheels from ``kit``, the folder of clusterkit's pinned wheels for one platform."""
+    offered = {name_of(path): path for path in kit.glob("*.whl")}
+    found = [offered.pop(name) for name in _PACKAGES]
+    for wheel in found:  # dependencies are appended during the loop
+        # The folder lacks the dependencies of other platforms, so markers need no evaluation.
+        names = (canonicalize_name(Requirement(line).name) for line in _DEPENDENCY.findall(metadata(wheel)))
+        found += [offered.pop(name) for name in names if name in offered]
+    return sorted(found)

@@ -1,0 +1,140 @@
+"""Choose the Python that runs the app on each kind of host, and build the app's wheel for it.
+
+A host's own Python is used if it fits. Otherwise the release gets the fitting interpreter whose version is
+closest to the host's: for ``>=3.12`` that is the oldest one, for which the most packages have wheels.
+"""
+
+from __future__ import annotations
+
+import email
+import hashlib
+import json
+import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from packaging.specifiers import InvalidSpecifier, SpecifierSet
+
+from clusterkit.ops.build import app_wheel, interpreter, plain_folder, wheels
+from clusterkit.ops.build.tools import run
+from clusterkit.ops.build.wheels import Target
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.model.fields import PYTHONS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+    from pathlib import Path
+
+    from clusterkit.ops.build.app_wheel import App
+    from clusterkit.ops.inventory.model import Cluster
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """The limits on the app's Python version. An empty string sets no limit."""
+
+    setting: str = ""
+    """The inventory's `python`, such as ``3.13``."""
+    required: str = ""
+    """The app's ``requires-python``, such as ``>=3.12``."""
+    preferred: tuple[str, ...] = ()
+    """Further version specifiers. Each applies unless it contradicts the limits before it."""
+
+    def on(self, host: Target) -> Target:
+        """Return the app's platform on ``host``. Raise `ReleaseError` if no available version fits."""
+        builds = {version: interpreter.pinned(version, host.machine) for version in PYTHONS}
+        offered = [host, *(Target(version, host.machine, one) for version, one in builds.items() if one)]
+        allowed = _matching(offered, self.required)
+        fitting = [one for one in allowed if self.setting in {"", one.python}]
+        if not fitting:
+            wanted = [f"python is {self.setting}"] * bool(self.setting)
+            wanted += [f"the app requires Python {self.required}"] * bool(self.required)
+            versions = " or ".join(sorted({one.python for one in allowed or offered}))
+            change = "set python in the inventory to" if allowed else "make the app's requires-python allow"
+            raise ReleaseError(
+                f"no Python for {host.machine} fits: {', and '.join(wanted)}",
+                next_step=f"{change} {versions}",
+            )
+        for specifier in self.preferred:
+            fitting = _matching(fitting, specifier) or fitting
+        return min(fitting, key=lambda one: abs(one.version[1] - host.version[1]))
+
+
+def _matching(targets: list[Target], specifier: str) -> list[Target]:
+    try:
+        return [one for one in targets if one.full_version in SpecifierSet(specifier)]
+    except InvalidSpecifier:  # pip ignores these too
+        return targets
+
+
+def build_app(
+    cluster: Cluster, hosts: Collection[Target], work: Path, report: Callable[[str], None]
+) -> tuple[App, Wanted]:
+    """Build the app's wheel in ``work``. Return the app and the limits on its Python version.
+
+    Raises:
+        ReleaseError: no Python fits, the interpreter cannot be downloaded, or the app cannot be built.
+    """
+    packages = () if cluster.python else of_packages(cluster.app.requirements, cluster.state_dir / "builds")
+
+    def limits(folder: Path | None, required: str) -> Wanted:
+        return Wanted(cluster.python, required, (*packages, of_version_file(folder) if folder else ""))
+
+    def builder(folder: Path) -> str:
+        required = plain_folder.pyproject(folder).get("project", {}).get("requires-python", "")
+        target = limits(folder, required).on(min(hosts))
+        if target.shipped:
+            report(f"building the app with Python {target.full_version} from conda-forge")
+        return target.builder()
+
+    app = app_wheel.make(cluster.app, cluster.celery_app, work, builder)
+    metadata = email.message_from_string(wheels.metadata(app.wheel))
+    wanted = limits(app.folder, metadata.get("Requires-Python", ""))
+    # Only the first build reveals extension modules, and the limits in a setup.py.
+    target = wanted.on(min(hosts))
+    if app.folder and not target.takes(app.wheel):
+        report(f"compiling the app for Python {target.python}")
+        python = interpreter.executable(target.python)
+        app = replace(app, wheel=app_wheel.build(app.folder, work / "compiled", python))
+    return app, wanted
+
+
+def version_file(folder: Path) -> Path | None:
+    """Return the ``.python-version`` file that applies to the project in ``folder``, if any."""
+    return app_wheel.find_upwards(folder, [".python-version"])
+
+
+def of_version_file(folder: Path) -> str:
+    """Return a specifier for the first CPython version in ``.python-version``, without its patch level."""
+    path = version_file(folder)
+    text = path.read_text(errors="replace") if path else ""
+    match = re.search(r"^\s*(?:c?python[-@]?)?(3\.\d+)", text, re.MULTILINE)
+    return f"=={match[1]}.*" if match else ""
+
+
+def of_packages(requirements: tuple[str, ...], cache: Path) -> tuple[str, ...]:
+    """Return the ``requires-python`` of the first of ``requirements``, and of those with an exact version.
+
+    For the others, the resolver can choose a version that fits. Answers are kept in the folder ``cache``.
+    """
+    deciding = [*requirements[:1], *(one for one in requirements[1:] if "==" in one)]
+    with ThreadPoolExecutor() as pool:
+        return tuple(pool.map(partial(_requires_python, cache), deciding))
+
+
+def _requires_python(cache: Path, requirement: str) -> str:
+    path = cache / f"python-{hashlib.sha256(requirement.encode()).hexdigest()[:12]}.txt"
+    if not path.exists():
+        # uv ignores upper limits, and does not print this field. Wheels only, so that no setup.py runs.
+        command = [sys.executable, "-m", "pip", "install", "--dry-run", "--quiet", "--report=-", "--no-deps"]
+        command += ["--only-binary=:all:", "--ignore-installed", "--ignore-requires-python", "--retries=1"]
+        try:
+            with wheels.requirements_file([requirement]) as name:
+                found = json.loads(run([*command, "-r", name], ""))["install"]
+        except ReleaseError:  # the resolver reports the cause, or knows another index
+            return ""
+        path.write_text("".join(one["metadata"].get("requires_python", "") for one in found))
+    return path.read_text()

@@ -1,0 +1,37 @@
+"""Under systemd, an app runs on a shipped interpreter, and a rollback returns to the host's."""
+
+from __future__ import annotations
+
+import pytest
+from harness import WAIT_TIMEOUT
+from labcluster import LAB, LabCluster, new_lab
+
+
+def interpreters(lab: LabCluster, user: str) -> set[str]:
+    """Return the executables of the Python processes of the service user clusterkit-``user``."""
+    # As that user: root in a container may not read the links of other users' processes.
+    found = lab.on("h1", f"runuser -u clusterkit-{user} -- readlink /proc/[0-9]*/exe", code=None)
+    return {path for path in found.split() if "python" in path}
+
+
+@pytest.mark.long
+def test_runs_the_app_on_a_shipped_python_and_rolls_back() -> None:
+    with new_lab(f"{LAB}-python", "HOSTS=1") as lab:
+        lab.up()
+        own = {"/usr/bin/python3.13"}
+        flower = "systemctl show --property MainPID clusterkit-flower clusterkit-metrics"
+        before = lab.on("h1", flower)
+        with lab.variables.open("a") as file:
+            file.write('\npython: "3.12"\n')
+        lab.make("cluster-release")
+        lab.healthy()
+        (shipped,) = interpreters(lab, "scheduler")
+        assert shipped.startswith("/opt/clusterkit/releases/pythons/python-3.12.")
+        assert shipped in interpreters(lab, "worker")
+        assert (interpreters(lab, "flower"), lab.on("h1", flower)) == (own, before)
+        assert lab.producer().send_task("tasks.probes.echo", [7]).get(timeout=WAIT_TIMEOUT) == 7
+        unsafe = r"find /opt/clusterkit/releases/pythons ! -type l \( ! -user root -o -perm /022 \)"
+        assert not lab.on("h1", unsafe)
+        lab.make("cluster-rollback")
+        lab.healthy()
+        assert interpreters(lab, "scheduler") == own
