@@ -91,9 +91,18 @@ requirements: .venv/.ready ## Pin the newest releases that requirements/*.in all
 	@.venv/bin/python -m clusterkit.ops.build.conda requirements/servers.in requirements/servers.json
 	@.venv/bin/python -m clusterkit.ops.build.interpreter
 
-# The virtual environment is created on first use and updated when a pinned requirement changes.
+# The virtual environment is created on first use, updated when a pinned requirement changes, and replaced when PYTHON=
+# names another interpreter. `make newest` uses PYTHON= for an environment of its own.
+replace :=
+prefix_of = $(shell '$(subst ','\'',$(1))' -c 'import os, sys; print(os.path.realpath(sys.base_prefix), sys.version)' 2>/dev/null)
+ifneq ($(and $(filter PYTHON,$(typed)),$(value PYTHON),$(filter-out newest,$(MAKECMDGOALS))),)
+ifneq ($(call prefix_of,$(value PYTHON)),$(call prefix_of,.venv/bin/python))
+.PHONY: .venv/.ready
+replace := --replace
+endif
+endif
 .venv/.ready: requirements/bootstrap.txt requirements/control.txt pyproject.toml deploy/pyproject.toml deploy/bootstrap
-	@PYTHON='$(subst ','\'',$(value PYTHON))' deploy/bootstrap requirements/control.txt
+	@PYTHON='$(subst ','\'',$(value PYTHON))' deploy/bootstrap $(replace) requirements/control.txt
 	@touch $@
 
 .venv/.ready-dev: .venv/.ready requirements/dev.txt

@@ -40,6 +40,7 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (folder / file).touch()
     (folder / ".venv/bin/python").write_text(STUB_PYTHON.format(python=sys.executable))
     (folder / ".venv/bin/python").chmod(0o755)
+    (folder / "deploy/bootstrap").chmod(0o755)
     (folder / ".venv/.ready").touch()
     return folder
 
@@ -249,3 +250,20 @@ def test_messages_suggest_make_targets_not_cli_commands() -> None:
             if re.search(r"\bclusterkit (queue|dlq|cluster|broker|lab|drill|compose) [a-z]", node.value)
         ]
     assert wrong == []
+
+
+def test_replaces_the_environment_only_for_another_interpreter(checkout: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(checkout, tmp_path / "checkout")
+    (folder / ".venv/bin/python").unlink()
+    (folder / ".venv/bin/python").symlink_to(sys.executable)
+    (folder / "requirements/dev.txt").touch()
+
+    def is_replaced(*words: str) -> bool:
+        environment = {"PATH": os.environ["PATH"], "PYTHON": "/set/for/another/tool"}
+        plan = subprocess.check_output(["make", "--dry-run", *words], cwd=folder, env=environment, text=True)
+        return "deploy/bootstrap --replace" in plan
+
+    assert is_replaced("cluster-up", "PYTHON=/another/python")
+    assert not is_replaced("cluster-up", f"PYTHON={sys.executable}")
+    assert not is_replaced("cluster-up")
+    assert not is_replaced("newest", "PYTHON=/another/python")
