@@ -1310,8 +1310,8 @@ def test_make_commands_name_the_cluster_unless_it_is_the_default(
 
 
 def test_accepts_only_supported_python_versions(inventory: Inventory) -> None:
-    inventory.settings(python="3.13")
+    inventory.settings(python="python: 3.13")
     assert inventory.load().python == "3.13"
-    inventory.settings(python="'3.10'")
+    inventory.settings(python="python: '3.10'")
     with pytest.raises(InventoryError, match=r"unsupported Python version '3\.10'"):
         inventory.load()
