@@ -104,6 +104,7 @@ nav:
       - glossary.md
   - Explanation:
       - promises.md
+      - versions.md
       - architecture.md
       - performance.md
       - celery-extensions.md

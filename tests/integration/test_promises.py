@@ -364,7 +364,7 @@ def test_chord_finishes_when_the_process_of_its_last_part_dies(app: Celery, stor
     # gevent, the whole node exits.
     steps = [
         ("default", "on_chord_part_return"),
-        ("batches", "_chord_claim_extend_script"),
+        ("batches", "restore_group"),
         ("gevent", "on_chord_part_return"),
     ]
     chords = [(step, sent(queue, step)) for queue, step in steps]

@@ -229,3 +229,9 @@ def unwritable(admin: Any) -> Iterator[None]:
         admin.config_set("save", "")
         obstacle.rmdir()
         admin.save()  # clears the error for the next test
+
+
+def error_count(admin: Any, reply: str) -> int:
+    """Return how often a server has sent the error ``reply``, such as OOM."""
+    found = admin.info("errorstats").get(f"errorstat_{reply}", {"count": 0})
+    return int(found.removeprefix("count=") if isinstance(found, str) else found["count"])  # redis-py 5

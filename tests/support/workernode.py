@@ -11,7 +11,6 @@ from typing import Any
 import billiard.pool
 from celery import Celery, _state, bootsteps
 from celery.result import allow_join_result
-from celery.worker import state
 from fuzz import Fuzzed
 from kombu.asynchronous import get_event_loop, set_event_loop
 from kombu.message import Message
@@ -110,4 +109,6 @@ class Node:
         return self.channel.settled.get(number, "nothing")
 
     def is_scheduled(self, message: Message) -> bool:
-        return any(request.message is message for request in state.scheduled_requests.copy())
+        return any(
+            getattr(arg, "message", None) is message for one in self.hub.timer.queue for arg in one.entry.args
+        )

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any
 import celery.worker.consumer
 import celery.worker.pidbox
 from amqp import spec
-from celery.concurrency.prefork import _run_ready_callbacks
+from kombu.asynchronous import get_event_loop, set_event_loop
+
+from clusterkit.runtime._compat import backport_worker, internals, versions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,17 +23,21 @@ if TYPE_CHECKING:
     from celery.worker import WorkController
     from kombu import Connection
 
+_Consumer: Any = versions.base_class(celery.worker.consumer.Consumer, backport_worker.Consumer)
 
-class BaseConsumer(celery.worker.consumer.Consumer):
+
+class BaseConsumer(_Consumer):
     """Celery's consumer, with public methods that subclasses override instead of its private methods."""
-
-    flush_events = celery.worker.consumer.Consumer._flush_events
 
     def __init__(self, *args: Any, app: Celery, **kwargs: Any) -> None:
         timeout = app.conf.broker_connection_timeout
         super().__init__(*args, app=app, **kwargs)
         # Celery 5.7 clears it for a defect that gevent has since fixed. Connecting could then take minutes.
         app.conf.broker_connection_timeout = timeout
+
+    def flush_events(self) -> None:
+        """Send the buffered task events."""
+        self._flush_events()
 
     def on_rate_limited(self, request: Any, bucket: Any) -> None:
         """Handle a request whose task has a rate limit."""
@@ -67,9 +73,24 @@ def slot_waiters(semaphore: Any) -> deque[Any]:
 
 
 def run_timers(hub: Any) -> None:
-    """Fire the due timers and ready callbacks of an event loop that is no longer running."""
+    """Fire the due timers and send the acknowledgements of an event loop that is no longer running."""
     hub.fire_timers()
-    _run_ready_callbacks(hub)
+    for call in hub._pop_ready():
+        if internals.settles_message(getattr(call, "fun", None)):
+            call()  # logs its errors
+        else:
+            hub.call_soon(call)
+
+
+def delegate_timers(pool: Any) -> bool:
+    """Return True if a stopping ``pool`` does the work of `run_timers`. Otherwise it fires no timer at all.
+
+    Only the prefork pool of Celery 5.7 does, and only until a reconnect unsets the current event loop. The
+    pool of Celery 5.6 would fire the timers, but hold back all acknowledgements until its last task finishes.
+    """
+    if versions.NEEDS_BACKPORTS:
+        set_event_loop(None)
+    return bool(pool.uses_semaphore and get_event_loop())
 
 
 def drop_cancelled_timers(timer: Any) -> None:

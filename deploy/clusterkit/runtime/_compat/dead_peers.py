@@ -36,6 +36,7 @@ def patch_dead_connections() -> None:
         (_AbstractTransport, "read_frame", _reset_on_timeout),
         (_AbstractTransport, "write", _reset_on_timeout),
         (_AbstractTransport, "_connect", _avoid_failed),
+        (SSLTransport, "_setup_transport", _limit_handshake),
         (amqp.Connection, "collect", _record_failure),
     ):
         method = getattr(owner, name)
@@ -74,6 +75,16 @@ def _avoid_failed(connect: Callable[..., None]) -> Callable[..., None]:
                 if address == addresses[-1]:
                     raise
         return None
+
+    return call
+
+
+def _limit_handshake(set_up: Callable[..., None]) -> Callable[..., None]:
+
+    @functools.wraps(set_up)
+    def call(transport: Any) -> None:
+        transport.sock.settimeout(transport.connect_timeout)  # py-amqp 5.1 would wait forever
+        set_up(transport)
 
     return call
 

@@ -11,43 +11,44 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.app import base
-from kombu.transport.native_delayed_delivery import (
-    MAX_LEVEL,
-    MAX_NUMBER_OF_BITS_TO_USE,
-    calculate_routing_key,
-    level_name,
-)
 
+from clusterkit.runtime._config.queues import DELAY, DELAY_EXCHANGE, DELAY_LEVELS
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from celery import Celery
 
 #: In seconds: 8.5 years.
-MAX_DELAY: Final = 2**MAX_NUMBER_OF_BITS_TO_USE - 1
-_DELAY_EXCHANGE: Final = level_name(MAX_LEVEL)
+MAX_DELAY: Final = 2**DELAY_LEVELS - 1
 
 
 def patch_delay_limits() -> None:
     """Make Celery treat a task delay below one second as one second, and reject one above `MAX_DELAY`."""
-    base.calculate_routing_key = _routing_key
+    base.calculate_routing_key = delayed_key
 
 
 def round_up(app: Celery, message: Any, options: dict[str, Any]) -> None:
     """Add a second to the delay in the publish ``options`` if ``message`` would arrive before its ETA."""
-    if getattr(options.get("exchange"), "name", None) != _DELAY_EXCHANGE:
+    if getattr(options.get("exchange"), "name", None) != DELAY_EXCHANGE:
         return
     eta = (message.headers or message.body).get("eta")  # protocol 1 has no headers
-    *bits, key = options["routing_key"].split(".", MAX_NUMBER_OF_BITS_TO_USE)
+    *bits, key = options["routing_key"].split(".", DELAY_LEVELS)
     seconds = int("".join(bits), 2)
     if eta and (datetime.fromisoformat(eta) - app.now()).total_seconds() > seconds:
-        options["routing_key"] = _routing_key(seconds + 1, key)
+        options["routing_key"] = delayed_key(seconds + 1, key)
 
 
-def _routing_key(countdown: int, routing_key: str) -> str:
+def delayed_key(countdown: int, routing_key: str) -> str:
+    """Return ``routing_key`` with a delay of ``countdown`` seconds (at least 1) in place of any earlier one.
+
+    kombu 5.5 keeps the earlier delay, so the key grows until it exceeds AMQP's limit of 255 bytes.
+
+    Raises:
+        BadInputError: ``countdown`` exceeds `MAX_DELAY`.
+    """
     if countdown > MAX_DELAY:
         raise BadInputError(
             f"a task cannot be delayed by {countdown:,} s: the maximum is {MAX_DELAY:,} s (8.5 years)",
             next_step="store the date in a database, and check for due dates with a periodic task",
         )
-    return str(calculate_routing_key(max(countdown, 1), routing_key))
+    return ".".join([*format(max(countdown, 1), "b").zfill(DELAY_LEVELS), DELAY.sub("", routing_key)])

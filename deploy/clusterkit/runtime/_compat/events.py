@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import celery.events.dispatcher
 from celery.events import event as celery_event
 from celery.utils.log import get_logger
+from celery.utils.time import utcoffset
 
 if TYPE_CHECKING:
     import kombu
@@ -71,7 +72,8 @@ class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
         make = fields.pop("Event", celery_event.Event)
         if not self.enabled or (self.groups and celery_event.group_from(type) not in self.groups):
             return
-        event = self._prepare_event(type, fields, blind=blind, Event=make)
+        clock = None if blind else self.clock.forward()
+        event = make(type, hostname=self.hostname, utcoffset=utcoffset(), pid=self.pid, clock=clock, **fields)
         self.waiting.append((event, type.replace("-", ".")))
         self._wake.set()
         if self._sender is None:
@@ -105,6 +107,12 @@ class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
         super().disable()
         self._wake.set()
 
+    def close(self) -> None:
+        """Stop sending. Before Celery 5.7, a stopping worker calls this method instead of `disable`."""
+        if self.enabled:
+            self.disable()
+        super().close()
+
     def _start_sender(self) -> None:
         self._wake.set()
         self._sender = threading.Thread(
@@ -136,7 +144,7 @@ class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
         self._sending_since = time.monotonic()
         self._publish(event, producer, key)
         if self._outbound_buffer:  # the connection is down
-            self.waiting.extendleft(reversed(self._outbound_buffer))
+            self.waiting.appendleft((event, key))
             self._outbound_buffer.clear()
             with contextlib.suppress(Exception):
                 connection.collect()

@@ -59,6 +59,18 @@ def semaphore_of(pool: BasePool) -> Any:
     return pool._pool.sem if hasattr(pool._pool, "sem") else pool._pool._semaphore
 
 
+def resize(pool: BasePool, size: int) -> None:
+    """Set the concurrency of a gevent or eventlet ``pool``.
+
+    Before Celery 5.7, ``grow`` wakes no waiting task, and on gevent it leaves ``pool.limit`` unchanged.
+    """
+    slots, change = semaphore_of(pool), size - pool.limit
+    pool.limit = pool._pool.size = size
+    slots.counter += min(change, 0)
+    for _ in range(change):
+        slots.release()
+
+
 def wait_for_eventlet(sender: BasePool, **_: Any) -> None:
     """Wait until the eventlet pool ``sender`` has no running tasks, without eventlet's hang-prone wait."""
     while sender._pool.running():

@@ -12,6 +12,8 @@ from celery import states
 from celery.app.trace import TraceInfo
 from celery.canvas import Signature, _chain, group
 
+from clusterkit.runtime._compat import internals
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
@@ -42,7 +44,7 @@ def _fail_canvas_on_ignore(info: TraceInfo, task: Any, request: Any, **options: 
     error = RuntimeError(f"{task.name} raised Ignore, so it has no result")
     if request.chord:
         task.backend.on_chord_part_return(request, states.FAILURE, error)
-    task.backend._fail_chain(request.chain, error)
+    internals.fail_chain(task.backend, request.chain, error)
 
 
 def _freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncResult:

@@ -1,17 +1,29 @@
-"""Wraps private attributes of Celery, py-amqp and redis-py, so that the rest of clusterkit avoids them."""
+"""Wraps the names of Celery and its libraries that are private, or that differ between versions."""
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Any
 
+import billiard.common
+import celery.backends.base
 from amqp import Message, spec
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from billiard.exceptions import WorkerLostError
+from celery import states
+from celery.app.task import Context
 from celery.canvas import _chain
+from celery.utils.log import get_logger
 
 if TYPE_CHECKING:
     from celery.result import AsyncResult
 
+logger = get_logger(__name__)
+
 #: The class of all chains. ``celery.chain`` is only a subclass that creates them.
 Chain = _chain
+#: Return a stored result without its compression. Celery compresses results from 5.7 on.
+decompress_result = getattr(celery.backends.base, "decompress_payload", bytes)
 
 
 def unwrap_proxy(proxy: Any) -> Any:
@@ -29,14 +41,34 @@ def converts_arguments(task: Any) -> bool:
     return getattr(task, "_dump_pydantic_arguments", None) is not None
 
 
-def fail_chain(backend: Any, chain: Any, error: BaseException, **options: Any) -> None:
+def fail_chain(backend: Any, chain: Any, error: BaseException, state: str = states.FAILURE) -> None:
     """Store ``error`` for the remaining tasks of ``chain``, as ``mark_as_failure`` does."""
-    backend._fail_chain(chain, error, **options)
+    if hasattr(backend, "_fail_chain"):  # Celery 5.7
+        backend._fail_chain(chain, error, state=state)
+        return
+    for signature in chain or ():
+        options = signature.get("options") or {}
+        request = Context({**signature, **options}, id=options.get("task_id"), group=options.get("group_id"))
+        if request.id:
+            backend.store_result(request.id, error, state, request=request)
+        if request.chord:
+            backend.on_chord_part_return(request, state, error)
+        if signature.get("subtask_type") == "chord" and (body := signature["kwargs"].get("body")):
+            fail_chain(backend, [body], error, state)
 
 
 def call_errbacks(backend: Any, request: Any, error: BaseException) -> None:
     """Call the error callbacks of ``request``, as ``mark_as_failure`` does."""
     backend._call_task_errbacks(request, error, None)
+
+
+def without_errbacks(errbacks: list[Any], unwanted: list[Any]) -> list[Any]:
+    """Return ``errbacks`` without ``unwanted``. Before Celery 5.7, a group's copies have an extra option."""
+
+    def comparable(errback: Any) -> dict[str, Any]:
+        return {**errback, "options": {**errback.get("options", {}), "immutable": None}}
+
+    return [one for one in errbacks if comparable(one) not in map(comparable, unwanted)]
 
 
 def encode_properties(message: Message) -> bytes:
@@ -55,3 +87,57 @@ def decode_properties(encoded: bytes) -> Message:
 def redis_socket(connection: Any) -> Any:
     """Return the socket of a redis-py connection."""
     return connection._sock
+
+
+def snapshot(requests: Any) -> set[Any]:
+    """Return a copy of one of the sets in ``celery.worker.state``, which pool threads modify concurrently."""
+    while True:
+        try:
+            return set(requests)
+        except RuntimeError:  # changed size during iteration
+            continue
+
+
+def exception_of(exc_info: ExceptionInfo) -> BaseException:
+    """Return the exception in ``exc_info``, without billiard's wrapper."""
+    exception: BaseException = exc_info.exception
+    return exception.exc if isinstance(exception, ExceptionWithTraceback) else exception
+
+
+def cancel_task(request: Any, pool: Any) -> None:
+    """Terminate a task whose message the broker has requeued. A task in a thread cannot be terminated."""
+    logger.warning("cancelling task %s[%s]: the broker has requeued its message", request.name, request.id)
+    try:
+        request.cancel(pool)
+    except Exception as error:  # noqa: BLE001 - the other tasks must still be cancelled
+        logger.warning("cannot cancel task %s[%s], so it keeps running: %r", request.name, request.id, error)
+
+
+def worker_lost(cause: BaseException) -> ExceptionInfo:
+    """Return the failure that billiard reports for a task whose process died."""
+    try:
+        raise WorkerLostError(f"Worker exited prematurely: {type(cause).__name__}.")  # noqa: TRY301 - for its traceback
+    except WorkerLostError:
+        return ExceptionInfo()
+
+
+def is_process_terminating() -> bool:
+    """Return whether this pool process has received a signal to exit."""
+    return bool(billiard.common._should_have_exited[0])
+
+
+def ignores_result(task: Any, request: Context) -> bool:
+    """Return the ``ignore_result`` option of the call ``request``, or else that of its ``task``."""
+    of_call = vars(request).get("ignore_result")
+    return bool(task.ignore_result if of_call is None else of_call)
+
+
+def settles_message(function: Any) -> bool:
+    """Return whether ``function`` is the method with which Celery acknowledges or rejects a message."""
+    return getattr(function, "__name__", "") in {"ack_log_error", "reject_log_error"}
+
+
+def set_socket_timeout(connection: Any, seconds: float) -> None:
+    """Limit each read and write of a kombu ``connection`` to ``seconds``, if the connection is open."""
+    with contextlib.suppress(AttributeError, OSError):
+        connection._connection._transport.sock.settimeout(seconds)

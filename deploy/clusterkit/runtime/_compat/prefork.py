@@ -19,6 +19,7 @@ from billiard.pool import RUN
 from celery.concurrency.asynpool import AsynPool
 from celery.utils.log import get_logger
 
+from clusterkit.runtime._compat import backport_worker, versions
 from clusterkit.runtime._util.memory import resident
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
+_Pool: Any = versions.base_class(AsynPool, backport_worker.Pool)
 _KIB: Final = 1024
 #: Seconds between checks whether an exiting process has exited.
 _POLL_INTERVAL: Final = 0.1
@@ -54,7 +56,7 @@ def _counted(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     return function(*args, **kwargs)
 
 
-class Pool(AsynPool):
+class Pool(_Pool):
     """Celery's process pool, changed so that the main process replaces children at a task or memory limit."""
 
     def __init__(

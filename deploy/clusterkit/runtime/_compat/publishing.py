@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import celery.app.amqp
 import kombu
 import kombu.pools
+from amqp.exceptions import RecoverableChannelError, RecoverableConnectionError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +25,12 @@ class BaseProducer(kombu.Producer):
 
     def send(self, *args: Any) -> Any:
         """Send a serialized message. Takes the positional arguments of kombu's ``Producer._publish``."""
-        return super()._publish(*args)
+        try:
+            return super()._publish(*args)
+        except RecoverableChannelError as error:
+            if isinstance(error.__context__, TimeoutError):  # a blocked write, before py-amqp 5.4
+                raise RecoverableConnectionError(str(error)) from error
+            raise
 
 
 class BaseAMQP(celery.app.amqp.AMQP):
@@ -71,3 +77,9 @@ def _after_fork() -> None:
 _instances: weakref.WeakSet[BaseAMQP] = weakref.WeakSet()
 # kombu 5.7 detects only the forks of multiprocessing, but servers such as gunicorn call os.fork().
 os.register_at_fork(after_in_child=_after_fork)
+
+
+def durable(queue: kombu.Queue) -> kombu.Queue:
+    """Make a control queue durable, and return it. Celery 5.5 ignores ``control_queue_durable``."""
+    queue.durable, queue.exclusive, queue.auto_delete = True, False, False
+    return queue

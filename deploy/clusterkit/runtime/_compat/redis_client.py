@@ -1,18 +1,22 @@
-"""redis-py connection classes that follow a Sentinel failover and trust only the cluster's CA."""
+"""Classes for redis-py 5 to 8 that retry alike, follow a failover and trust only the cluster's CA."""
 
 from __future__ import annotations
 
 import ssl
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import redis.exceptions
-from redis.connection import SSLConnection
+from redis.backoff import NoBackoff
+from redis.connection import Connection, SSLConnection
+from redis.retry import Retry
 from redis.sentinel import SentinelManagedConnection, SentinelManagedSSLConnection
 
-if TYPE_CHECKING:
-    import socket
-
 CONNECTION_ERRORS: Final = (redis.exceptions.ConnectionError, redis.exceptions.TimeoutError, OSError)
+#: Connection options that turn off CLIENT SETINFO, which Redis 7.0 lacks and the ACLs deny.
+NO_CLIENT_INFO: Final = dict.fromkeys(
+    ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]
+)
+_NO_RETRY: Final = Retry(NoBackoff(), 0)
 
 
 def short_message(error: Exception) -> str:
@@ -20,7 +24,44 @@ def short_message(error: Exception) -> str:
     return str(error).partition(" : <")[0]
 
 
-class _FollowsMaster:
+class Client(redis.Redis):
+    """A client that leaves retrying to its retry policy. redis-py 5 raises before it asks the policy."""
+
+    def _disconnect_raise(self, connection: Any, _error: Exception) -> None:
+        connection.disconnect()
+
+    def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> _Pipeline:  # noqa: FBT001, FBT002
+        """Return a pipeline that is retried as a whole."""
+        return _Pipeline(self.connection_pool, self.response_callbacks, transaction, shard_hint)
+
+
+class _Pipeline(redis.client.Pipeline):
+    def _disconnect_raise_reset(self, connection: Any, error: Exception) -> None:
+        connection.disconnect()
+        if self.watching:  # the new connection would not watch the keys
+            raise redis.exceptions.WatchError(str(error))
+
+
+class _RetriesLogin:
+    """Mixin that retries all steps of connecting together: finding the master, connecting and logging in.
+
+    redis-py 5 retries only the TCP connection, so it would never leave a failed master.
+    """
+
+    retry: Any
+    _sock: Any
+
+    def connect(self) -> None:
+        if self._sock:
+            return
+        policy, self.retry = self.retry, _NO_RETRY
+        try:
+            policy.call_with_retry(super().connect, self.disconnect)  # type: ignore[misc,attr-defined]
+        finally:
+            self.retry = policy
+
+
+class _FollowsMaster(_RetriesLogin):
     """Mixin that queries Sentinel for the master at every reconnect.
 
     redis-py 8.1 queries Sentinel only when a connection is taken from the pool, so its retries go to the
@@ -28,8 +69,12 @@ class _FollowsMaster:
     """
 
     def send_packed_command(self, command: Any, check_health: bool = True) -> None:  # noqa: FBT001, FBT002
-        self.connect()  # type: ignore[attr-defined]
+        self.connect()
         super().send_packed_command(command, check_health)  # type: ignore[misc]
+
+    def read_response(self, *args: Any, **options: Any) -> Any:
+        options.pop("push_request", None)  # only for RESP3; redis-py 5.0.0 passes it but does not accept it
+        return super().read_response(*args, **options)  # type: ignore[misc]
 
 
 class _ClusterCAOnly:
@@ -42,12 +87,17 @@ class _ClusterCAOnly:
     host: str
     ca_certs: str
 
-    def _wrap_socket_with_ssl(self, sock: socket.socket) -> ssl.SSLSocket:
-        # Not cached: a rotation rewrites the file.
-        return ssl.create_default_context(cafile=self.ca_certs).wrap_socket(sock, server_hostname=self.host)
+    def _connect(self) -> ssl.SSLSocket:
+        context = ssl.create_default_context(cafile=self.ca_certs)  # not cached: a rotation rewrites the file
+        with Connection._connect(self) as sock:  # type: ignore[arg-type,no-untyped-call]
+            return context.wrap_socket(sock, server_hostname=self.host)  # takes over the descriptor
 
 
-class TLSConnection(_ClusterCAOnly, SSLConnection):
+class PlainConnection(_RetriesLogin, Connection):
+    """A connection without TLS to a single server or to a Sentinel."""
+
+
+class TLSConnection(_RetriesLogin, _ClusterCAOnly, SSLConnection):
     """A TLS connection to a single server or to a Sentinel."""
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Final
 
+from clusterkit.runtime._compat.versions import NEEDS_BACKPORTS
 from clusterkit.runtime.errors import ClusterkitError
 
 
@@ -40,6 +41,7 @@ class Patch:
             requires those leading parameters.
         test: The name of the test that covers the patch.
         issue: The upstream issue, if one is known.
+        needed: Whether the installed versions need the patch.
     """
 
     function: str
@@ -49,6 +51,7 @@ class Patch:
     requires: tuple[str, ...]
     test: str
     issue: str = ""
+    needed: bool = True
 
     def check(self) -> None:
         """Raise `ClusterkitError` if the installed libraries lack anything in ``requires``."""
@@ -72,6 +75,7 @@ PATCHES: Final = (
             "amqp.transport:_AbstractTransport._connect(self, host, port, timeout)",
             "amqp.transport:_AbstractTransport.read_frame",
             "amqp.transport:SSLTransport._shutdown_transport(self)",
+            "amqp.transport:SSLTransport._setup_transport(self)",
             "amqp:Connection.collect(self)",
         ),
         test="test_kernel_timeout_is_a_lost_connection",
@@ -106,10 +110,7 @@ PATCHES: Final = (
         fixes="A chord or chain never finishes if one of its tasks raises `Ignore`.",
         versions="Celery 5.7",
         roles=Role.WORKER,
-        requires=(
-            "celery.app.trace:TraceInfo.handle_ignore(self, task, req)",
-            "celery.backends.base:Backend._fail_chain",
-        ),
+        requires=("celery.app.trace:TraceInfo.handle_ignore(self, task, req)",),
         test="test_ignore_in_the_header_fails_the_chord",
     ),
     Patch(
@@ -180,6 +181,43 @@ PATCHES: Final = (
         requires=("celery:Celery.__init__",),
         test="test_apps_in_a_hook_use_the_cluster",
     ),
+    Patch(
+        "backport_patches:patch_retry_options",
+        fixes="A retry forgets the call's `ignore_result`. In Celery 5.5 it also copies the `x-death` headers"
+        " of earlier delays, which RabbitMQ can mistake for a dead-letter cycle.",
+        versions="Celery 5.5 and 5.6 only",
+        roles=Role.WORKER,
+        requires=("celery.app.task:Context.as_execution_options(self)",),
+        test="test_retry_keeps_ignore_result_and_drops_dead_letter_headers",
+        needed=NEEDS_BACKPORTS,
+    ),
+    Patch(
+        "backport_patches:patch_error_storage",
+        fixes="A caller that passes `ignore_result=False` waits forever if an `ignore_result` task fails.",
+        versions="Celery 5.5 only",
+        roles=Role.WORKER,
+        requires=("celery.app.trace:TraceInfo.handle_error_state(self, task, req, eager)",),
+        test="test_the_call_decides_whether_the_outcome_is_stored",
+        needed=NEEDS_BACKPORTS,
+    ),
+    Patch(
+        "backport_patches:patch_stats_passwords",
+        fixes="With several brokers, `inspect stats` and Flower show the broker URLs without masking them.",
+        versions="Celery 5.5 and 5.6 only",
+        roles=Role.WORKER,
+        requires=("celery.worker.consumer.connection:Connection.info(self, c)",),
+        test="test_stats_contain_no_broker_password",
+        needed=NEEDS_BACKPORTS,
+    ),
+    Patch(
+        "backport_patches:patch_interval_dst",
+        fixes="An interval schedule pauses for an hour, or runs early, when daylight saving time changes.",
+        versions="Celery 5.5 and 5.6 only",
+        roles=Role.SCHEDULER | Role.WORKER,
+        requires=("celery.schedules:remaining(start, ends_in, now, relative)",),
+        test="test_a_daylight_saving_change_skips_and_repeats_nothing",
+        needed=NEEDS_BACKPORTS,
+    ),
 )
 _applied: Final[set[Patch]] = set()
 
@@ -191,7 +229,7 @@ def apply(role: Role) -> None:
         ClusterkitError: an installed library does not meet a patch's requirements.
     """
     for patch in PATCHES:
-        if role & patch.roles and patch not in _applied:
+        if role & patch.roles and patch.needed and patch not in _applied:
             patch.check()
             resolve_name(f"{__package__}.{patch.function}")()
             _applied.add(patch)

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import time
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import celery.worker.request
-from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from billiard.exceptions import Terminated
 
+from clusterkit.runtime._compat import backport_worker, versions
+from clusterkit.runtime._compat.internals import exception_of, worker_lost
 from clusterkit.runtime._config import publish_ids
+
+if TYPE_CHECKING:
+    from billiard.einfo import ExceptionInfo
 
 #: Return a request's ``(args, kwargs, embed)``, which the main process has already decoded.
 decoded_body: Final = attrgetter("_payload")
@@ -18,9 +22,10 @@ decoded_body: Final = attrgetter("_payload")
 terminates_on_start: Final = attrgetter("_terminate_on_ack")
 was_cancelled: Final = attrgetter("_already_cancelled")
 was_revoked: Final = attrgetter("_already_revoked")
+_Request: Any = versions.base_class(celery.worker.request.Request, backport_worker.Request)
 
 
-class BaseRequest(celery.worker.request.Request):
+class BaseRequest(_Request):
     """Celery's task request, with fixes for pool processes that die and for reused task ids."""
 
     #: The exception that `on_failure` is handling.
@@ -39,7 +44,7 @@ class BaseRequest(celery.worker.request.Request):
         """
         intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
         if isinstance(exception_of(exc_info), Terminated) and not intended:
-            exc_info = self._worker_lost_info(exception_of(exc_info))
+            exc_info = worker_lost(exception_of(exc_info))
         self.current_failure = exception_of(exc_info)
         try:
             return super().on_failure(exc_info, send_failed_event, return_ok)
@@ -67,18 +72,3 @@ class BaseRequest(celery.worker.request.Request):
 def replace_execution(request: BaseRequest, execute: Any) -> None:
     """Make the worker call ``execute(pool)`` instead of running the task of ``request``."""
     request.execute_using_pool = execute
-
-
-def snapshot(requests: Any) -> set[Any]:
-    """Return a copy of one of the sets in ``celery.worker.state``, which pool threads modify concurrently."""
-    while True:
-        try:
-            return set(requests)
-        except RuntimeError:  # changed size during iteration
-            continue
-
-
-def exception_of(exc_info: ExceptionInfo) -> BaseException:
-    """Return the exception in ``exc_info``, without billiard's wrapper."""
-    exception: BaseException = exc_info.exception
-    return exception.exc if isinstance(exception, ExceptionWithTraceback) else exception

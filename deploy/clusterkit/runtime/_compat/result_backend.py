@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from celery.backends.redis import SentinelBackend
+from celery.backends import redis as celery_redis
+
+from clusterkit.runtime._compat import backport_results, versions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+#: The Lua script that `count_chord_part` must run.
+COUNT_CHORD_PART: Final[str] = getattr(celery_redis, "CHORD_PART_RETURN_LUA", backport_results.COUNT_PART)
+_Backend: Any = versions.base_class(celery_redis.SentinelBackend, backport_results.Backend)
 
-class BaseBackend(SentinelBackend):
+
+class BaseBackend(_Backend):
     """Celery's Sentinel result backend, with public methods to override instead of its private methods."""
 
     create_client: Callable[..., Any]

@@ -12,15 +12,17 @@ from celery.backends import redis as celery_redis
 from celery.backends.asynchronous import greenletDrainer
 from celery.utils.log import get_logger
 
+from clusterkit.runtime._compat import backport_results, versions
 from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS, short_message
 
 logger = get_logger(__name__)
 
 #: Seconds between polls for awaited results, in case a pub/sub message was lost.
 _POLL_INTERVAL = 10.0
+_Consumer: Any = versions.base_class(celery_redis.ResultConsumer, backport_results.ResultConsumer)
 
 
-class ResultConsumer(celery_redis.ResultConsumer):
+class ResultConsumer(_Consumer):
     """A result consumer that resubscribes after a lost connection, and also polls every 10 s."""
 
     def __init__(self, *args: Any, **options: Any) -> None:

@@ -6,6 +6,7 @@ task only while the tracer is built, so task code, direct calls and eager calls 
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable
 from typing import Any, Final
@@ -60,19 +61,36 @@ def replace(  # noqa: PLR0913
             "on_success": handlers(task.on_success),
             "after_return": handlers(task.after_return),
         }
-        attributes = vars(task)
-        saved = {name: attributes[name] for name in wrappers.keys() & attributes.keys()}
-        attributes.update(wrappers)
-        _building.add(task)
-        try:
-            _built[task] = build(task.name, task, task.app.loader, hostname, app=task.app)
-        finally:
-            _building.clear()
-            for name in wrappers:
-                del attributes[name]
-            attributes.update(saved)
+        # Before Celery 5.7, the signal `worker_process_init` does not name the node.
+        node = hostname or (trace._localized[-1] if trace._localized else None)
+        if hasattr(trace, "get_actual_ignore_result"):
+            _built[task] = _build(build, task, node, wrappers)
+        else:  # Celery 5.5 reads `ignore_result` only while it builds a tracer
+            both = {
+                one: _build(build, task, node, {**wrappers, "ignore_result": one}) for one in (False, True)
+            }
+            _built[task] = functools.partial(_trace_as_called, task, both)
     for name in ("on_failure", "on_retry"):  # Celery looks these up on each call
         if not hasattr(handler := getattr(task, name), "is_wrapped"):
             setattr(task, name, handlers(handler))
             getattr(task, name).is_wrapped = True
     task.__trace__ = whole(_built[task])
+
+
+def _build(build: Callable[..., Any], task: Any, hostname: str | None, replacements: dict[str, Any]) -> Any:
+    attributes = vars(task)
+    saved = {name: attributes[name] for name in replacements.keys() & attributes.keys()}
+    attributes.update(replacements)
+    _building.add(task)
+    try:
+        return build(task.name, task, task.app.loader, hostname, app=task.app)
+    finally:
+        _building.clear()
+        for name in replacements:
+            del attributes[name]
+        attributes.update(saved)
+
+
+def _trace_as_called(task: Any, tracers: dict[bool, Any], *call: Any) -> Any:
+    ignored = (call[-1] or {}).get("ignore_result")  # the last argument is the request
+    return tracers[bool(task.ignore_result if ignored is None else ignored)](*call)

@@ -27,5 +27,5 @@ def text(app: Celery, request: Any, field: str) -> str | None:
     # repr() gives the same text for most arguments, at a tenth of the cost of saferepr().
     if len(shown) < limit and "..." not in shown and repr(value).translate(_PUNCTUATION) == wanted:
         return None
-    generated = saferepr(value, limit, maxlevels=app.conf.task_repr_maxlevels)
+    generated = saferepr(value, limit, maxlevels=app.conf.get("task_repr_maxlevels", 3))
     return None if generated.translate(_PUNCTUATION) == wanted else shown

@@ -6,7 +6,6 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from kombu import Exchange, Queue
-from kombu.transport.native_delayed_delivery import MAX_NUMBER_OF_BITS_TO_USE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -15,8 +14,14 @@ if TYPE_CHECKING:
 EXCHANGE = "celery"
 #: The routing key for revokes from producers that may not send other control commands.
 REVOKES = "clusterkit.revokes"
+#: The number of Celery's delay queues. The queue of level n holds a message for 2^n seconds.
+DELAY_LEVELS: Final = 28
+#: Followed by the level: the name of a delay queue, and of its exchange.
+DELAY_PREFIX: Final = "celery_delayed_"
+#: The exchange to which delayed tasks are published.
+DELAY_EXCHANGE: Final = f"{DELAY_PREFIX}{DELAY_LEVELS - 1}"
 #: Matches the prefix of a delayed task's routing key: the delay in seconds, in binary.
-DELAY: Final = re.compile(rf"(?:[01]\.){{{MAX_NUMBER_OF_BITS_TO_USE}}}")
+DELAY: Final = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}")
 
 
 def queues(names: Iterable[str], *, declare: bool, kind: str = "quorum") -> list[Queue]:

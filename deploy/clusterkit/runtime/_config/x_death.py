@@ -15,6 +15,11 @@ REASONS: Final = ("rejected", "delivery_limit", "expired", "maxlen")
 #: Header with the number of dead-letterings before a replay, which removes `x-death`. Like any custom header,
 #: it appears in `request.headers` and survives a retry.
 DEATHS: Final = "clusterkit-deaths"
+#: The headers that RabbitMQ adds when it dead-letters a message, which includes each step of a delay.
+HEADERS: Final = frozenset(
+    {"x-death"}
+    | {f"x-{end}-death-{what}" for end in ("first", "last") for what in ("exchange", "queue", "reason")}
+)
 
 
 def last_death(headers: dict[str, Any]) -> dict[str, Any]:

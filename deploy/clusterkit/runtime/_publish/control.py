@@ -15,10 +15,10 @@ import kombu.pidbox
 from amqp.exceptions import AccessRefused
 from celery.utils.functional import maybe_list
 from kombu import Exchange, binding
-from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 from kombu.utils.imports import symbol_by_name
 
-from clusterkit.runtime._config.queues import EXCHANGE, REVOKES
+from clusterkit.runtime._compat.publishing import durable
+from clusterkit.runtime._config.queues import DELAY_LEVELS, DELAY_PREFIX, EXCHANGE, REVOKES
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime.errors import NotAllowedError
@@ -54,7 +54,7 @@ class Mailbox(kombu.pidbox.Mailbox):
 
     def get_queue(self, hostname: str) -> Queue:
         """Return the control queue of the worker node ``hostname``."""
-        queue = super().get_queue(hostname)
+        queue = durable(super().get_queue(hostname))
         queue.queue_arguments = {**(queue.queue_arguments or {}), "x-queue-type": "quorum"}
         queue.expires = _EXPIRES
         queue.bindings = {binding(self.exchange), binding(Exchange(EXCHANGE, "topic"), routing_key=REVOKES)}
@@ -66,7 +66,7 @@ class Mailbox(kombu.pidbox.Mailbox):
         kombu 5.7 declares a durable queue only once per connection unless its arguments contain `x-expires`;
         the ``expires`` attribute does not count. Replies to an expired queue would be lost.
         """
-        queue = super().get_reply_queue()
+        queue = durable(super().get_reply_queue())
         if queue.expires:
             queue.queue_arguments = {"x-expires": int(queue.expires * 1_000)}
         return queue
@@ -175,8 +175,8 @@ class Control(celery.app.control.Control):
         with self._live_connection() as connection:
             connection.connect()  # a pooled connection may have been closed by an error
             with connection.channel() as channel:
-                for level in range(MAX_LEVEL, _LONG_DELAY_LEVEL - 1, -1):
-                    if channel.queue_declare(level_name(level), passive=True).message_count:
+                for level in reversed(range(_LONG_DELAY_LEVEL, DELAY_LEVELS)):
+                    if channel.queue_declare(f"{DELAY_PREFIX}{level}", passive=True).message_count:
                         return int(2 ** (level + 1))
         return 0
 

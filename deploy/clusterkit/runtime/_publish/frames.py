@@ -240,7 +240,7 @@ class _Template:
         self._embed = captured.args_body[2]
         self._args_text, self._kwargs_text = options.get("argsrepr"), options.get("kwargsrepr")
         self._text_sizes = app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize
-        self._levels = app.conf.task_repr_maxlevels
+        self._levels = app.conf.get("task_repr_maxlevels", 3)
         self._id: bytes = content.properties["correlation_id"].encode()
         whole = internals.encode_properties(content)
         table = amqp_dumps("F", [headers])

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 from celery.app.task import Context
-from celery.backends.redis import CHORD_PART_RETURN_LUA
 from celery.canvas import chord, group, maybe_signature
 
-from clusterkit.runtime._compat.internals import Chain
+from clusterkit.runtime._compat.internals import Chain, without_errbacks
+from clusterkit.runtime._compat.result_backend import COUNT_CHORD_PART
 from clusterkit.runtime._store.connection import RETRY_INTERVAL
 from clusterkit.runtime._store.replication import ReplicatedBackend
 from clusterkit.runtime._util.watchdog import watchdog
@@ -50,7 +50,7 @@ class ChordBackend(ReplicatedBackend):
             outer = maybe_signature(part.options.get("chord"))
             if outer and (callbacks := part.options.get("link_error")):
                 others = [one for end in _final_tasks(outer) for one in end.options.get("link_error") or ()]
-                part.options["link_error"] = [one for one in callbacks if one not in others]
+                part.options["link_error"] = without_errbacks(callbacks, others)
         group_id = header_result_args[0]
         self.client.delete(*(self.get_key_for_group(group_id, kind) for kind in _COUNTER_SUFFIXES))
         super().apply_chord(header_result_args, body, **options)
@@ -80,7 +80,7 @@ class ChordBackend(ReplicatedBackend):
 
         def count(pipe: Any) -> None:
             # EVAL, not EVALSHA: a new master does not have the script yet.
-            pipe.eval(CHORD_PART_RETURN_LUA, len(keys), *keys, *args)
+            pipe.eval(COUNT_CHORD_PART, len(keys), *keys, *args)
 
         while True:
             ready, more, size, claimed = self.ensure(self.replicated, (count,))

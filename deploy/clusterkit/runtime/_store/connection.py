@@ -15,14 +15,17 @@ from urllib.parse import unquote, urlsplit
 import redis.exceptions
 from celery.utils.log import get_logger
 from redis.backoff import ConstantBackoff
-from redis.connection import Connection, ConnectionPool
+from redis.connection import ConnectionPool
 from redis.retry import Retry
 from redis.sentinel import Sentinel, SentinelConnectionPool
 
 from clusterkit.runtime._compat.redis_client import (
     CONNECTION_ERRORS,
+    NO_CLIENT_INFO,
+    Client,
     MasterConnection,
     MasterSSLConnection,
+    PlainConnection,
     TLSConnection,
     short_message,
 )
@@ -201,10 +204,8 @@ def store_client(
         "socket_keepalive_options": _KEEPALIVE,
         # With RESP3, redis-py sends commands that the ACLs deny.
         "protocol": 2,
+        **NO_CLIENT_INFO,
     }
-    if hasattr(redis, "DriverInfo"):
-        # Redis 7.0 has no CLIENT SETINFO.
-        options["driver_info"] = None
     if cluster.ca_file:
         # Sentinel returns IP addresses; the servers' certificates include them.
         options |= {"ssl_ca_certs": cluster.ca_file, "ssl_cert_reqs": "required", "ssl_check_hostname": True}
@@ -216,10 +217,10 @@ def store_client(
         "retry": RetryPolicy(retry_for, cluster),
     }
     if cluster.result_master:
-        return redis.Redis(connection_pool=_master_pool(cluster, addresses, options, pool_options))
-    return redis.Redis(
+        return Client(connection_pool=_master_pool(cluster, addresses, options, pool_options))
+    return Client(
         connection_pool=ConnectionPool(
-            connection_class=TLSConnection if cluster.ca_file else Connection,
+            connection_class=TLSConnection if cluster.ca_file else PlainConnection,
             host=addresses[0].host,
             port=addresses[0].port,
             **options,
@@ -241,9 +242,8 @@ def _master_pool(
             "retry": RetryPolicy(0, cluster),
         },
     )
-    if cluster.ca_file:
-        for sentinel in sentinels.sentinels:
-            sentinel.connection_pool.connection_class = TLSConnection
+    for sentinel in sentinels.sentinels:
+        sentinel.connection_pool.connection_class = TLSConnection if cluster.ca_file else PlainConnection
     return SentinelConnectionPool(  # type: ignore[no-untyped-call]
         cluster.result_master,
         sentinels,

@@ -11,9 +11,10 @@ import json
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from celery import states
-from celery.backends.base import KeyValueStoreBackend, decompress_payload
+from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str
 
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._config import publish_ids
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ def _key(task_id: str) -> str:
 def _meta(value: bytes) -> dict[str, Any]:
     """Decode a stored result. A result that is not JSON counts as a success."""
     try:
-        found: dict[str, Any] = json.loads(decompress_payload(value))
+        found: dict[str, Any] = json.loads(internals.decompress_result(value))
     except ValueError:
         return {"status": states.SUCCESS}
     return found

@@ -32,14 +32,9 @@ from celery.utils.log import get_logger
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime._compat import prefork
+from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.prefetch import TaskConsumer
-from clusterkit.runtime._compat.request import (
-    decoded_body,
-    exception_of,
-    terminates_on_start,
-    was_cancelled,
-    was_revoked,
-)
+from clusterkit.runtime._compat.request import decoded_body, terminates_on_start, was_cancelled, was_revoked
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._worker import requeue, resize
 from clusterkit.runtime._worker.protocols import Settling

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from amqp.exceptions import RecoverableConnectionError
 from celery.concurrency import solo
 from celery.utils.log import get_logger
-from celery.utils.threads import bound_open_broker_sockets
 from celery.utils.time import rate
 from celery.worker import state
 
@@ -23,7 +22,7 @@ from clusterkit.runtime._compat import prefork, registry, wire
 from clusterkit.runtime._compat.consumer import drop_cancelled_timers, on_connection_retry
 from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatcher, without_confirms
 from clusterkit.runtime._compat.green_pools import Greenlets
-from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._compat.internals import cancel_task, set_socket_timeout, snapshot
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.no_loss import weakened
@@ -34,7 +33,7 @@ from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime._worker import broker_liveness, resize
 from clusterkit.runtime._worker.adaptive_prefetch import AdaptivePrefetch
 from clusterkit.runtime._worker.batches import Batches
-from clusterkit.runtime._worker.drain import Drain, cancel_task
+from clusterkit.runtime._worker.drain import Drain
 from clusterkit.runtime._worker.error_boundary import ErrorBoundary
 from clusterkit.runtime._worker.lifecycle import Lifecycle, is_stopping
 from clusterkit.runtime._worker.notifier_launcher import Notifier
@@ -321,7 +320,7 @@ class Consumer(Lifecycle):
         watchdog.stopping()
         if self.event_dispatcher:
             # During a memory or disk alarm the broker does not even reply to connection.close.
-            bound_open_broker_sockets(self.event_dispatcher.connection, CLOSE_TIMEOUT)
+            set_socket_timeout(self.event_dispatcher.connection, CLOSE_TIMEOUT)
         super().stop()
         if self.acks and self.connection:
             self._ignore_connection_errors(self.acks.flush)

@@ -15,8 +15,8 @@ from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime._compat import prefork
-from clusterkit.runtime._compat.consumer import run_timers, slot_waiters
-from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._compat.consumer import delegate_timers, run_timers, slot_waiters
+from clusterkit.runtime._compat.internals import cancel_task, snapshot
 from clusterkit.runtime._worker.batches import Batching
 
 if TYPE_CHECKING:
@@ -46,12 +46,14 @@ class Drain:
     def start(self) -> None:
         """Requeue the tasks that have not started, and monitor the connection while the others run."""
         consumer = self._consumer
-        if consumer.hub and not consumer.pool.uses_semaphore:
-            # The prefork pool fires timers while it waits for its tasks; the thread pool does not.
+        if consumer.connection:
+            self._requeue_and_monitor()
+        if consumer.hub and not delegate_timers(consumer.pool):
             self._timer_thread = threading.Thread(target=self._fire_timers, name="drain", daemon=True)
             self._timer_thread.start()
-        if not consumer.connection:
-            return
+
+    def _requeue_and_monitor(self) -> None:
+        consumer = self._consumer
         # py-amqp's connection: kombu's would silently reconnect and appear healthy.
         self._connection = consumer.task_consumer.channel.connection
         waiting = sorted(set(self._withdraw_unstarted()), key=lambda request: request.message.delivery_tag)
@@ -86,7 +88,10 @@ class Drain:
 
     def _fire_timers(self) -> None:
         while not self._stopped.wait(INTERVAL / 2):
-            run_timers(self._consumer.hub)
+            try:
+                run_timers(self._consumer.hub)
+            except Exception:  # the heartbeats must go on
+                logger.exception("a timer failed during shutdown")
 
     def _check_connection(self) -> None:
         if self._stopped.is_set():
@@ -103,12 +108,3 @@ class Drain:
             for request in snapshot(active_requests):
                 if request.task.acks_late and not request.acknowledged:
                     cancel_task(request, self._consumer.pool)
-
-
-def cancel_task(request: Any, pool: Any) -> None:
-    """Terminate a task whose message the broker has requeued. A task in a thread cannot be terminated."""
-    logger.warning("cancelling task %s[%s]: the broker has requeued its message", request.name, request.id)
-    try:
-        request.cancel(pool)
-    except Exception as error:  # noqa: BLE001 - the other tasks must still be cancelled
-        logger.warning("cannot cancel task %s[%s], so it keeps running: %r", request.name, request.id, error)

@@ -10,9 +10,10 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
-from celery.app.task import Context, get_actual_ignore_result
+from celery.app.task import Context
 from celery.utils.log import get_logger
 
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._config import publish_ids
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._store import backend as results
@@ -36,7 +37,7 @@ def skip(task: Any, task_id: str, request: Mapping[str, Any]) -> bool:
     if not (request.get("delivery_info") or {}).get("redelivered") or request.get(SENT) is None:
         return False
     context = Context(request, id=task_id)
-    remembered = get_actual_ignore_result(task, context) and (task_id, request[SENT]) in recent_successes
+    remembered = internals.ignores_result(task, context) and (task_id, request[SENT]) in recent_successes
     if not (remembered or _finish_from_store(task.backend, context)):
         return False
     logger.info("Task %s[%s] is skipped: this message has already succeeded", task.name, task_id)

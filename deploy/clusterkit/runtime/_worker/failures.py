@@ -10,10 +10,8 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
-from billiard.common import terminate_handler_fired
 from billiard.einfo import ExceptionInfo
 from celery import states
-from celery.app.task import Context, get_actual_ignore_result
 from celery.app.trace import TraceInfo, trace_ok_t
 from celery.exceptions import Reject, WorkerTerminate
 from celery.utils.log import get_logger
@@ -21,11 +19,13 @@ from celery.worker import state
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime._compat import green_pools
-from clusterkit.runtime._compat.request import exception_of
+from clusterkit.runtime._compat.internals import exception_of, ignores_result, is_process_terminating
 from clusterkit.runtime._config import publish_ids
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from celery.app.task import Context
 
 logger = get_logger(__name__)
 
@@ -52,7 +52,7 @@ class HardTimeLimit(BaseException):
 def is_termination(error: BaseException) -> bool:
     """Return whether ``error`` means that the worker is terminating the task, which is not a failure."""
     return (
-        terminate_handler_fired()
+        is_process_terminating()
         or sys.is_finalizing()  # interpreter exit kills all greenlets
         or green_pools.is_terminated()
         or isinstance(error, HardTimeLimit)
@@ -92,7 +92,7 @@ def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
     failure = TaskExitedError(f"the app raised {safe_repr(error)} outside the task's body")
     einfo = ExceptionInfo((type(failure), failure, error.__traceback__))
     if stored != states.FAILURE:
-        ignored = get_actual_ignore_result(task, request) and not task.store_errors_even_if_ignored
+        ignored = ignores_result(task, request) and not task.store_errors_even_if_ignored
         task.backend.mark_as_failure(
             request.id, failure, einfo.traceback, request=request, store_result=not ignored
         )

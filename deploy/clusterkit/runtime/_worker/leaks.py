@@ -17,7 +17,7 @@ from celery.worker.state import active_requests, reserved_requests, task_ready
 
 from clusterkit.runtime._compat import prefork
 from clusterkit.runtime._compat.consumer import slot_waiters
-from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._compat.internals import snapshot
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.batches import Batching

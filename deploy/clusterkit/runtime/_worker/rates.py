@@ -20,15 +20,16 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import redis.exceptions
 from celery import bootsteps, current_app
-from celery.app.task import X_DEATH_HEADERS
 from celery.exceptions import TaskRevokedError
 from celery.utils.log import get_logger
 from celery.utils.quorum_queues import detect_quorum_queues
 from celery.worker.state import task_ready, task_reserved
 from kombu.exceptions import OperationalError
-from kombu.transport.native_delayed_delivery import MAX_LEVEL, calculate_routing_key, level_name
 
+from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._compat.request import replace_execution
+from clusterkit.runtime._config import x_death
+from clusterkit.runtime._config.queues import DELAY_EXCHANGE
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._worker.requeue import Backlog
@@ -255,7 +256,7 @@ class Limiter:
             "content_type": message.content_type,
             "content_encoding": message.content_encoding,
             "priority": message.properties.get("priority"),
-            "routing_key": calculate_routing_key(seconds, message.delivery_info["routing_key"]),
+            "routing_key": delayed_key(seconds, message.delivery_info["routing_key"]),
         }
         pool.apply_async(
             publish,
@@ -286,12 +287,12 @@ class Limiter:
 def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
     """Publish a message to the delay exchange. Return the error as text, or "" on success."""
     # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
-    kept = {name: headers[name] for name in headers.keys() - X_DEATH_HEADERS - _COUNTS}
+    kept = {name: headers[name] for name in headers.keys() - x_death.HEADERS - _COUNTS}
     try:
         with current_app.producer_or_acquire() as producer:
             producer.publish(
                 body,
-                exchange=level_name(MAX_LEVEL),
+                exchange=DELAY_EXCHANGE,
                 headers=kept,
                 compression=kept.get("compression"),
                 delivery_mode="persistent",

@@ -14,7 +14,7 @@ from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests
 
-from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._worker import requeue, resize

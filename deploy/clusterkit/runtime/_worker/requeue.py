@@ -14,7 +14,7 @@ from celery.worker.control import control_command
 from celery.worker.state import reserved_requests, task_ready
 
 from clusterkit.runtime._compat.consumer import slot_waiters
-from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._worker.protocols import ControlState, PoolOwner, Prefetching
 
 if TYPE_CHECKING:

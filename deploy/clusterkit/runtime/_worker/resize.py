@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import bootsteps
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat import apps, prefork, wire
+from clusterkit.runtime._compat import apps, green_pools, prefork, wire
 from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._config.counters import CAPACITY
@@ -197,11 +197,7 @@ class _Green:
         self.capacity = Process().capacity
 
     def resize(self, wanted: int) -> None:
-        change = wanted - self._pool.limit
-        if change > 0:
-            self._pool.grow(change)
-        elif change < 0:
-            self._pool.shrink(-change)
+        green_pools.resize(self._pool, wanted)
 
 
 class _Prefork:

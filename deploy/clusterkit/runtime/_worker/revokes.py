@@ -29,7 +29,7 @@ from celery.worker import state as worker_state
 from celery.worker.control import control_command
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat.request import exception_of, snapshot
+from clusterkit.runtime._compat.internals import exception_of, snapshot
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._worker.protocols import Connected, ControlState, PoolOwner

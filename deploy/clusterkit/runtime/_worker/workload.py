@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from celery.worker.state import active_requests, reserved_requests
 
-from clusterkit.runtime._compat.request import snapshot
+from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config.counters import counters
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._util import memory

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from amqp.exceptions import ChannelError
 from celery import uuid
-from kombu.transport.native_delayed_delivery import calculate_routing_key
 
+from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._config.queues import DELAY
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._publish.pipeline import Message, Pipeline, target
@@ -73,7 +73,7 @@ class Row(NamedTuple):
         if not delay:
             return self.routing_key
         seconds = int(delay[0].replace(".", ""), 2) - (time.time() - self.added_at)
-        return str(calculate_routing_key(max(math.ceil(seconds), 1), self.routing_key))
+        return delayed_key(math.ceil(seconds), self.routing_key)
 
 
 class Lease:

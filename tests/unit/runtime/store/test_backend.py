@@ -28,6 +28,7 @@ from resultstore import (
     ADDRESSES,
     Store,
     cluster_file,
+    error_count,
     program,
     running,
     unwritable,
@@ -243,9 +244,7 @@ def test_a_write_is_retried_until_the_error_reply_ends(store: Store, reply: str,
         written = thread.submit(WRITES[write], backend, key)
         wait_until(
             "the write is retried",
-            lambda: (
-                written.done() or admin.info("errorstats").get(f"errorstat_{reply}", {}).get("count", 0) > 2
-            ),
+            lambda: written.done() or error_count(admin, reply) > 2,
         )
     written.result()
     assert admin.exists(key)
@@ -659,7 +658,7 @@ def test_a_master_without_replicas_stores_nothing(cluster: Store, short_retries:
             cluster.processes[address].kill()
     backend = cluster.app("producer").backend
     with pytest.raises(redis.exceptions.ConnectionError, match=r"NOREPLICAS|no replica"):
-        backend.ensure(backend.write_chord_key, ("celery-taskset-meta-x.s", 3))
+        backend.set_chord_size("x", 3)
 
 
 def test_chord_body_is_sent_although_the_first_reply_was_lost(cluster: Store) -> None:
@@ -683,7 +682,7 @@ def test_redelivered_header_task_sends_the_body_only_if_the_first_did_not(
     assert backend.count_chord_part(keys, [*arguments, "first"])[3] == 1
     meanwhile = {
         "is lost": lambda: backend.client.delete(keys[5]),  # as when its claim expires
-        "calls back": lambda: backend._chord_cleanup_script([keys[5], *keys[:4]], ["first", 600]),
+        "calls back": lambda: backend.client.set(keys[5], "done"),
         "fails the chord": lambda: backend.client.delete(keys[2]),
     }
     monkeypatch.setattr(chords, "watchdog", SimpleNamespace(beat=meanwhile[first]))

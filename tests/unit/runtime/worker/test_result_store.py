@@ -17,7 +17,7 @@ from celery.concurrency import solo
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.worker import state
 from fuzz import Fuzzed
-from resultstore import ADDRESSES, Store, running, unwritable, wait_until
+from resultstore import ADDRESSES, Store, error_count, running, unwritable, wait_until
 from workernode import Node
 
 from clusterkit.runtime._config.counters import SENT
@@ -207,7 +207,7 @@ def test_a_message_is_acknowledged_only_when_the_store_can_write_again(worker: W
     delivery = threading.Thread(target=worker.node.receive, args=(worker.publish("kept"),), daemon=True)
 
     def was_retried() -> bool:
-        refused = admin.info("errorstats").get("errorstat_MISCONF", {"count": 0})["count"]
+        refused = error_count(admin, "MISCONF")
         return refused > 2 or not delivery.is_alive()
 
     with unwritable(admin):

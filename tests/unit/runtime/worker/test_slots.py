@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from celery.concurrency import get_implementation
 
+from clusterkit.runtime._compat import green_pools
 from clusterkit.runtime._compat.green_pools import Greenlets
 from clusterkit.runtime._worker.slots import Slots
 
@@ -69,7 +70,7 @@ def test_excess_tasks_wait_and_start_in_order(node: Node) -> None:
 
 def test_growing_the_pool_starts_waiting_tasks(node: Node) -> None:
     node.submit(4)
-    node.pool.grow(1)
+    green_pools.resize(node.pool, 3)
     node.until(lambda: len(node.started) == 3)
     assert node.slots.withdraw() == [3]
     node.gate = True
