@@ -25,6 +25,7 @@ ALONE = {
     "integration/test_quickstart.py",
     "integration/test_routing.py",
     "integration/test_upgrade.py",
+    "integration/test_versions.py",
     "cluster/test_lab.py",
 }
 #: Files that share the Debian 14 lab. Tests in other files whose first parameter is `forky` join them.

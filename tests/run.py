@@ -48,8 +48,19 @@ def main() -> None:
         tier, options = target, [f"--numprocesses={PROCESSES[target]}", *WHOLE_TIER]
     if "--collect-only" not in named:
         _provide(target, named)
+    if pins := os.environ.get("TEST_VERSIONS", "").split():
+        os.environ["PYTHONPATH"] = str(_install_versions(pins))
     pytest = str(Path(sys.executable).parent / "pytest")
     os.execve(pytest, [pytest, *options, *named], {**os.environ, "TEST_TIER": tier})  # noqa: S606
+
+
+def _install_versions(pins: list[str]) -> Path:
+    """Install exactly these packages into a directory of their own, and return the directory."""
+    target = ROOT / ".cluster" / ".versions" / "_".join(pins).replace("==", "-")
+    if not target.exists():
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(target)]
+        subprocess.run([*pip, *pins], check=True)
+    return target
 
 
 def _provide(target: str, named: list[str]) -> None:

@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
-from harness import PROCESS, LocalCluster, new_cluster
+from harness import PORT_BASE, PROCESS, VERSIONS, LocalCluster, new_cluster
 
 
 @pytest.fixture(scope="package")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """The shared cluster, with whichever settings were deployed last."""
-    cluster = new_cluster(f"itest{PROCESS or ''}", tmp_path_factory.mktemp("clusters"))
+    name = f"versions{PORT_BASE}" if VERSIONS else f"itest{PROCESS or ''}"
+    cluster = new_cluster(name, tmp_path_factory.mktemp("clusters"))
     cluster.make("cluster-destroy", "YES=1")  # remove the leftovers of an interrupted run
     yield cluster
     cluster.make("cluster-destroy", "YES=1")

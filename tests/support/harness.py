@@ -39,6 +39,10 @@ ENVIRONMENT = {
     for name, value in os.environ.items()
     if name not in {"MAKEFLAGS", "MAKELEVEL", "MFLAGS", "MAKEOVERRIDES", "CLUSTER", "YES", "TEST_TIER"}
 }
+#: The pins in TEST_VERSIONS. They apply to the deployed apps and to this process, but not to `make` commands.
+VERSIONS = ENVIRONMENT.pop("TEST_VERSIONS", "").split()
+if VERSIONS:
+    ENVIRONMENT.pop("PYTHONPATH", None)  # set by tests/run.py
 #: Suffix of the name of a worker node's control queue.
 PIDBOX = ".celery.pidbox"
 #: Default timeout in seconds. It is generous because the machine may be busy; a passing test returns early.
@@ -110,6 +114,13 @@ class LocalCluster:
         self.settings(**changes)
         if self.variables.read_text() != self.deployed or not (self.serves() and self.status()["healthy"]):
             self.up()
+            self.assert_installed(VERSIONS)
+
+    def assert_installed(self, pins: Iterable[str]) -> None:
+        """Assert that the current release has these versions, each given as ``name==version``."""
+        for pin in pins:
+            metadata = f"lib/*/site-packages/{pin.replace('==', '-')}.dist-info"
+            assert list((self.home / "releases/current/venv").glob(metadata)), f"{pin} is not installed"
 
     def serves(self, *, nodes: bool = False) -> bool:
         """Return whether all brokers run without alarms and every queue has a consumer.
@@ -287,6 +298,7 @@ class LocalCluster:
             # A task that kills its process costs a new process per delivery; the default of 20 is too slow.
             "queues": {"default": {}, "cpu": {}, "io": {"delivery_limit": 3}},
             "producers": [{"name": "web", "revoke": True}],
+            **({"dependency_overrides": VERSIONS} if VERSIONS else {}),
             **changes,
         }
         self.variables.parent.mkdir(parents=True, exist_ok=True)
