@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import bootsteps
 
 from clusterkit.runtime._builtin import calls, drill, errbacks, probe, stock
-from clusterkit.runtime._compat import apps, registry
+from clusterkit.runtime._compat import apps, registry, versions
 from clusterkit.runtime._compat.registry import Role
 from clusterkit.runtime._config import app_choices, json_log, schedule_keys
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime._config.no_loss import NO_LOSS
 from clusterkit.runtime._config.queues import queues
 from clusterkit.runtime._publish.control import Control
-from clusterkit.runtime._publish.producer import AMQP, CapturableAMQP
+from clusterkit.runtime._publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime._store import backend
 
 if TYPE_CHECKING:
@@ -88,18 +88,34 @@ def protect(app: Celery) -> Celery:
     """
     registry.apply(Role.PRODUCER)
     app.steps["worker"].add(PatchStep)
-    apps.replace(app, "amqp", AMQP)
+    apps.replace(app, "amqp", DegradedAMQP if versions.DEGRADED else AMQP)
     apps.replace(app, "control", Control)
     now = apps.assigned(app)
     before = getattr(app, "clusterkit_assigned", now)
     settings = {**NO_LOSS, **OPERATION}
     apps.assign(app, **{name: one for name, one in settings.items() if now.get(name) == before.get(name)})
     apps.renew_tasks(app, settings)
-    if os.environ.get("CLUSTERKIT_NODE_FILE"):
+    if versions.DEGRADED:
+        _degrade(app)
+    elif os.environ.get("CLUSTERKIT_NODE_FILE"):
         from clusterkit.runtime._worker import resize  # noqa: PLC0415 - producers do not import the worker
 
         resize.attach(app)
     return app
+
+
+def _degrade(app: Celery) -> None:
+    versions.require_quorum_queues()
+    apps.hold(
+        app,
+        worker_consumer="clusterkit.runtime._worker.degraded:Consumer",
+        # Celery cannot raise a prefetch count again on a quorum queue.
+        worker_enable_prefetch_count_reduction=False,
+    )
+    if os.environ.get("CLUSTERKIT_NODE_FILE"):
+        from clusterkit.runtime._worker import degraded  # noqa: PLC0415 - producers do not import the worker
+
+        apps.hold(app, worker_concurrency=degraded.concurrency())
 
 
 def join(app: Celery, cluster: ClusterFile) -> Celery:
@@ -152,6 +168,8 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
         clusterkit_publish_deadline=None if cluster.may_wait_for_broker else PUBLISH_DEADLINE,
     )
     backend.attach(app, cluster)
+    if versions.DEGRADED and cluster.may_wait_for_broker:
+        apps.hold(app, task_publish_retry_policy={"max_retries": None, "interval_max": 1})
     if cluster.log_format == "json":
         json_log.attach(app)
 

@@ -123,7 +123,7 @@ def up(
             compose.up(*cluster.group("results"))
             _apply_definitions(cluster, secrets)
             _wait_for_members(cluster)
-            progress.notify(*session.remarks(cluster, manifest))
+            progress.notify(*session.remarks(cluster, manifest), *session.degraded(manifest))
             progress.start(_WORKERS)
             compose.up()
             changes.save()

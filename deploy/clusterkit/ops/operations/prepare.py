@@ -265,5 +265,6 @@ def task_names(
     progress.notify(*choices.warnings(cluster))
     if new:
         progress.notify(*session.remarks(cluster, manifest))
+    progress.notify(*session.degraded(manifest))
     tasks: dict[str, str | None] = manifest["tasks"]
     return tasks

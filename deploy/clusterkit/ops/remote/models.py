@@ -39,6 +39,8 @@ class NodeStatus:
     """Number of recycled pool processes, by reason (``_worker.recycling``)."""
     sizing: dict[str, Any] = field(default_factory=dict)
     """Autosizing: bounds, slots needed, and the reason and Unix time of the size (``_worker.resize``)."""
+    degraded: dict[str, Any] = field(default_factory=dict)
+    """An untested Celery's version (``celery``) and the guarantees that do not hold (``suspended``)."""
 
     @property
     def answers(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.remote.management import ALARM_ADVICE
@@ -12,6 +12,7 @@ from clusterkit.ops.remote.models import NO_ANSWER, RETIRING, TIMED_OUT, UNREACH
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import lock, releases
 from clusterkit.ops.state.dev_session import APP_SERVICES
+from clusterkit.runtime._compat import versions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -208,6 +209,15 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
         Problem(f"{', '.join(names)}: the collector {cluster.logs} {why}", advice)
         for why, names in hosts.items()
     ]
+
+
+def of_degraded(degraded: dict[str, Any]) -> list[Problem]:
+    """Return a notice of the guarantees that do not hold. ``degraded`` is `versions.degradation`'s result."""
+    if not degraded:
+        return []
+    title = f"degraded mode: Celery {degraded['celery']} is untested, so these guarantees do not hold:"
+    lines = [title, *(f"- {one}" for one in degraded["suspended"]), "to restore them"]
+    return [Problem("\n  ".join(lines), f"use {versions.describe_tested()} (docs/versions.md)")]
 
 
 def of_dev(source: str) -> list[Problem]:

@@ -12,7 +12,7 @@ from celery import Celery
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config import cluster_files, routes, urls
-from clusterkit.ops.remote import metrics, playbook, probes, status
+from clusterkit.ops.remote import metrics, playbook, probes, problems, status
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.remote.services import TIMEOUT, of_supervisor, of_systemd, timed_out
 from clusterkit.ops.state import secrets
@@ -137,6 +137,11 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
         with contextlib.suppress(ClusterUnreachableError), monitor(cluster) as broker:
             found += routes.ignored_priorities(manifest["urgent"], broker.version())
     return found
+
+
+def degraded(manifest: dict[str, Any]) -> list[str]:
+    """Return a warning if the release with this ``manifest`` has an untested Celery version."""
+    return [str(one) for one in problems.of_degraded(manifest.get("degraded", {}))]
 
 
 def check(cluster: Cluster, deadline: float) -> probes.Probes:

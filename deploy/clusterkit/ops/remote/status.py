@@ -18,7 +18,7 @@ from clusterkit.runtime import client
 from clusterkit.runtime._config.node_name import logical, pool_of
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._worker import recycling, resize
+from clusterkit.runtime._worker import degraded, recycling, resize
 from clusterkit.runtime._worker.leaks import STATS
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
@@ -157,6 +157,7 @@ def collect(
     parts = {"brokers": replies.brokers, "worker nodes": replies.nodes, "queues": contents}
     remarks = [*findings.remarks, *problems.of_logs(cluster, replies.hosts.unsent)]
     remarks += problems.of_dev(replies.hosts.dev_source)
+    remarks += dict.fromkeys(one for node in found for one in problems.of_degraded(node.degraded))
     backup = audit.last(cluster, "cluster backup")
     return Status(
         cluster.name,
@@ -355,5 +356,6 @@ def _node_status(name: str, reply: _NodeReply, problem: str) -> NodeStatus:
         celery_name=reply.name,
         stuck=reply.stats.get(STATS, {}),
         replaced=reply.stats.get(recycling.STATS, {}),
+        degraded=reply.stats.get(degraded.STATS, {}),
         sizing=reply.stats.get(resize.STATS, {}),
     )

@@ -27,6 +27,13 @@ def patch_delay_limits() -> None:
     base.calculate_routing_key = delayed_key
 
 
+def broker_can_delay(app: Celery) -> bool:
+    """Return whether ``app`` sends delayed tasks through the broker's delay queues."""
+    from celery.utils.quorum_queues import detect_quorum_queues  # noqa: PLC0415 - new in Celery 5.5
+
+    return bool(detect_quorum_queues(app, app.connection_for_write().transport.driver_type)[0])
+
+
 def round_up(app: Celery, message: Any, options: dict[str, Any]) -> None:
     """Add a second to the delay in the publish ``options`` if ``message`` would arrive before its ETA."""
     if getattr(options.get("exchange"), "name", None) != DELAY_EXCHANGE:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Final
 
-from clusterkit.runtime._compat.versions import NEEDS_BACKPORTS
+from clusterkit.runtime._compat.versions import DEGRADED, NEEDS_BACKPORTS
 from clusterkit.runtime.errors import ClusterkitError
 
 
@@ -228,6 +228,8 @@ def apply(role: Role) -> None:
     Raises:
         ClusterkitError: an installed library does not meet a patch's requirements.
     """
+    if DEGRADED:  # only the patch that connects apps to the cluster; it changes nothing else in Celery
+        role &= Role.APP_LAUNCHER
     for patch in PATCHES:
         if role & patch.roles and patch.needed and patch not in _applied:
             patch.check()

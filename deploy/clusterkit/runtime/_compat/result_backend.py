@@ -12,7 +12,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 #: The Lua script that `count_chord_part` must run.
-COUNT_CHORD_PART: Final[str] = getattr(celery_redis, "CHORD_PART_RETURN_LUA", backport_results.COUNT_PART)
+COUNT_CHORD_PART: Final[str] = (
+    backport_results.COUNT_PART if versions.NEEDS_BACKPORTS else celery_redis.CHORD_PART_RETURN_LUA
+)
 _Backend: Any = versions.base_class(celery_redis.SentinelBackend, backport_results.Backend)
 
 

@@ -1,17 +1,66 @@
-"""The installed Celery version. Only this package may compare versions."""
+"""The installed Celery version, and what clusterkit supports with it. Only this package compares versions."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import celery
+import kombu
+from celery.app.defaults import DEFAULTS
+
+from clusterkit.runtime.errors import BadInputError
 
 #: (major, minor)
 CELERY: Final[tuple[int, int]] = celery.VERSION[:2]
-#: Whether Celery lacks fixes of 5.7 that the guarantees rely on. The `backport_*` modules supply them.
-NEEDS_BACKPORTS: Final = CELERY < (5, 7)
+#: The versions for which the patches in `registry` and clusterkit's worker were written and tested.
+TESTED: Final = ((5, 5), (5, 6), (5, 7))
+#: Whether this process uses Celery's own worker and producer, unpatched (docs/versions.md).
+DEGRADED: Final = CELERY not in TESTED
+#: Whether to use the `backport_*` modules, because the fixes of 5.7 are missing or may have changed.
+NEEDS_BACKPORTS: Final = CELERY < (5, 7) or DEGRADED
+_DETECTS_QUORUM_QUEUES: Final = "worker_detect_quorum_queues" in DEFAULTS
+
+#: The guarantees that do not hold in degraded mode.
+SUSPENDED: Final = (
+    "publishing fails within 15 s if the broker does not accept a task",
+    "a malformed message, SystemExit or MemoryError cannot stop a worker node",
+    "a revoked task never starts, even after a node restarts",
+    "a task that succeeded, or that is running during a release, does not run again",
+    "a task that exceeds its hard time limit is redelivered",
+    "delayed and rate-limited tasks do not block other tasks",
+    "chords and groups finish despite Ignore or ignore_result",
+    "a node leaves an unresponsive broker within seconds",
+    "a daylight saving time change skips no scheduled task",
+    "pools resize without a restart, and task metrics are complete",
+)
 
 
 def base_class(original: type, backport: type) -> type:
-    """Return the class to inherit from: Celery's ``original``, or its subclass ``backport`` before 5.7."""
+    """Return the class to inherit from: Celery's ``original``, or if necessary its subclass ``backport``."""
     return backport if NEEDS_BACKPORTS else original
+
+
+def degradation() -> dict[str, Any]:
+    """Return the version (``celery``) and the guarantees that do not hold (``suspended``); {} if all hold."""
+    return {"celery": celery.__version__, "suspended": list(SUSPENDED)} if DEGRADED else {}
+
+
+def describe_tested() -> str:
+    """Return the range of tested Celery versions, for messages."""
+    return "Celery {}.{} to {}.{}".format(*TESTED[0], *TESTED[-1])
+
+
+def require_quorum_queues() -> None:
+    """Raise `BadInputError` if the installed Celery cannot consume from a quorum queue."""
+    if not (_DETECTS_QUORUM_QUEUES or hasattr(kombu.Connection, "qos_semantics_matches_spec")):
+        raise BadInputError(
+            f"Celery {celery.__version__} with kombu {kombu.__version__} cannot use quorum queues: they"
+            " reject a global prefetch count, and there is no known way to turn it off",
+            next_step=f"use {describe_tested()}, if necessary with `dependency_overrides` in the inventory",
+        )
+
+
+def disable_global_prefetch(connection: kombu.Connection) -> None:
+    """Make a Celery before 5.5 set its prefetch count per consumer, as quorum queues require."""
+    if not _DETECTS_QUORUM_QUEUES:
+        connection.transport.qos_semantics_matches_spec = lambda _: True

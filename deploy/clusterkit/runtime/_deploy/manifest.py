@@ -21,7 +21,7 @@ from celery.app.defaults import DEFAULTS
 from celery.app.trace import task_has_custom
 
 from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat import apps, versions
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
 from clusterkit.runtime._config import overridden_settings, queues
 from clusterkit.runtime._config.no_loss import NO_LOSS
@@ -86,6 +86,7 @@ def manifest(app: Celery) -> dict[str, Any]:
         "named": routes,
         "declared": sorted(bindings.queues.keys() - {DEFAULT}) if own.task_queues else [],
         "default_queue": own.task_default_queue if own.task_default_queue != DEFAULT else None,
+        "degraded": versions.degradation(),
         "urgent": [name for name in tasks if _has_priority(app, name)],
         "choices": choices.of(app),
         "memory": resident(os.getpid()),

@@ -147,6 +147,19 @@ class CapturableAMQP(celery.app.amqp.AMQP):
         return other_pool.get() or super().producer_pool
 
 
+class _MandatoryRouter(Router):
+    def route(self, *args: Any, **options: Any) -> Any:
+        return {**super().route(*args, **options), "mandatory": True}
+
+
+class DegradedAMQP(CapturableAMQP):
+    """``app.amqp`` for an untested Celery version: Celery's own producer, with the cluster's routing."""
+
+    def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
+        """Return a router whose messages the broker refuses if no queue receives them."""
+        return _MandatoryRouter(self.routes, queues or self.queues, create_missing, app=self.app)
+
+
 class AMQP(CapturableAMQP, BaseAMQP):
     """``app.amqp`` on a cluster, with clusterkit's producer, consumer and router."""
 

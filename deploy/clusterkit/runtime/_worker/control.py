@@ -11,6 +11,7 @@ import kombu.pidbox
 from celery.utils.log import get_logger
 from celery.worker.control import Panel
 
+from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.consumer import GreenPidbox
 from clusterkit.runtime._config.queues import EXCHANGE
 from clusterkit.runtime._worker import revokes
@@ -30,7 +31,8 @@ class Node(kombu.pidbox.Node):
     def listen(self, channel: Any = None, callback: Any = None) -> Any:
         """Start consuming control commands, and load the ids of revoked tasks from the result store."""
         consumer = super().listen(channel, callback)
-        revokes.load(self.state.app, self.state.consumer)
+        if not versions.DEGRADED:  # Celery's worker checks only its own list
+            revokes.load(self.state.app, self.state.consumer)
         return consumer
 
     def handle_message(self, body: dict[str, Any], message: Any = None) -> Any:

@@ -22,11 +22,10 @@ import redis.exceptions
 from celery import bootsteps, current_app
 from celery.exceptions import TaskRevokedError
 from celery.utils.log import get_logger
-from celery.utils.quorum_queues import detect_quorum_queues
 from celery.worker.state import task_ready, task_reserved
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.runtime._compat.delays import broker_can_delay, delayed_key
 from clusterkit.runtime._compat.request import replace_execution
 from clusterkit.runtime._config import x_death
 from clusterkit.runtime._config.queues import DELAY_EXCHANGE
@@ -179,8 +178,7 @@ class Limiter:
 
     @functools.cached_property
     def _can_delay(self) -> bool:
-        app = self._consumer.app
-        return bool(detect_quorum_queues(app, app.connection_for_write().transport.driver_type)[0])
+        return broker_can_delay(self._consumer.app)
 
     def submit(self, request: Any, rate: Rate) -> None:
         """Run ``request`` now, after a short wait, or after a delay in the broker."""

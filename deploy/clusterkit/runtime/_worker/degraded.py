@@ -1,0 +1,127 @@
+"""The consumer for an untested Celery version: Celery's own, plus what a deployment needs to manage it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import celery.worker.consumer
+from celery import bootsteps
+from celery.utils.log import get_logger
+from celery.worker import state
+
+import clusterkit.runtime._worker.commands  # noqa: F401 - registers control commands
+from clusterkit.runtime._compat import versions
+from clusterkit.runtime._compat.events import without_confirms
+from clusterkit.runtime._config.counters import counters
+from clusterkit.runtime._util.watchdog import INTERVAL, watchdog
+from clusterkit.runtime._worker import resize
+from clusterkit.runtime._worker.autosize import Bounds
+from clusterkit.runtime._worker.notifier_launcher import Notifier
+from clusterkit.runtime._worker.reporter import Reporter
+
+if TYPE_CHECKING:
+    from kombu import Connection, Message
+
+logger = get_logger(__name__)
+
+#: Key in ``inspect stats`` for `versions.degradation`.
+STATS: Final = "clusterkit_degraded"
+
+
+def concurrency() -> int | None:
+    """Return the size in ``$CLUSTERKIT_NODE_FILE`` (with autosizing, the maximum), or None if it is unset."""
+    path = os.environ.get(resize.NODE_FILE_VARIABLE)
+    size = resize.read(Path(path)) if path else None
+    return size.max if isinstance(size, Bounds) else size
+
+
+class Consumer(celery.worker.consumer.Consumer):
+    """Celery's consumer. It overrides only public methods, and none that runs a task."""
+
+    class Blueprint(celery.worker.consumer.Consumer.Blueprint):
+        """Celery's bootsteps, adapted to a durable control queue, plus `SupervisionStep`."""
+
+        default_steps: ClassVar = [
+            *(
+                "clusterkit.runtime._worker.control:ControlStep" if step.endswith(":Control") else step
+                for step in celery.worker.consumer.Consumer.Blueprint.default_steps
+            ),
+            f"{__name__}:SupervisionStep",
+        ]
+
+    def ensure_connected(self, conn: Connection) -> Connection:
+        """Connect ``conn`` so that it can consume from quorum queues."""
+        connection = super().ensure_connected(without_confirms(conn))
+        versions.disable_global_prefetch(connection)
+        return connection
+
+    def on_decode_error(self, message: Message, exc: Exception) -> None:
+        """Dead-letter a message that cannot be decoded. Celery would acknowledge it."""
+        logger.critical("message dead-lettered: %s: %s", type(exc).__name__, exc)
+        message.reject_log_error(logger, self.connection_errors)
+
+    def synchronize(self) -> None:
+        """Do nothing before a control command: there are no batches to stop."""
+
+
+class SupervisionStep(bootsteps.StartStopStep):
+    """Bootstep that serves the watchdog, the metrics, the dead-letter notifier and `cluster-scale`."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Consumer, **kwargs: Any) -> None:
+        super().__init__(consumer, **kwargs)
+        logger.warning("degraded mode: Celery %s is untested; see docs/versions.md", celery.__version__)
+        self._reporter, self._notifier = Reporter(consumer), Notifier(consumer.hostname)
+        self._counted: Counter[str] = Counter()
+        #: None while the node is reconnecting or stopping.
+        self._timer: Any = None
+        self._thread: threading.Thread | None = None
+
+    def start(self, consumer: Consumer) -> None:
+        """Start the timer. This happens for each connection, because Celery may have dropped all timers."""
+        self._timer = consumer.timer.call_repeatedly(resize.INTERVAL, self._tick, (consumer,))
+
+    def stop(self, _consumer: Consumer) -> None:
+        """Let a thread notify the watchdog: no timer may fire while the node reconnects or stops."""
+        if self._timer:
+            self._timer.cancel()
+        self._timer = None
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._beat_while_stopped, name="watchdog", daemon=True)
+            self._thread.start()
+
+    def shutdown(self, _consumer: Consumer) -> None:
+        """Report that the node has exited."""
+        self._reporter.report(final=True)
+
+    def info(self, _consumer: Consumer) -> dict[str, Any]:
+        """Return the guarantees that do not hold, for ``inspect stats``."""
+        return {STATS: versions.degradation()}
+
+    def _tick(self, consumer: Consumer) -> None:
+        watchdog.arm()
+        watchdog.beat()
+        self._notifier.start()
+        # A deployment accepts a node with a backlog only if the node reports that it starts tasks.
+        for name in (state.total_count.copy() - self._counted).elements():
+            counters.started(name, None, redelivered=False)
+            self._counted[name] += 1
+        self._reporter.report()
+        if state.should_stop is None and concurrency() not in {None, consumer.controller.concurrency}:
+            logger.info("restarting to change the concurrency")
+            os.kill(os.getpid(), signal.SIGTERM)  # a warm shutdown; the service manager starts the node again
+
+    def _beat_while_stopped(self) -> None:
+        while True:
+            if self._timer is None:
+                if state.should_stop is not None:
+                    watchdog.stopping()
+                watchdog.beat()
+            time.sleep(INTERVAL)

@@ -1,0 +1,97 @@
+"""An untested Celery version runs in degraded mode: no task is lost, and the commands say what is off."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import psutil
+import pytest
+from celery import Celery, chord
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from load import SOURCE, Load, has_started, new_version
+
+from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._compat.versions import SUSPENDED
+from clusterkit.runtime.errors import DeadLetterError
+
+NOTICE = "degraded mode: Celery 5.4.0 is untested"
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return Path(shutil.copytree(SOURCE, tmp_path_factory.mktemp("ledger") / "source"))
+
+
+@pytest.fixture(scope="module")
+def cluster(shared: LocalCluster, source: Path) -> LocalCluster:
+    shared.settings(
+        app_source=str(source),
+        celery_app="ledger.app:app",
+        queues={"default": {}},
+        worker_nodes=[{"name": "work", "queues": ["default"], "concurrency": 2}],
+        dependency_overrides=["celery==5.4.0", "kombu==5.4.2", "redis==5.2.1"],
+    )
+    shared.deployed = ""
+    assert NOTICE in shared.make("cluster-up", "ALLOW_MISSING=1").stderr
+    return shared
+
+
+def test_status_names_the_guarantees_that_do_not_hold(cluster: LocalCluster) -> None:
+    (node,) = (node for node in cluster.healthy()["nodes"] if not node["retiring"])
+    assert node["degraded"] == {"celery": "5.4.0", "suspended": list(SUSPENDED)}
+    text = " ".join(cluster.make("cluster-status").stdout.split())
+    assert [line for line in (NOTICE, *SUSPENDED) if line not in text] == []
+
+
+def test_a_killed_worker_loses_no_task_in_degraded_mode(cluster: LocalCluster) -> None:
+    main, load = psutil.Process(cluster.pid_of("worker-work")), Load(cluster)
+    processes = [main, *main.children()]
+    load.send(10)
+    eventually(lambda: has_started(load, 1), what="the long task runs", cluster=cluster)
+    with load:
+        eventually(lambda: has_started(load, 3), what="short tasks run", cluster=cluster)
+        for process in processes:
+            process.kill()
+    eventually(load.done, what="all tasks finish", cluster=cluster)
+    assert 0 in load.twice()
+    cluster.healthy()
+
+
+@pytest.mark.long
+def test_chords_delays_and_dead_letters_reach_the_caller(app: Celery) -> None:
+    header = [app.signature(PROBE, [note], countdown=1) for note in "ab"]
+    body = chord(header, app.signature(PROBE), app=app)().get(timeout=WAIT_TIMEOUT)
+    assert [part["note"] for part in body["note"]] == ["a", "b"]
+    with pytest.raises(DeadLetterError):
+        app.send_task(PROBE, serializer="pickle").get(timeout=WAIT_TIMEOUT)
+
+
+@pytest.mark.long
+def test_a_release_loses_no_task_and_repeats_the_notice(cluster: LocalCluster, source: Path) -> None:
+    new_version(source, "two")
+    with Load(cluster, rate=5) as load:
+        assert NOTICE in cluster.make("cluster-release").stderr
+    eventually(load.done, what="all tasks finish", cluster=cluster)
+    assert {execution.version for execution in load.executions()} == {"one", "two"}
+
+
+@pytest.mark.long
+def test_watchdog_spares_a_reconnected_node_and_replaces_a_hung_one(cluster: LocalCluster) -> None:
+    main = psutil.Process(cluster.pid_of(cluster.running_slot("worker-work")))
+    cluster.kill_broker()
+    cluster.healthy()
+    load = Load(cluster)
+    load.send(float(main.environ()["CLUSTERKIT_WATCHDOG"]) + 15)
+    eventually(load.done, what="a task outlasts the watchdog's timeout", cluster=cluster, every=1)
+    assert main.is_running()
+    main.suspend()
+    load.send(0)
+    eventually(load.done, what="a new node runs the task", cluster=cluster, every=1)
+    assert not main.is_running()
+
+
+@pytest.mark.long
+def test_scaling_restarts_the_node_with_the_new_size(cluster: LocalCluster) -> None:
+    cluster.make("cluster-scale", "NODE=work", "N=3")
+    assert [node["processes"] for node in cluster.healthy()["nodes"]] == [3]

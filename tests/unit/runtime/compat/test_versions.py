@@ -1,0 +1,46 @@
+"""Degraded mode for a future Celery, which is simulated by changing the installed version's number."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+from harness import ROOT
+
+from clusterkit.runtime._compat import versions
+
+FUTURE = """
+import celery, celery.app.defaults, celery.canvas, kombu
+celery.VERSION, celery.__version__ = (5, 99, 0), "5.99.0"
+freeze = celery.canvas.Signature.freeze
+{change}
+from clusterkit.runtime._setup import protect
+app = protect(celery.Celery(broker="memory://"))
+assert celery.canvas.Signature.freeze is freeze
+assert app.amqp.Producer is kombu.Producer
+assert app.conf.task_acks_late and app.amqp.router.route(dict(), "any")["mandatory"]
+print(app.WorkController(pool_cls="solo").stats()["clusterkit_degraded"])
+"""
+
+
+def run(change: str = "") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", FUTURE.format(change=change)]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+def test_a_future_celery_gets_the_settings_but_no_patches() -> None:
+    done = run()
+    assert "'celery': '5.99.0'" in done.stdout, done.stderr
+
+
+def test_refuses_a_celery_that_cannot_turn_off_the_global_prefetch_count() -> None:
+    done = run(
+        "del kombu.Connection.qos_semantics_matches_spec\n"
+        "del celery.app.defaults.DEFAULTS['worker_detect_quorum_queues']"
+    )
+    assert "cannot use quorum queues: they reject a global prefetch count" in done.stderr
+
+
+def test_documentation_explains_each_suspended_guarantee() -> None:
+    page = (ROOT / "docs" / "versions.md").read_text().lower()
+    assert [one for one in versions.SUSPENDED if f"| {one.lower()} |" not in page] == []
