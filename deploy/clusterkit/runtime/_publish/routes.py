@@ -17,7 +17,7 @@ from celery.utils.collections import lpmerge
 
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnroutableError
-from clusterkit.runtime._config.queues import EXCHANGE, queues
+from clusterkit.runtime._config.queues import DELAY, EXCHANGE, queues
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -63,8 +63,8 @@ class Router(celery.app.routes.Router):
         if queue not in self.queues and self._cluster and self._cluster.producer:
             self.queues.add(*queues([queue], declare=False))
         merged = lpmerge({} if isinstance(route, str) else route, options)
-        # Leave a retry from a queue that is no longer in the inventory for the broker to route.
-        if queue not in self.queues and not given and str(options.get("exchange")).startswith(EXCHANGE):
+        # The broker may still route the key, as for a retry from a queue that has left the inventory.
+        if queue not in self.queues and _key_on_cluster_exchange(merged) == queue:
             return {**merged, **self.expand_destination(self.app.conf.task_default_queue)}
         other = {key: value for key, value in merged.items() if key not in DESTINATION}
         try:
@@ -77,3 +77,8 @@ class Router(celery.app.routes.Router):
                 + ", ".join(self._cluster.queues),
                 next_step="add the queue to `queues` in the inventory, then run make cluster-up",
             ) from error
+
+
+def _key_on_cluster_exchange(options: dict[str, Any]) -> str:
+    exchange = getattr(options.get("exchange"), "name", options.get("exchange")) or ""
+    return DELAY.sub("", options.get("routing_key") or "") if exchange.startswith(EXCHANGE) else ""
