@@ -55,7 +55,8 @@ def explain(
     if not is_conflict(error):
         compiling = "The build backend returned an error" in error.output
         return ReleaseError(str(error), next_step=COMPILER_ADVICE) if compiling else error
-    problems, fixes = [], []
+    problems: list[str] = []
+    fixes = []
     ignored: set[str] = set()
     mentioned: set[str] = set()
     while is_conflict(error) and len(problems) < _MAX_CONFLICTS:
