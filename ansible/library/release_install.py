@@ -72,7 +72,7 @@ options:
     type: int
     default: 5
   helpers:
-    description: Whether to install O(helper_wheels), and link their environment as C(helpers) in the release.
+    description: Whether to install O(helper_wheels), and link them as C(environment) in the release.
     type: bool
     default: false
   wheels:
@@ -139,8 +139,9 @@ import_failed:
 
 _ENVIRONMENTS = "environments"
 _PYTHONS = "pythons"
-# Symlinks from a release to its dependencies and to Flower's. Releases of earlier kit versions lack them.
-_LINK, _HELPERS = "environment", "helpers"
+# Symlinks from a release to its dependencies and to Flower's. Never rename the second: kit 0.3 starts
+# Flower from it. In that kit's releases it has both parts; still older releases have no links.
+_DEPENDENCIES, _HELPERS = "dependencies", "environment"
 # Symlink from a release to its interpreter, unless that is the host's.
 _PYTHON = "python"
 # The environment that the `service` role gives services. Nothing is inherited from the operator's shell.
@@ -186,7 +187,7 @@ class Release:
             for name, digest in part.wheels.items()
             if not any(digest in source.intact for source in part.sources)
         }
-        missing = [*lacking.values(), *(self._options["app_wheels"] if _LINK in parts else ())]
+        missing = [*lacking.values(), *(self._options["app_wheels"] if _DEPENDENCIES in parts else ())]
         missing += [self._options["interpreter"]] if lacks_python else []
         folder = self._path / "wheels"
         with _uploaded(self._options) as tar:
@@ -201,8 +202,8 @@ class Release:
                 files = {lacking.get(digest, name): digest for name, digest in wheels.items()}
                 environment.install(files, sources, folder)
             self._link(link, environment.path.parent)
-        if _LINK in parts:
-            self._install_app(parts[_LINK], folder)
+        if _DEPENDENCIES in parts:
+            self._install_app(parts[_DEPENDENCIES], folder)
         shutil.rmtree(folder)
         return []
 
@@ -211,12 +212,12 @@ class Release:
         options, new, wanted = self._options, not self.manifest.exists(), {}
         if new:
             names = sorted(options["wheels"].keys() - options["app_wheels"])
-            wanted[_LINK] = (self._python(), {name: options["wheels"][name] for name in names})
+            wanted[_DEPENDENCIES] = (self._python(), {name: options["wheels"][name] for name in names})
         # A host can become a monitor after it has received the release.
         if options["helpers"] and options["helper_wheels"] and (new or not (self._path / _HELPERS).exists()):
             wanted[_HELPERS] = (HOST_PYTHON, options["helper_wheels"])
         places = {link: self._place(*one) for link, one in wanted.items()}
-        current = ((self._releases / "current" / link).resolve().name for link in (_LINK, _HELPERS))
+        current = ((self._releases / "current" / link).resolve().name for link in (_DEPENDENCIES, _HELPERS))
         known = [*places.values(), *(self._releases / _ENVIRONMENTS / name for name in current)]
         venv = functools.cache(Venv)  # so that an environment's files are checked only once
         return {
@@ -297,7 +298,9 @@ class Release:
         ]
         others.sort(key=lambda path: path.stat().st_mtime, reverse=True)
         _remove_unused(others[max(self._options["keep"] - 2, 0) :])
-        links = (link for name in (_LINK, _HELPERS, _PYTHON) for link in self._releases.glob(f"*/{name}"))
+        links = (
+            link for name in (_DEPENDENCIES, _HELPERS, _PYTHON) for link in self._releases.glob(f"*/{name}")
+        )
         used = {link.resolve().name for link in links}
         for folder in (_ENVIRONMENTS, _PYTHONS):
             _remove_unused([path for path in self._releases.glob(f"{folder}/*") if path.name not in used])

@@ -58,7 +58,7 @@ def current(cluster: LocalCluster) -> dict[str, Any]:
 
 
 def environment(cluster: LocalCluster, release_id: str) -> Path:
-    return (cluster.home / "releases" / release_id / "environment").resolve(strict=True)
+    return (cluster.home / "releases" / release_id / "dependencies").resolve(strict=True)
 
 
 def monitoring(cluster: LocalCluster) -> tuple[int, int]:

@@ -109,7 +109,7 @@ def installed(release: Path, pattern: str) -> Path:
 
 
 def environment(release: Path) -> Path:
-    return (release / "environment").resolve(strict=True)
+    return (release / "dependencies").resolve(strict=True)
 
 
 def test_a_code_only_release_uploads_only_the_app_and_reuses_the_environment(host: Host) -> None:
@@ -141,13 +141,13 @@ def test_helpers_keep_their_versions_and_their_environment_when_the_app_changes(
     host.helpers = {"library": "same", "contested": "kit", "flower": "kit"}
     one = host.install("one", library="same", contested="old")
     assert host.uploaded == {"app", "runtime", "library", "contested", "helpers/contested", "helpers/flower"}
-    assert installed(one, "library.py").samefile(installed(one / "helpers", "library.py"))
-    helpers = (one / "helpers").resolve()
+    assert installed(one, "library.py").samefile(installed(one / "environment", "library.py"))
+    helpers = (one / "environment").resolve()
     host.install("two", contested="newer")
     last = host.install("last", contested="newest")
     assert host.uploaded == {"app", "contested"}
     assert not one.exists()
-    assert (last / "helpers").resolve() == helpers
+    assert (last / "environment").resolve() == helpers
     assert outputs(last, "contested") + outputs(helpers, "contested", "library") == ["newest", "kit", "same"]
     assert not list(last.glob("venv/**/flower*"))
 
@@ -155,11 +155,11 @@ def test_helpers_keep_their_versions_and_their_environment_when_the_app_changes(
 def test_a_host_gets_the_helpers_when_it_becomes_a_monitor(host: Host) -> None:
     host.helpers, host.is_monitor = {"library": "same", "flower": "kit"}, False
     one = host.install("one", library="same")
-    assert not (one / "helpers").exists()
+    assert not (one / "environment").exists()
     host.is_monitor = True
     assert host.run("one", library="same")["changed"]
     assert host.uploaded == {"helpers/flower"}
-    assert outputs(one / "helpers", "flower", "library") == ["kit", "same"]
+    assert outputs(one / "environment", "flower", "library") == ["kit", "same"]
     assert not host.run("one", library="same")["changed"]
 
 
@@ -241,7 +241,7 @@ def test_a_shipped_interpreter_runs_the_app_and_is_removed_with_its_last_release
         code = f"import ctypes, library, lzma, platform, sqlite3, ssl, zoneinfo; print({expression})"
         return subprocess.check_output([release / "venv/bin/python", "-c", code], text=True, env={}).strip()
 
-    assert evaluate(two / "helpers", "platform.python_version()") == platform.python_version()
+    assert evaluate(two / "environment", "platform.python_version()") == platform.python_version()
     assert evaluate(two, "zoneinfo.ZoneInfo('Asia/Tokyo')") == "Asia/Tokyo"
     trusted = Path(evaluate(two, "ssl.get_default_verify_paths().cafile"))
     assert trusted.samefile("/etc/ssl/certs/ca-certificates.crt")

@@ -8,7 +8,7 @@
     chdir: "{{ flower_release_directory }}"
     cmd: |
       environment() {
-        link=$(readlink "$1/helpers" || readlink "$1/environment") && echo "${link#../}" || echo "$1"
+        link=$(readlink "$1/environment") && echo "${link#../}" || echo "$1"
       }
       environment {{ flower_release | quote }}
       for id in {{ flower_release | quote }} $(ls -t --ignore=current); do

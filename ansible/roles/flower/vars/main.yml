@@ -2,7 +2,7 @@
 __flower_directory: "{{ flower_home }}/flower"
 __flower_config: "{{ __flower_directory }}/cluster.json"
 __flower_state: "{{ __flower_directory }}/state"
-# In a container, `helpers` is a directory.
+# In a container, the environment is the release's directory `helpers`.
 __flower_places: "{{ __flower_found.stdout_lines | default([]) or [flower_release ~ '/helpers'] }}"
 __flower_programs: "{{ flower_release_directory }}/{{ __flower_places | first }}/venv/bin"
 __flower_exporter_programs: "{{ flower_release_directory }}/{{ __flower_places | last }}/venv/bin"
