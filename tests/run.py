@@ -55,10 +55,19 @@ def main() -> None:
 
 
 def _install_versions(pins: list[str]) -> Path:
-    """Install exactly these packages into a directory of their own, and return the directory."""
+    """Install these packages and their dependencies into a new directory, and return the directory."""
     target = ROOT / ".cluster" / ".versions" / "_".join(pins).replace("==", "-")
     if not target.exists():
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(target)]
+        pip = [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--no-warn-conflicts",
+            "--target",
+            str(target),
+        ]
         subprocess.run([*pip, *pins], check=True)
     return target
 

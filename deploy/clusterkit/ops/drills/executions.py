@@ -6,9 +6,8 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from celery.backends.base import decompress_payload
-
 from clusterkit.runtime._builtin import drill
+from clusterkit.runtime._compat.internals import decompress_result
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store.connection import store_client
 
@@ -78,7 +77,7 @@ class Store:
             part = tasks[at : at + _SLICE]
             answers = self._client.mget([f"celery-task-meta-{task}" for task in part])
             found |= {
-                task: json.loads(decompress_payload(answer))
+                task: json.loads(decompress_result(answer))
                 for task, answer in zip(part, answers, strict=True)
                 if answer is not None
             }
