@@ -24,7 +24,7 @@ from celery.exceptions import ChordError
 from celery.result import AsyncResult
 from everypool import POOLS
 from harness import WAIT_TIMEOUT, LocalCluster, eventually, suspended
-from resultstore import unwritable
+from resultstore import error_count, unwritable
 
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
@@ -147,7 +147,7 @@ def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_dis
         return app.signature("promises.app.echo", arguments, queue=queue, **options)
 
     def refused() -> int:
-        return int(store.info("errorstats").get("errorstat_MISCONF", {"count": 0})["count"])
+        return error_count(store, "MISCONF")
 
     # Sending a chord writes to the store, so send it first; it waits while the nodes are suspended.
     with contextlib.ExitStack() as fault:
@@ -277,6 +277,24 @@ def test_connection_loss_terminates_and_redelivers_running_tasks(
     command = [str(cluster.home / "bin" / "rabbitmqctl"), "-q", "close_all_connections", "--global", "a test"]
     subprocess.run(command, check=True, capture_output=True)
     wait_for_redelivery(cluster, sent)
+    cluster.healthy()
+
+
+@pytest.mark.long
+def test_a_reconnected_node_finishes_a_long_task_during_a_warm_shutdown(
+    cluster: LocalCluster, app: Celery, store: Any
+) -> None:
+    """The task outlasts the watchdog's timeout and two heartbeats, so the node's timers must keep firing."""
+    names = [name for name in POOLS if name != "solo"]
+    mains = [psutil.Process(cluster.pid_of(f"worker-{name}")) for name in names]
+    command = [str(cluster.home / "bin" / "rabbitmqctl"), "-q", "close_all_connections", "--global", "a test"]
+    subprocess.run(command, check=True, capture_output=True)
+    sent = [app.send_task("promises.app.sleep_once", [100], queue=name) for name in names]
+    eventually(lambda: all(runs(store, result) for result in sent), what="the tasks run", cluster=cluster)
+    for main in mains:
+        main.terminate()
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == ["slept to the end"] * len(names)
+    eventually(lambda: not any(main.is_running() for main in mains), what="the nodes exit", cluster=cluster)
     cluster.healthy()
 
 
