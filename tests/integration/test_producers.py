@@ -142,8 +142,12 @@ print(result.get(), result.queue[-7:])
 """
 
 
-def test_stock_celery_submits_tasks_with_the_exported_variables_or_module(elsewhere: Machine) -> None:
-    folder = elsewhere.export("stock")
+@pytest.fixture(scope="module")
+def folder(elsewhere: Machine) -> Path:
+    return elsewhere.export("stock")
+
+
+def test_stock_celery_submits_tasks_with_the_exported_variables_or_module(folder: Path) -> None:
     for name in ("celery.env", "cluster_celery/settings.py"):
         assert (folder / name).stat().st_mode & 0o777 == 0o600
     delayed = "55 0.1.cpu"  # the routing key shows that the task waited in the broker
@@ -154,3 +158,19 @@ def test_stock_celery_submits_tasks_with_the_exported_variables_or_module(elsewh
         "queue 'nowhere' is not among the exported queues (default, cpu, io)",
     ]
     assert stockcelery.run(WITH_MODULE, folder, variables=False) == [delayed]
+
+
+DJANGO = """
+import os
+from celery import Celery
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "__main__"
+CELERY_BROKER_URL = "redis://127.0.0.1:1"
+app = Celery()
+app.config_from_object("django.conf:settings", namespace="CELERY")
+print(app.Task.__base__.__name__, app.send_task("tasks.probes.echo", [1]).get())
+"""
+
+
+def test_stock_celery_submits_tasks_from_a_django_project(folder: Path) -> None:
+    assert stockcelery.run(DJANGO, folder) == ["DjangoTask 1"]

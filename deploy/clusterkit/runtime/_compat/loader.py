@@ -37,10 +37,16 @@ class Loader(AppLoader):
         self._settings = {name: getattr(module, name) for name in module.__all__}
         #: Task name -> route in the deployed release. The app's own routes come first.
         self.deployed_routes = self._settings.pop("task_routes")
-        app.on_after_configure.connect(self._override, weak=False)
         signals.before_task_publish.connect(_add_publish_time)
         routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
         base.calculate_routing_key = _delayed_key
+
+    @property
+    def conf(self) -> Any:
+        """The app's own configuration. Celery reads it just before it sends ``on_after_configure``."""
+        # Not in `__init__`: Celery's Django fixup creates the loader before the app has signals.
+        self.app.on_after_configure.connect(self._override, weak=False)
+        return super().conf
 
     def _override(self, source: Any, **_: Any) -> None:
         settings = {name: copy.copy(value) for name, value in self._settings.items()}
