@@ -174,3 +174,31 @@ print(app.Task.__base__.__name__, app.send_task("tasks.probes.echo", [1]).get())
 
 def test_stock_celery_submits_tasks_from_a_django_project(folder: Path) -> None:
     assert stockcelery.run(DJANGO, folder) == ["DjangoTask 1"]
+
+
+REVOKE = """
+from celery import Celery
+
+running = Celery().send_task("tasks.probes.sleep", [600])
+try:
+    running.revoke(terminate=True)
+    running.get()
+except Exception as error:
+    print(type(error).__name__)
+"""
+REFUSED = """
+from celery import Celery
+
+try:
+    Celery().control.revoke("some-id")
+except Exception as error:
+    print(error)
+"""
+
+
+def test_stock_celery_revokes_only_with_the_permission(
+    folder: Path, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    assert stockcelery.run(REVOKE, folder) == ["TaskRevokedError"]
+    cluster.make("producer-export", "NAME=client", f"OUT={tmp_path}/client")
+    assert "ACCESS_REFUSED" in stockcelery.run(REFUSED, tmp_path / "client")[0]

@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 from celery import signals
-from celery.app import base, routes
+from celery.app import base, control, routes
 from celery.app.utils import Settings
 from celery.loaders.app import AppLoader
 from celery.utils.collections import lpmerge
@@ -26,6 +26,7 @@ from kombu.utils import json
 from .bindings import DESTINATION, Bindings, UnroutableError
 
 _stock_route = routes.Router.route
+_stock_broadcast = control.Control.broadcast
 
 
 class Loader(AppLoader):
@@ -40,6 +41,7 @@ class Loader(AppLoader):
         signals.before_task_publish.connect(_add_publish_time)
         routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
         base.calculate_routing_key = _delayed_key
+        control.Control.broadcast = _broadcast
 
     @property
     def conf(self) -> Any:
@@ -86,6 +88,24 @@ def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
         "queue": router.queues[queue],
         "mandatory": True,  # otherwise the broker confirms a message that no queue receives
     }
+
+
+def _broadcast(
+    sender: Any, command: str, arguments: Any = None, destination: Any = None, *args: Any, **options: Any
+) -> Any:
+    """Send a revoke through the task exchange, like `_publish.control`. Workers record it in the store."""
+    if command not in {"revoke", "revoke_by_stamped_headers"} or not isinstance(sender.app.loader, Loader):
+        return _stock_broadcast(sender, command, arguments, destination, *args, **options)
+    with sender.app.producer_or_acquire() as producer:
+        producer.publish(
+            {"method": command, "arguments": arguments, "destination": destination},
+            exchange=sender.app.conf.task_default_exchange,
+            routing_key="clusterkit.revokes",
+            serializer="json",
+            retry=True,
+            retry_policy=sender.app.conf.task_publish_retry_policy,
+        )
+    return None
 
 
 def _result_serializer(own: str) -> str:
