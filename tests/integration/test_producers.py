@@ -202,3 +202,20 @@ def test_stock_celery_revokes_only_with_the_permission(
     assert stockcelery.run(REVOKE, folder) == ["TaskRevokedError"]
     cluster.make("producer-export", "NAME=client", f"OUT={tmp_path}/client")
     assert "ACCESS_REFUSED" in stockcelery.run(REFUSED, tmp_path / "client")[0]
+
+
+DECLARE = """
+from amqp import AccessRefused
+from celery import Celery
+
+with Celery().connection_or_acquire() as connection:
+    print(connection.default_channel.queue_declare(queue="io", durable=True).consumer_count > 0)
+    try:
+        connection.default_channel.queue_declare("new", durable=True)
+    except AccessRefused:
+        print("refused")
+"""
+
+
+def test_stock_celery_reads_the_counts_of_a_queue_by_declaring_it(folder: Path) -> None:
+    assert stockcelery.run(DECLARE, folder) == ["True", "refused"]

@@ -13,6 +13,7 @@ import importlib
 import time
 from typing import Any
 
+from amqp import Channel
 from celery import signals
 from celery.app import base, control, routes
 from celery.app.utils import Settings
@@ -22,11 +23,13 @@ from celery.utils.serialization import get_pickled_exception
 from kombu import serialization
 from kombu.transport.native_delayed_delivery import MAX_NUMBER_OF_BITS_TO_USE, calculate_routing_key
 from kombu.utils import json
+from kombu.utils.url import parse_url
 
 from .bindings import DESTINATION, Bindings, UnroutableError
 
 _stock_route = routes.Router.route
 _stock_broadcast = control.Control.broadcast
+_stock_declare = Channel.queue_declare
 
 
 class Loader(AppLoader):
@@ -42,6 +45,8 @@ class Loader(AppLoader):
         routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
         base.calculate_routing_key = _delayed_key
         control.Control.broadcast = _broadcast
+        user = parse_url(module.broker_url.partition(";")[0])["userid"]
+        Channel.queue_declare = functools.partialmethod(_declare, user, module.task_queues)
 
     @property
     def conf(self) -> Any:
@@ -106,6 +111,17 @@ def _broadcast(
             retry_policy=sender.app.conf.task_publish_retry_policy,
         )
     return None
+
+
+def _declare(channel: Any, user: str, queues: list[Any], queue: str = "", *args: Any, **options: Any) -> Any:
+    """Declare one of the cluster's ``queues`` passively if the channel belongs to the producer's ``user``.
+
+    Apps declare a queue to read its length, but a producer has no permission to configure queues.
+    """
+    client = getattr(channel.connection, "client", None)  # kombu's connection
+    if client and client.userid == user and any(queue == one.name for one in queues):
+        return _stock_declare(channel, queue, passive=True)
+    return _stock_declare(channel, queue, *args, **options)
 
 
 def _result_serializer(own: str) -> str:
