@@ -6,9 +6,10 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 import billiard.common
+import billiard.einfo
 import celery.backends.base
 from amqp import Message, spec
-from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
 from celery import states
 from celery.app.task import Context
@@ -99,9 +100,10 @@ def snapshot(requests: Any) -> set[Any]:
 
 
 def exception_of(exc_info: ExceptionInfo) -> BaseException:
-    """Return the exception in ``exc_info``, without billiard's wrapper."""
-    exception: BaseException = exc_info.exception
-    return exception.exc if isinstance(exception, ExceptionWithTraceback) else exception
+    """Return the exception in ``exc_info``, without the wrapper that billiard 4 adds."""
+    is_wrapped = isinstance(exc_info.exception, getattr(billiard.einfo, "ExceptionWithTraceback", ()))
+    exception: BaseException = exc_info.exception.exc if is_wrapped else exc_info.exception
+    return exception
 
 
 def cancel_task(request: Any, pool: Any) -> None:
