@@ -289,7 +289,7 @@ def test_a_reconnected_node_finishes_a_long_task_during_a_warm_shutdown(
     mains = [psutil.Process(cluster.pid_of(f"worker-{name}")) for name in names]
     command = [str(cluster.home / "bin" / "rabbitmqctl"), "-q", "close_all_connections", "--global", "a test"]
     subprocess.run(command, check=True, capture_output=True)
-    sent = [app.send_task("promises.app.sleep_once", [100], queue=name) for name in names]
+    sent = [app.send_task("promises.app.sleep_once", [100], queue=name, time_limit=200) for name in names]
     eventually(lambda: all(runs(store, result) for result in sent), what="the tasks run", cluster=cluster)
     for main in mains:
         main.terminate()
