@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from load import SOURCE, Load, has_started, new_version
@@ -230,12 +229,12 @@ def test_rollback_restores_dependencies_and_survives_the_next_up(
     old, new = (environment(cluster, changed[key]) for key in ("before", "release"))
     assert not list(old.glob("venv/lib/*/site-packages/iniconfig"))
     assert list(new.glob("venv/lib/*/site-packages/iniconfig"))
-    assert set(monitoring(cluster)).isdisjoint(before)
-    assert psutil.Process(monitoring(cluster)[0]).cmdline()[0].startswith(f"{new}/")
+    assert monitoring(cluster) == before, "Flower and the exporter have their own environment"
+    assert environment(cluster, "current") == new
 
     rolled = json.loads(cluster.make("cluster-rollback", "JSON=1").stdout)
     assert (rolled["before"], rolled["release"]) == (changed["release"], changed["before"])
-    assert psutil.Process(monitoring(cluster)[0]).cmdline()[0].startswith(f"{old}/")
+    assert environment(cluster, "current") == old
     again = cluster.make("cluster-up", "JSON=1")  # removes the leftovers of the handover
     assert json.loads(again.stdout)["release"] == rolled["release"]
     assert "the release stays" in again.stderr
