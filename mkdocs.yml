@@ -100,6 +100,7 @@ nav:
       - reference/doctor.md
       - reference/ports.md
       - reference/permissions.md
+      - known-apps.md
       - benchmarks.md
       - glossary.md
   - Explanation:
