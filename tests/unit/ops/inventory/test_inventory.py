@@ -357,7 +357,7 @@ MISTAKES = {
     "a key like nothing known": (
         {"x": "zzz: 5"},
         (
-            "7: zzz: unknown key. Keys: celery_app, app_source, dependency_overrides, environment,"
+            "7: zzz: unknown key. Keys: celery_app, app_source, dependency_overrides, python, environment,"
             " secrets, system_packages,"
             " writable, hooks, autoscale, service_backend, home, bind_address, port_base, ports,"
             " default_queue, queues, worker_nodes, producers, stop_timeout, serializers, result_backend,"
