@@ -25,8 +25,11 @@ def check(cluster: Cluster, manifest: dict[str, Any]) -> None:
 def warnings(cluster: Cluster) -> list[str]:
     """Return one warning for each key that weakens a guarantee."""
     found = []
-    if "pickle" in cluster.serializers:
-        found.append("serializers: with pickle, anyone who can submit a task can run any code on the workers")
+    # By name, because the app registers its variants: dill, cloudpickle, jsonpickle.
+    if unsafe := " or ".join(name for name in cluster.serializers if "pickle" in name or "dill" in name):
+        found.append(
+            f"serializers: with {unsafe}, anyone who can submit a task can run any code on the workers"
+        )
     if cluster.result_backend == "app":
         found.append(
             "result_backend: app: results and chords are only as durable as the app's backend, and a"

@@ -31,3 +31,8 @@ def test_refuses_an_image_that_needs_another_serializer() -> None:
     choices.check(OWN, {"choices": found})
     with pytest.raises(ReleaseError, match="task a: pickle"):
         choices.check(CLUSTER, {"choices": found})
+
+
+def test_warns_about_variants_of_pickle() -> None:
+    [warning] = choices.warnings(CLUSTER.model_copy(update={"serializers": ("dill", "yaml", "cloudpickle")}))
+    assert warning.startswith("serializers: with dill or cloudpickle, anyone")
