@@ -129,7 +129,7 @@ def waits_behind_long_tasks(facts: Facts) -> Iterator[Symptom]:
         ages = [facts.now - task["time_start"] for task in worker.active if task["time_start"]]
         if len(ages) < worker.slots or min(ages) < _LONG:
             continue
-        # The routing key of a delayed task is the delay, a dot, and the queue name (which has no dots).
+        # The routing key of a delayed task is the delay, a dot, and the queue name.
         queues = {DELAY.sub("", task["delivery_info"]["routing_key"]) for task in worker.waiting}
         free = [node.name for node in idle if queues & set(node.queues)]
         if free:

@@ -66,6 +66,12 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
 
 
 def _check_names(cluster: Cluster, queue: str, to: str) -> None:
+    if queue in cluster.queues and cluster.derivation:
+        raise BadInputError(
+            f"cannot remove queue {queue!r} while the queues are derived from the app",
+            next_step=f"list the other queues in the inventory's `queues`, run {cluster.make('cluster-up')},"
+            " then repeat this command",
+        )
     if queue in cluster.queues:
         raise BadInputError(
             f"cannot remove queue {queue!r} while it is in the inventory",
