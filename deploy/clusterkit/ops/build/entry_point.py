@@ -6,8 +6,12 @@ import tarfile
 import zipfile
 from typing import TYPE_CHECKING
 
+from clusterkit.ops.common.errors import ReleaseError
+
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from clusterkit.ops.inventory.model import Cluster
 
 
 def is_in(state_dir: Path, release_id: str) -> bool:
@@ -19,3 +23,22 @@ def is_in(state_dir: Path, release_id: str) -> bool:
                     with zipfile.ZipFile(file) as wheel:
                         return "clusterkit/runtime/entry.py" in wheel.namelist()
     return True
+
+
+def check_keys(cluster: Cluster, release_id: str) -> None:
+    """Raise `ReleaseError` if the release would ignore inventory keys that were added with the entry point.
+
+    Its workers would dead-letter other serializers' messages, or store results where no caller reads them.
+    """
+    used = {
+        "serializers": bool(cluster.serializers),
+        "result_backend": cluster.result_backend == "app",
+        "beat_scheduler": cluster.beat_scheduler == "app",
+    }
+    keys = ", ".join(key for key, is_set in used.items() if is_set)
+    if keys and not is_in(cluster.state_dir, release_id):
+        raise ReleaseError(
+            f"release {release_id} was built by a clusterkit version that does not support {keys}",
+            next_step=f"run {cluster.make('cluster-release')} with APP_SOURCE= set to that version of the"
+            f" app, or remove {keys} from the inventory",
+        )
