@@ -32,6 +32,13 @@ def test_rejects_required_queues_before_connecting(
     assert next_step in refused.value.next_step
 
 
+def test_explains_how_to_remove_a_derived_queue(inventory: Inventory) -> None:
+    inventory.settings(queues="")
+    with pytest.raises(BadInputError, match="derived from the app") as refused:
+        removal.remove(inventory.load(), "default", "cpu", print)
+    assert "list the other queues" in refused.value.next_step
+
+
 def test_redirects_the_routes_of_earlier_removals(inventory: Inventory) -> None:
     bindings = [
         {"source": EXCHANGE, "destination": destination, "routing_key": key}
