@@ -595,7 +595,7 @@ def test_dead_letter_outcome_is_stored_once_and_never_over_a_success_or_replay(s
 
     def end(task: str, number: int) -> bool:
         return settled.store_outcome(
-            worker.client, settled.Death(task, task, number), value("FAILURE", number), 60
+            worker.client, settled.Death(task, task, number), value("FAILURE", number).decode(), 60
         )
 
     assert end("dies", 1)
