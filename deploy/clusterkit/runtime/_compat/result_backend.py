@@ -18,6 +18,14 @@ COUNT_CHORD_PART: Final[str] = (
 _Backend: Any = versions.base_class(celery_redis.SentinelBackend, backport_results.Backend)
 
 
+def backend_setting(backend_class: str, addresses: str) -> str:
+    """Return the ``result_backend`` for a class (``module:name``). ``addresses`` are only for display.
+
+    Before Celery 5.7, ``inspect conf`` fails if the setting has both a class and a URL.
+    """
+    return backend_class if versions.NEEDS_BACKPORTS else f"{backend_class}+{addresses}"
+
+
 class BaseBackend(_Backend):
     """Celery's Sentinel result backend, with public methods to override instead of its private methods."""
 

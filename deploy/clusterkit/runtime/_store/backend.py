@@ -21,6 +21,7 @@ from celery.result import ResultSet
 from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat.result_backend import backend_setting
 from clusterkit.runtime._compat.result_consumer import ResultConsumer
 from clusterkit.runtime._config import app_choices, hidden_arguments, publish_ids, size_limits
 from clusterkit.runtime._store import revokes
@@ -50,7 +51,7 @@ def store_settings(cluster: ClusterFile) -> dict[str, Any]:
     # No passwords: `celery inspect conf` and the worker's banner show these settings.
     addresses = ";".join(f"redis://{one.host}:{one.port}/{one.database}" for one in store_addresses(cluster))
     return {
-        "result_backend": f"{__name__}:Backend+{addresses}",
+        "result_backend": backend_setting(f"{__name__}:Backend", addresses),
         "redis_backend_use_ssl": None,  # `store_client` sets up TLS
         "redbeat_redis_url": addresses,
         "clusterkit_cluster_file": cluster,

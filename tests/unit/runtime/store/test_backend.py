@@ -18,6 +18,7 @@ import pytest
 import redis.exceptions
 from celery import Celery, chord, group
 from celery.app.task import Context
+from celery.app.utils import filter_hidden_settings
 from celery.contrib.abortable import AbortableAsyncResult
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import TaskRevokedError
@@ -84,9 +85,9 @@ def test_settings_contain_no_password() -> None:
     settings = results.store_settings(
         cluster_file(result_url="sentinel://u:secret@a:1/0;sentinel://u:secret@b:1/0")
     )
-    assert (
-        settings["result_backend"] == "clusterkit.runtime._store.backend:Backend+redis://a:1/0;redis://b:1/0"
-    )
+    shown = filter_hidden_settings(settings)  # as by `inspect conf`
+    assert shown["redbeat_redis_url"] == "redis://a:1/0;redis://b:1/0"
+    assert shown["result_backend"].startswith("clusterkit.runtime._store.backend:")
     assert "secret" not in repr(settings)
 
 
