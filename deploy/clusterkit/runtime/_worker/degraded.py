@@ -101,9 +101,11 @@ class SupervisionStep(bootsteps.StartStopStep):
         """Report that the node has exited."""
         self._reporter.report(final=True)
 
-    def info(self, _consumer: Consumer) -> dict[str, Any]:
-        """Return the guarantees that do not hold, for ``inspect stats``."""
-        return {STATS: versions.degradation()}
+    def info(self, consumer: Consumer) -> dict[str, Any]:
+        """Return the guarantees that do not hold and the pool, for ``inspect stats``."""
+        kind = type(consumer.pool)  # the status needs it, and Celery 5.2 does not report it
+        pool = {"implementation": f"{kind.__module__}:{kind.__name__}", **consumer.pool.info}
+        return {STATS: versions.degradation(), "pool": pool}
 
     def _tick(self, consumer: Consumer) -> None:
         watchdog.arm()
