@@ -40,5 +40,5 @@ def test_refuses_an_old_release_that_would_ignore_a_key(inventory: Inventory, li
     entry_point.check_keys(inventory.load(), "r1")
     write_release(plain.state_dir, "app")
     entry_point.check_keys(plain, "r1")
-    with pytest.raises(ReleaseError, match=f"does not support {key}$"):
+    with pytest.raises(ReleaseError, match=f"does not support {key}\n"):
         entry_point.check_keys(inventory.load(), "r1")
