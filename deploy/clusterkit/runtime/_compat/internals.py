@@ -24,7 +24,7 @@ logger = get_logger(__name__)
 #: The class of all chains. ``celery.chain`` is only a subclass that creates them.
 Chain = _chain
 #: Return a stored result without its compression. Celery compresses results from 5.7 on.
-decompress_result = getattr(celery.backends.base, "decompress_payload", lambda payload: payload)
+decompress_result: Any = getattr(celery.backends.base, "decompress_payload", lambda payload: payload)
 
 
 def unwrap_proxy(proxy: Any) -> Any:
