@@ -117,7 +117,13 @@ def _check_names(uses: dict[str, str], names: tuple[str, ...]) -> None:
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
-    """Return a message listing the app's Celery settings that clusterkit overrides, if there are any."""
+    """Return warnings about the app's JSON decoder, and about its settings that clusterkit overrides."""
+    found = []
+    if manifest.get("choices", {}).get("own_json_decoder"):
+        found.append(
+            "the app replaces Celery's JSON decoder, which reads every producer's messages;"
+            " check that the replacement is safe for untrusted input (SECURITY.md)"
+        )
     settings = {
         name: (value, used)
         for name, (value, used) in manifest.get("settings", {}).items()
@@ -125,9 +131,9 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
         and not (name in {"result_backend", "beat_scheduler"} and getattr(cluster, name) == "app")
     }
     if not settings:
-        return []
+        return found
     lines = (f"  {name} = {value}; clusterkit: {used}" for name, (value, used) in settings.items())
-    return ["\n".join(["clusterkit overrides these settings of the app:", *lines])]
+    return [*found, "\n".join(["clusterkit overrides these settings of the app:", *lines])]
 
 
 def ignored_priorities(urgent: list[str], version: str) -> list[str]:

@@ -15,6 +15,8 @@ from celery import states
 from celery.app.task import Context
 from celery.canvas import _chain
 from celery.utils.log import get_logger
+from kombu import serialization
+from kombu.utils import json
 
 if TYPE_CHECKING:
     from celery.result import AsyncResult
@@ -25,6 +27,11 @@ logger = get_logger(__name__)
 Chain = _chain
 #: Return a stored result without its compression. Celery compresses results from 5.7 on.
 decompress_result: Any = getattr(celery.backends.base, "decompress_payload", lambda payload: payload)
+
+
+def is_json_decoder_replaced() -> bool:
+    """Return whether the app has registered its own decoder for the content type application/json."""
+    return serialization.registry._decoders.get("application/json") is not json.loads
 
 
 def unwrap_proxy(proxy: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.app import backends
 from kombu.serialization import registry
 
-from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat import apps, internals
 from clusterkit.runtime._config import app_choices
 from clusterkit.runtime.errors import BadInputError
 
@@ -25,6 +25,7 @@ def of(app: Celery) -> dict[str, Any]:
 
     `serializers` maps each setting, task or schedule entry that does not use JSON to its serializer.
     `installed` lists the available serializers. `result_backend` is the URL scheme or name, or "".
+    `own_json_decoder` is true if the app has replaced kombu's JSON decoder.
 
     Raises:
         BadInputError: The choices do not match the inventory.
@@ -43,6 +44,7 @@ def of(app: Celery) -> dict[str, Any]:
             name for name in registry.name_to_type if name not in _OPTIONAL or find_spec(name)
         ),
         "result_backend": str(own.result_backend or "").partition("://")[0],
+        "own_json_decoder": internals.is_json_decoder_replaced(),
     }
     if cluster := app.conf.get("clusterkit_cluster_file"):
         app_choices.check(found, cluster.serializers, app_backend=cluster.app_backend)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -36,3 +39,17 @@ def test_refuses_an_image_that_needs_another_serializer() -> None:
 def test_warns_about_variants_of_pickle() -> None:
     [warning] = choices.warnings(CLUSTER.model_copy(update={"serializers": ("dill", "yaml", "cloudpickle")}))
     assert warning.startswith("serializers: with dill or cloudpickle, anyone")
+
+
+@pytest.mark.parametrize("content_type", ["application/json", "application/x-own"])
+def test_warns_if_the_app_replaces_the_json_decoder(tmp_path: Path, content_type: str) -> None:
+    (tmp_path / "own.py").write_text(
+        "import celery, json, kombu.serialization\n"
+        f"kombu.serialization.register('own', json.dumps, json.loads, {content_type!r})\n"
+        "app = celery.Celery('own')\n"
+        "@app.task\n"
+        "def work(): pass\n"
+    )
+    command = [sys.executable, "-m", "clusterkit.runtime.manifest", "own:app"]
+    remarks = routes.remarks(CLUSTER, json.loads(subprocess.check_output(command, cwd=tmp_path)))
+    assert any("JSON decoder" in remark for remark in remarks) is (content_type == "application/json")
