@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from pathlib import Path
 
@@ -47,12 +48,13 @@ def test_status_names_the_guarantees_that_do_not_hold(cluster: LocalCluster) -> 
 def test_a_killed_worker_loses_no_task_in_degraded_mode(cluster: LocalCluster) -> None:
     main, load = psutil.Process(cluster.pid_of("worker-work")), Load(cluster)
     processes = [main, *main.children()]
-    load.send(10)
+    load.send(20)
     eventually(lambda: has_started(load, 1), what="the long task runs", cluster=cluster)
     with load:
         eventually(lambda: has_started(load, 3), what="short tasks run", cluster=cluster)
         for process in processes:
-            process.kill()
+            with contextlib.suppress(psutil.NoSuchProcess):  # a child can exit with its parent
+                process.kill()
     eventually(load.done, what="all tasks finish", cluster=cluster)
     assert 0 in load.twice()
     cluster.healthy()
