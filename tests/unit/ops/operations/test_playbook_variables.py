@@ -97,7 +97,8 @@ def complaints(cluster: Cluster, name: str, given: dict[str, Any]) -> list[str]:
                 continue
             for role, entry, own, when in roles(play):
                 variables = {**defaults, **play.get("vars", {}), **FOUND, **given, **own}
-                templar = Templar(loader=loader, variables={**variables, "inventory_hostname": host.name})
+                variables |= {"inventory_hostname": host.name, "group_names": sorted(host.groups)}
+                templar = Templar(loader=loader, variables=variables)
                 options = specs(role)[entry].get("options", {})
                 where = f"{name}: {play['name']}: {role} on {host.name}"
                 try:
