@@ -89,7 +89,7 @@ class SupervisionStep(bootsteps.StartStopStep):
         self._timer = consumer.timer.call_repeatedly(resize.INTERVAL, self._tick, (consumer,))
 
     def stop(self, _consumer: Consumer) -> None:
-        """Let a thread notify the watchdog: no timer may fire while the node reconnects or stops."""
+        """Notify the watchdog from a thread: no timer may fire while the node reconnects or stops."""
         if self._timer:
             self._timer.cancel()
         self._timer = None
