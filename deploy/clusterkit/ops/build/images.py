@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, get_args
 
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import DeployError, PreflightError
 
 if TYPE_CHECKING:
@@ -100,7 +101,7 @@ def install(*packages: str, report: Report) -> None:
             )
 
 
-def ensure_image(root: Path, name: str, release: str, report: Report) -> str:
+def ensure_image(name: str, release: str, report: Report) -> str:
     """Build the image `compose/images/NAME` on Debian ``release`` if necessary, and return its tag.
 
     The tag contains a digest of the build context and the base image, so any change triggers a new build.
@@ -110,7 +111,7 @@ def ensure_image(root: Path, name: str, release: str, report: Report) -> str:
         DeployError: the build failed.
     """
     base = ensure_base(release, report)
-    context = root / "compose" / "images" / name
+    context = resources.KIT / "compose" / "images" / name
     tag = f"clusterkit-{name}:{release}-{_digest(context, docker('image', 'inspect', '-f', '{{.Id}}', base))}"
     if not _image_exists(tag):
         report(f"building the image {name} on Debian {release}")

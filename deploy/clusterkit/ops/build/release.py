@@ -34,6 +34,7 @@ from clusterkit.ops.build import (
 from clusterkit.ops.build.prune import KEEP_DEPLOYED, prune
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.state.releases import Record
 
@@ -45,7 +46,7 @@ __all__ = ["Release", "Target", "build", "existing", "own_target"]
 
 Report = Callable[[str], None]
 #: The source of the runtime library that workers and producers install.
-RUNTIME: Final = Path(__file__).parents[2] / "runtime"
+RUNTIME: Final = resources.PACKAGE / "runtime"
 #: Pools that need the package of the same name.
 _GREEN_POOLS: Final = frozenset({"gevent", "eventlet"})
 
@@ -72,7 +73,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         ReleaseError: the app cannot be found or built, or its dependencies are unavailable.
     """
     _check_source(cluster.app)
-    lock = cluster.root / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
+    lock = resources.KIT / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
     builds = cluster.state_dir / "builds"
     builds.mkdir(parents=True, exist_ok=True)
     fingerprint = [_fingerprint(cluster.app), cluster.celery_app, tree_digest(RUNTIME), _file_digest(lock)]

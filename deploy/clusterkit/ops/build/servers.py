@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build import conda
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state import servers
 from clusterkit.ops.state.servers import Servers
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: The pinned packages, relative to the checkout.
+#: The pinned packages, relative to `resources.KIT`.
 LOCK: Final = "requirements/servers.json"
 #: Paths that RabbitMQ's start scripts can handle. The preflight check requires the same of a cluster's home.
 _PLAIN_PATH: Final = re.compile(r"[\w./+@,=~-]+")
@@ -40,11 +41,11 @@ def prefetched(cluster: Cluster) -> Iterator[None]:
     packages: dict[str, str] = {}
     if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
         with contextlib.suppress(conda.UnavailableError):
-            packages = conda.pinned(cluster.root / LOCK)
+            packages = conda.pinned(resources.KIT / LOCK)
     if not packages or conda.is_installed(conda.prefix_of(packages)):
         yield
         return
-    command = [sys.executable, "-m", conda.__name__, "install", str(cluster.root / LOCK)]
+    command = [sys.executable, "-m", conda.__name__, "install", str(resources.KIT / LOCK)]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as download:
         try:
             yield
@@ -69,7 +70,7 @@ def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
             _check_system("this cluster runs the system-wide RabbitMQ and Valkey", "")
         return ()
     try:
-        cached(conda.pinned(cluster.root / LOCK), report).save(cluster)
+        cached(conda.pinned(resources.KIT / LOCK), report).save(cluster)
     except conda.UnavailableError as error:
         reason = f"cannot get RabbitMQ and Valkey from conda-forge ({error})"
         _check_system(reason, f"{conda.RETRY}; or ")

@@ -48,6 +48,7 @@ from clusterkit.ops.cli.options import (
     load_deployed,
     raise_for_problems,
 )
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime import __version__
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -555,7 +556,7 @@ def submit(
         *(name for name, is_set in flags.items() if is_set),
         *(["--", task, args] if task else []),
     ]
-    script = ROOT / "clients" / "submit.py"
+    script = resources.KIT / "clients" / "submit.py"
     os.execv(sys.executable, [sys.executable, str(script), *arguments])  # noqa: S606 - becomes the script
 
 

@@ -11,6 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final
 
+from clusterkit.ops.common import resources
 from clusterkit.ops.compare.variants import PLAIN
 from clusterkit.ops.inventory.model import POOLS
 
@@ -166,9 +167,9 @@ class Comparison:
         return text.getvalue()
 
 
-def machine(root: Path, brokers: dict[str, str]) -> dict[str, str]:
+def machine(brokers: dict[str, str]) -> dict[str, str]:
     """Describe the benchmark machine's CPU, OS and software versions. `brokers` adds server versions."""
-    lock = (root / "requirements" / "worker.txt").read_text(encoding="utf-8")
+    lock = (resources.KIT / "requirements" / "worker.txt").read_text(encoding="utf-8")
     pinned = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
     return {
         "processor": _processor(),

@@ -81,7 +81,7 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
         for work in planned:
             progress.start(work.name)
             found.append(measure.compare(work, variants, setting, progress))
-    compared = Comparison(started, cores, wanted.rounds, machine(cluster.root, brokers), tuple(found))
+    compared = Comparison(started, cores, wanted.rounds, machine(brokers), tuple(found))
     compared = replace(compared, reading=tuple(summary.sentences(compared)))
     stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(started))
     directory = cluster.state_dir / "compare" / stamp

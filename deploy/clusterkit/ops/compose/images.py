@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import images
 from clusterkit.ops.build.wheels import Target
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
@@ -68,7 +69,7 @@ def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, report: R
     base = images.docker(
         "image", "inspect", "--format", "{{.Id}}", images.ensure_base(debian, report)
     ).strip()
-    folder = cluster.root / "compose" / "images"
+    folder = resources.KIT / "compose" / "images"
     tags = {name: _ensure(_Recipe(folder, name, debian, base), report) for name in ("broker", "results")}
     extra_files = {"release.tar": release.archives[target(debian)]}
     arguments = {"RELEASE": release.id, "SYSTEM_PACKAGES": " ".join(cluster.system_packages)}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.config import cluster_files as clusterfiles
 from clusterkit.ops.config import flower, result_acl, topology
@@ -86,7 +87,7 @@ def project(cluster: Cluster, variants: list[str]) -> Project:
         BadInputError: An override file does not exist.
         InventoryError: The inventory and the Compose files define different worker nodes.
     """
-    folder = cluster.root / "compose"
+    folder = resources.KIT / "compose"
     files = (folder / "compose.yaml", *(_variant(folder / _VARIANTS, name) for name in variants if name))
     merged: dict[str, dict[str, Any]] = {}
     for file in files:

@@ -11,6 +11,7 @@ import functools
 import os
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import DeployError
 
 if TYPE_CHECKING:
@@ -28,12 +29,12 @@ _VARIABLES: Final = (
 
 
 class RoleValues:
-    """Evaluates the container definitions of the Ansible roles in ``root``, using ``variables``."""
+    """Evaluates the container definitions of the roles for the project ``root``, using ``variables``."""
 
     def __init__(self, root: Path, variables: dict[str, Any]) -> None:
-        self._ansible = root / "ansible"
+        self._ansible = resources.KIT / "ansible"
         self._variables = variables
-        self._loader = _loader(self._ansible / "ansible.cfg")
+        self._loader = _loader(root)
         self._files: dict[str, dict[str, Any]] = {}
 
     def container(self, role: str, host: str, **options: Any) -> dict[str, list[dict[str, Any]]]:
@@ -73,8 +74,8 @@ class RoleValues:
 
 
 @functools.cache
-def _loader(configuration: Path) -> DataLoader:
-    os.environ["ANSIBLE_CONFIG"] = str(configuration)  # read when Ansible is imported
+def _loader(root: Path) -> DataLoader:
+    os.environ.update(resources.ansible_environment(root))  # read when Ansible is imported
 
     from ansible.parsing.dataloader import DataLoader  # noqa: PLC0415 - the import takes 0.3 s
     from ansible.plugins.loader import init_plugin_loader  # noqa: PLC0415

@@ -111,7 +111,7 @@ def up(lab: Lab, hosts: int | None, release: str | None, progress: Progress) -> 
     stopped = [host for host in existing if not existing[host].healthy]
 
     progress.start("image")
-    image = images.ensure_image(lab.root, "host", release, report) if added else ""
+    image = images.ensure_image("host", release, report) if added else ""
 
     progress.start("hosts")
     machines.raise_limits(report)

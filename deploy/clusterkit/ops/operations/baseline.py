@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.build import release
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import footprint, topology
 from clusterkit.ops.config.host_requirements import HostFacts
@@ -231,7 +232,7 @@ def _path(cluster: Cluster) -> Path:
 
 def input_digest(cluster: Cluster, variables: dict[str, Any]) -> str:
     """Return a digest of a deployment's inputs: the playbooks, their variables and the inventory."""
-    trees = [release.tree_digest(place) for place in (cluster.directory, cluster.root / "ansible")]
+    trees = [release.tree_digest(place) for place in (cluster.directory, resources.KIT / "ansible")]
     return _digest([variables, *trees])
 
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 #: Python script that runs ansible-playbook.
-_LAUNCHER = Path(__file__).resolve().parents[4] / "ansible" / "bin" / "ansible-playbook"
+_LAUNCHER = resources.KIT / "ansible" / "bin" / "ansible-playbook"
 #: Number of runs whose output is kept for debugging.
 _RUNS_KEPT = 10
 #: Control-flow actions, which the progress display leaves out.
@@ -185,7 +186,7 @@ def deduplicate(failures: list[Failure]) -> list[Failure]:
 def phases(cluster: Cluster, playbook: str) -> list[str]:
     """Return the names of a playbook's plays, including imported ones, for use as progress phases."""
     names: list[str] = []
-    for play in yaml.safe_load(_path(cluster, playbook).read_text(encoding="utf-8")):
+    for play in yaml.safe_load(_path(playbook).read_text(encoding="utf-8")):
         imported = play.get("ansible.builtin.import_playbook")
         names += phases(cluster, imported.removesuffix(".yml")) if imported else [play["name"]]
     return names
@@ -270,7 +271,7 @@ def _run(  # noqa: PLR0913 - options by name
     work = cluster.state_dir / "ansible"
     artifacts = work / "artifacts" / run_id
     artifacts.mkdir(mode=0o700, parents=True)
-    command = [str(_LAUNCHER), str(_path(cluster, playbook))]
+    command = [str(_LAUNCHER), str(_path(playbook))]
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         with orphans.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
@@ -353,15 +354,14 @@ def _prune_artifacts(work: Path) -> None:
             shutil.rmtree(path.parent)
 
 
-def _path(cluster: Cluster, playbook: str) -> Path:
-    return cluster.root / "ansible" / "playbooks" / f"{playbook}.yml"
+def _path(playbook: str) -> Path:
+    return resources.KIT / "ansible" / "playbooks" / f"{playbook}.yml"
 
 
 def _environment(cluster: Cluster) -> dict[str, str]:
     path = f"{Path(sys.executable).parent}:{os.environ.get('PATH', '')}"
-    config = str(cluster.root / "ansible" / "ansible.cfg")
     return {
-        "ANSIBLE_CONFIG": config,
+        **resources.ansible_environment(cluster.root),
         # ansible-runner sets the first to False unless it is set, which overrides ansible.cfg. A shell that
         # turns checking off for other projects must not do so here either.
         "ANSIBLE_HOST_KEY_CHECKING": "True",
@@ -373,7 +373,7 @@ def _environment(cluster: Cluster) -> dict[str, str]:
         "PYTHONDONTWRITEBYTECODE": "",
         # ansible-runner silently replaces a result of more than 700,000 characters, such as a log, with {}.
         "MAX_EVENT_RES": str(sys.maxsize),
-        "ANSIBLE_CALLBACK_PLUGINS": str(cluster.root / "ansible" / "plugins" / "callback"),
+        "ANSIBLE_CALLBACK_PLUGINS": str(resources.KIT / "ansible" / "plugins" / "callback"),
         # Modules of a private cluster run on this machine, and leave nothing outside of `.cluster`.
         _KEPT_MODULES: "" if cluster.service_backend == "supervisor" else "/var/cache/clusterkit",
     }

@@ -26,6 +26,7 @@ from rich.console import Console
 
 from clusterkit.ops.build import conda, servers
 from clusterkit.ops.cli import options
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import host_requirements
 from clusterkit.ops.operations import brokers
@@ -79,6 +80,7 @@ class Channel:
 
 @pytest.fixture
 def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Channel]:
+    monkeypatch.setattr(resources, "KIT", tmp_path)
     found = Channel(tmp_path / servers.LOCK)
     found.pin("1")
 

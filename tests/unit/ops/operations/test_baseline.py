@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from clusterkit.ops.build import release
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import footprint
@@ -36,10 +37,11 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def private(inventory: Inventory) -> Cluster:
+def private(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A local cluster with configuration files and data files."""
     inventory.hosts(ONE_HOST)
     inventory.settings(**PRIVATE)
+    monkeypatch.setattr(resources, "KIT", inventory.root)
     playbook = inventory.root / "ansible" / "up.yml"
     playbook.parent.mkdir()
     playbook.write_text("---\n")
@@ -108,7 +110,6 @@ def test_digest_covers_the_inventory_secrets_and_playbooks(inventory: Inventory,
 def test_digest_covers_certificates(inventory: Inventory) -> None:
     file = inventory.directory / "hosts.yml"
     file.write_text(file.read_text().replace("{h1: }", "{h1: {ansible_host: 192.0.2.1}}", 1))
-    (inventory.root / "ansible").mkdir()
     cluster = inventory.load()
     variables = for_release(cluster)
     first = baseline.input_digest(cluster, variables)

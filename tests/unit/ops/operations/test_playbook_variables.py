@@ -58,7 +58,7 @@ FACTS: dict[str, Any] = {
 
 def plays(name: str) -> Iterator[dict[str, Any]]:
     """Yield the plays of a playbook, those of imported ones too."""
-    for play in _loader(ANSIBLE / "ansible.cfg").load_from_file(
+    for play in _loader(ANSIBLE.parent).load_from_file(
         str(ANSIBLE / "playbooks" / f"{name}.yml"), trusted_as_template=True
     ):
         imported = play.get("ansible.builtin.import_playbook")
@@ -85,7 +85,7 @@ def specs(role: str) -> dict[str, Any]:
 
 def complaints(cluster: Cluster, name: str, given: dict[str, Any]) -> list[str]:
     """Return the errors from validating ``given`` against the roles of the playbook ``name``."""
-    loader = _loader(ANSIBLE / "ansible.cfg")
+    loader = _loader(ANSIBLE.parent)
     defaults: dict[str, Any] = {"groups": {**cluster.members, "all": list(cluster.hosts)}}
     for file in sorted((ANSIBLE / "playbooks/group_vars/all").iterdir()):
         defaults |= loader.load_from_file(str(file), trusted_as_template=True)
@@ -184,8 +184,7 @@ class Handed:
 
 
 @pytest.fixture
-def handed(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Handed:
-    (inventory.root / "ansible").symlink_to(ANSIBLE)
+def handed(monkeypatch: pytest.MonkeyPatch) -> Handed:
     found = Handed()
     monkeypatch.setattr(playbook, "run", found.run)
     return found

@@ -16,6 +16,7 @@ import pytest
 from harness import WAIT_TIMEOUT, eventually
 from rich.console import Console
 
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import orphans, playbook, stopping
@@ -103,6 +104,11 @@ def test_task_names_exist_in_the_playbooks() -> None:
     assert {str(task) for task in playbook.Task} - named == set()
 
 
+@pytest.fixture(autouse=True)
+def own_playbooks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resources, "KIT", tmp_path)
+
+
 def with_playbook(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
     """Return a cluster whose playbook `sample` runs ``tasks`` on this machine."""
     cluster = inventory.load()
@@ -143,10 +149,12 @@ SECRET = "hunter2-of-this-test"
 #: Runs the playbook `sample` as a command does: under the lock, with a secret among its variables.
 COMMAND = """
 import os, pathlib, sys
+from clusterkit.ops.common import resources
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import lock
 cluster = loader.load(sys.argv[1], pathlib.Path(sys.argv[2]))
+resources.KIT = cluster.root
 with lock.cluster_lock(cluster):
     playbook.run(cluster, "sample", {"password": os.environ["PASSWORD"]})
 """

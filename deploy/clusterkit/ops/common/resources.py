@@ -1,0 +1,23 @@
+"""Locate the kit's own files: in its checkout, or in the package data of an installed wheel."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+#: The directory of the `clusterkit` package.
+PACKAGE: Final = Path(__file__).resolve().parents[2]
+#: True if the kit was installed from a wheel, false if it runs from its checkout.
+INSTALLED: Final = (PACKAGE / "_kit").is_dir()
+#: The read-only directory with `ansible/`, `compose/` and `requirements/`. Inventories and state belong to
+#: the project instead (`Cluster.root`). In the kit's checkout, both are the same directory.
+KIT: Final = PACKAGE / "_kit" if INSTALLED else PACKAGE.parents[1]
+
+
+def ansible_environment(root: Path) -> dict[str, str]:
+    """Return the variables that give Ansible the kit's settings, and a home in the project ``root``."""
+    return {
+        "ANSIBLE_CONFIG": str(KIT / "ansible" / "ansible.cfg"),
+        "ANSIBLE_HOME": os.environ.get("ANSIBLE_HOME") or str(root / ".cluster" / ".ansible"),
+    }
