@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import platform
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from clusterkit.ops.cli.console import print_warnings
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
-from clusterkit.ops.inventory import loader
+from clusterkit.ops.inventory import loader, project_root
 from clusterkit.ops.state import drain_marks, identity
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -22,8 +21,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.status import Status
 
-#: The repository root, which holds the inventories, roles and client scripts.
-ROOT = Path(__file__).resolve().parents[4]
+#: The project root, which holds the inventories and the clusters' state.
+ROOT = project_root.find()
 
 
 #: The most recently loaded cluster. `main` adds its name to the hints of errors.

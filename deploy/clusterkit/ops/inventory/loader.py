@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import deprecated, host_groups, omitted, rules
+from clusterkit.ops.inventory import deprecated, host_groups, omitted, project_root, rules
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
@@ -43,7 +43,7 @@ _INVENTORY_FOLDERS = ("group_vars", "host_vars")
 
 
 def load(cluster: str | Path, root: Path) -> Cluster:
-    """Load and validate an inventory of the checkout ``root``.
+    """Load and validate an inventory of the project ``root``.
 
     ``cluster`` is a directory name in `deploy/clusters/` or the path of an inventory directory. Settings come
     from group_vars/all.yml, or from the files in group_vars/all/ in name order. As in Ansible, a later file
@@ -59,7 +59,7 @@ def load(cluster: str | Path, root: Path) -> Cluster:
 
 
 def clusters(root: Path) -> list[str]:
-    """Return the names of the inventories below `deploy/clusters/` of the checkout ``root``."""
+    """Return the names of the inventories below `deploy/clusters/` of the project ``root``."""
     return sorted(file.parent.name for file in (root / "deploy" / "clusters").glob(f"*/{HOSTS_FILE}"))
 
 
@@ -69,6 +69,8 @@ def _find(cluster: str | Path, root: Path) -> Path:
         return named.resolve()
     path = Path(cluster).expanduser()
     if path.is_dir() and (len(path.parts) > 1 or (path / HOSTS_FILE).is_file()):
+        if (root / project_root.CLUSTERS / path.name).resolve() != path.resolve():
+            project_root.check_owns(root, path.resolve())
         return path.resolve()
     known = clusters(root)
     hint = (

@@ -76,7 +76,7 @@ class Cluster(Settings):
     directory: Path
     """The inventory directory."""
     root: Path
-    """Root directory of the clusterkit checkout."""
+    """The project root: the app's repository, or clusterkit's own checkout."""
     members: dict[Group, tuple[str, ...]]
     """Names of the hosts in each group."""
     hosts: dict[str, Host]

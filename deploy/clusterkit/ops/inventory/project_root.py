@@ -1,0 +1,56 @@
+"""Find the project root: the folder with the inventories (`deploy/clusters/`) and the state (`.cluster/`)."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from shlex import quote
+from typing import Final
+
+from clusterkit.runtime.errors import BadInputError
+
+#: The folder of the inventories, relative to the project root.
+CLUSTERS: Final = Path("deploy", "clusters")
+
+
+def find() -> Path:
+    """Return the closest folder with `deploy/clusters/`, from the working directory upwards.
+
+    The search ends at the top of a git repository. Without a match, return clusterkit's own checkout if the
+    command runs from one, else the working directory.
+    """
+    start = Path.cwd()
+    for folder in (start, *start.parents):
+        # An inventory runs commands, so ignore one that a stranger has put in a parent such as /tmp.
+        owner = _owner(folder / CLUSTERS)
+        if owner is not None and (folder == start or owner in {0, os.geteuid(), _owner(start)}):
+            return folder
+        if _owner(folder / ".git") is not None:
+            break
+    source = Path(__file__).resolve().parents[4]
+    return source if is_kit(source) else start
+
+
+def _owner(path: Path) -> int | None:
+    try:
+        return path.lstat().st_uid
+    except OSError:
+        return None
+
+
+def is_kit(root: Path) -> bool:
+    """Return whether ``root`` is a checkout of clusterkit itself."""
+    return (root / "deploy" / "clusterkit" / "ops").is_dir()
+
+
+def check_owns(root: Path, inventory: Path) -> None:
+    """Raise `BadInputError` if the folder ``inventory`` belongs to another project, which has its state.
+
+    clusterkit's own checkout keeps the state of any inventory that it is given.
+    """
+    other = inventory.parent.parent.parent
+    if other / CLUSTERS == inventory.parent and other != root and not is_kit(root):
+        raise BadInputError(
+            f"the inventory {inventory} belongs to the project {other}",
+            next_step=f"cd {quote(str(other))}, then run the command again",
+        )
