@@ -10,6 +10,7 @@ import typer
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ROOT, ClusterName, Json, load, load_deployed
+from clusterkit.ops.inventory import project_root
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
@@ -154,6 +155,7 @@ def _show(done: Restored, name: str) -> None:
 
 def _directory(cluster: str, name: str) -> Path:
     """Return the inventory directory for ``cluster``, which must match the backup's cluster ``name``."""
+    project_root.check_owns(ROOT, cluster)
     directory = Path(cluster).expanduser() if "/" in cluster else ROOT / "deploy" / "clusters" / cluster
     if directory.name != name:
         raise BadInputError(

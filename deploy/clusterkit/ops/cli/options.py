@@ -61,6 +61,7 @@ def load(name: str, *, containers: bool = False) -> Cluster:
 
     Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
     """
+    project_root.check_owns(ROOT, name)
     cluster = drain_marks.without(loader.load(name, ROOT))
     loaded[:] = [cluster]
     identity.check_inventory(cluster)

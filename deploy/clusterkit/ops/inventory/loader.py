@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import deprecated, host_groups, omitted, project_root, rules
+from clusterkit.ops.inventory import deprecated, host_groups, omitted, rules
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
@@ -69,8 +69,6 @@ def _find(cluster: str | Path, root: Path) -> Path:
         return named.resolve()
     path = Path(cluster).expanduser()
     if path.is_dir() and (len(path.parts) > 1 or (path / HOSTS_FILE).is_file()):
-        if (root / project_root.CLUSTERS / path.name).resolve() != path.resolve():
-            project_root.check_owns(root, path.resolve())
         return path.resolve()
     known = clusters(root)
     hint = (

@@ -7,6 +7,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
+from clusterkit.ops.common import resources
 from clusterkit.runtime.errors import BadInputError
 
 #: The folder of the inventories, relative to the project root.
@@ -27,8 +28,7 @@ def find() -> Path:
             return folder
         if _owner(folder / ".git") is not None:
             break
-    source = Path(__file__).resolve().parents[4]
-    return source if is_kit(source) else start
+    return start if resources.INSTALLED else resources.KIT
 
 
 def _owner(path: Path) -> int | None:
@@ -43,13 +43,15 @@ def is_kit(root: Path) -> bool:
     return (root / "deploy" / "clusterkit" / "ops").is_dir()
 
 
-def check_owns(root: Path, inventory: Path) -> None:
-    """Raise `BadInputError` if the folder ``inventory`` belongs to another project, which has its state.
+def check_owns(root: Path, cluster: str) -> None:
+    """Raise `BadInputError` if ``cluster`` is a path into another project, which has that state.
 
     clusterkit's own checkout keeps the state of any inventory that it is given.
     """
+    inventory = Path(cluster).expanduser().resolve()
     other = inventory.parent.parent.parent
-    if other / CLUSTERS == inventory.parent and other != root and not is_kit(root):
+    is_own = other == resources.KIT or (root / CLUSTERS / inventory.name).resolve() == inventory
+    if other / CLUSTERS == inventory.parent and not is_own and not is_kit(root):
         raise BadInputError(
             f"the inventory {inventory} belongs to the project {other}",
             next_step=f"cd {quote(str(other))}, then run the command again",

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from harness import ROOT
 
-from clusterkit.ops.inventory import loader, project_root
+from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.conftest import Inventory
 
@@ -35,6 +35,7 @@ def test_ignores_inventories_of_another_user(inventory: Inventory, monkeypatch: 
 
 def test_refuses_the_inventory_of_another_project(inventory: Inventory, tmp_path: Path) -> None:
     with pytest.raises(BadInputError, match="belongs to the project") as refused:
-        loader.load(inventory.directory, tmp_path / "other")
+        project_root.check_owns(tmp_path / "other", str(inventory.directory))
     assert refused.value.next_step.startswith(f"cd {inventory.root},")
-    assert loader.load(inventory.directory, ROOT).root == ROOT
+    for root in (ROOT, inventory.root):
+        project_root.check_owns(root, str(inventory.directory))
