@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 import tempfile
 import zipfile
@@ -16,6 +17,7 @@ from packaging.requirements import Requirement
 from clusterkit.ops.build import plain_folder, project, repository
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.project_root import CLUSTERS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -123,13 +125,50 @@ def build(folder: Path, target: Path, python: str = sys.executable) -> Path:
             source = Path(temporary) / folder.name
             project.copy(folder, source, link=_has_build_requirements(folder))  # no setup.py runs
             if (folder / ".git").exists():
-                (source / ".git").symlink_to(folder / ".git")  # some projects read their version from git
+                _link_repository(folder, source)
         # --quiet would hide the backend's errors. --python overrides the project's .python-version.
         command = ["uv", "build", "--wheel", "--python", python, "--out-dir", str(target)]
         if python == sys.executable and _has_build_requirements(folder):
             command.append("--no-build-isolation")
         run([*command, str(source)], f"building {folder}")
-    return next(target.glob("*.whl"))
+    wheel = next(target.glob("*.whl"))
+    _check_private(folder, wheel)
+    return wheel
+
+
+def _link_repository(folder: Path, copy: Path) -> None:
+    """Make the git repository of ``folder`` available in ``copy``: some projects read their version from it.
+
+    The copy lacks the inventories. It gets its own index that hides this, because setuptools-scm adds the
+    date to the version of a modified tree.
+    """
+    if "version" in plain_folder.pyproject(folder).get("project", {}) or not (folder / CLUSTERS).is_dir():
+        (copy / ".git").symlink_to(folder / ".git")
+        return
+
+    def git(place: Path, *arguments: str) -> str:
+        return run(["git", "-c", "safe.directory=*", *arguments], f"reading the repository {folder}", place)
+
+    own, common = git(folder, "rev-parse", "--git-dir", "--git-common-dir").splitlines()
+    (copy / ".git").mkdir()
+    (copy / ".git" / "commondir").write_text(f"{folder / common}\n")  # see gitrepository-layout(5)
+    for pattern in ("HEAD", "index", "sharedindex.*"):
+        for file in (folder / own).glob(pattern):
+            shutil.copy2(file, copy / ".git")
+    (copy / ".git" / "modules").symlink_to(folder / own / "modules")
+    inventories = filter(None, git(folder, "ls-files", "-z", str(CLUSTERS)).split("\0"))
+    git(copy, "update-index", "--skip-worktree", "--", *inventories)
+
+
+def _check_private(folder: Path, wheel: Path) -> None:
+    """Reject a wheel with a cluster's files. A backend that builds in place may have been told to add all."""
+    with zipfile.ZipFile(wheel) as archive:
+        found = [name for name in archive.namelist() if project.is_private(folder, name)]
+    if found:
+        raise ReleaseError(
+            f"app_source: the app's wheel contains {found[0]}, which every user of a host could read",
+            next_step=f"exclude {CLUSTERS} and .cluster from the wheel in {folder / 'pyproject.toml'}",
+        )
 
 
 def _has_build_requirements(folder: Path) -> bool:

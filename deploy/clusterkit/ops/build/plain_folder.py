@@ -112,6 +112,7 @@ def left_out(folder: Path) -> list[str]:
     return sorted(
         f"{path.relative_to(folder)}{'/' * path.is_dir()}"
         for path in paths
+        if not project.is_private(folder, str(path.relative_to(folder)))
         if path.name == ".env"
         or not (
             path.name.startswith(".") or project.excluded(path.parent, [path.name], top=path.parent == folder)

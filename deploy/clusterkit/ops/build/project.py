@@ -8,6 +8,10 @@ import zipfile
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.inventory.loader import HOSTS_FILE
+from clusterkit.ops.inventory.project_root import CLUSTERS
+from clusterkit.runtime._config.cluster_file import STATE_DIRECTORY
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
@@ -23,6 +27,7 @@ def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
     """Return the ``names`` in ``folder`` that are not source files. ``top`` is true in the project root.
 
     ``.env`` files do not count as source: they hold local settings and passwords, which must not be deployed.
+    Neither do the clusters' inventories.
     """
     known = _ARTIFACTS | _TOP_LEVEL_ARTIFACTS if top else _ARTIFACTS
     return {
@@ -32,7 +37,24 @@ def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
         or name.startswith(".env")
         or name.endswith((".pyc", ".egg-info"))
         or (folder / name / "pyvenv.cfg").exists()
+        or (name in CLUSTERS.parts and _holds_inventories(folder / name))
     }
+
+
+def _holds_inventories(path: Path) -> bool:
+    """Return whether ``path`` is `deploy/clusters/`, or a `deploy/` with nothing else."""
+    if path.parts[-2:] == CLUSTERS.parts:
+        return any(path.glob(f"*/{HOSTS_FILE}"))
+    inner = path / CLUSTERS.name
+    return path.is_dir() and list(path.iterdir()) == [inner] and _holds_inventories(inner)
+
+
+def is_private(folder: Path, name: str) -> bool:
+    """Return whether the path ``name`` in the project ``folder`` is in a cluster's inventory or state."""
+    path = Path(name)
+    return STATE_DIRECTORY in path.parts or any(
+        parent.name == CLUSTERS.name and _holds_inventories(folder / parent) for parent in path.parents
+    )
 
 
 def files(folder: Path, without: Collection[Path] = (), *, top: bool = True) -> Iterator[Path]:

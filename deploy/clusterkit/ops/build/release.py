@@ -327,6 +327,7 @@ def tree_digest(top: Path, without: Collection[Path] = ()) -> str:
 
 
 def _wheel_digest(wheel: Path) -> str:
-    """Return a digest of a wheel's contents, ignoring the timestamps in the archive."""
+    """Return a digest of a wheel's files, without timestamps and empty folders: clones differ in those."""
     with zipfile.ZipFile(wheel) as archive:
-        return _digest(sorted(f"{info.filename} {info.CRC:08x}" for info in archive.infolist()))
+        files = (info for info in archive.infolist() if not info.is_dir())
+        return _digest(sorted(f"{info.filename} {info.CRC:08x}" for info in files))
