@@ -26,8 +26,7 @@ PasswordFile = Annotated[
     typer.Option(
         exists=True,
         dir_okay=False,
-        help="File or program that supplies the backup password. Default: $ANSIBLE_VAULT_PASSWORD_FILE"
-        " (which also encrypts the cluster's secrets), else a prompt.",
+        help="File or program that supplies the backup password. Default: the vault password, else a prompt.",
     ),
 ]
 
@@ -103,7 +102,7 @@ def restore(
 
     content = backups.read(file, _vault(password_file, new=False))
     directory = _directory(cluster, content.cluster)
-    described = load(str(directory)) if keep_inventory else backups.load_cluster(content, ROOT)
+    described = load(str(directory), secrets=False) if keep_inventory else backups.load_cluster(content, ROOT)
     found = backups.conflicts(content, directory, described.state_dir, keep_inventory=keep_inventory)
     if found and not force:
         raise BadInputError(

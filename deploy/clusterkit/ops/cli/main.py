@@ -34,6 +34,7 @@ from clusterkit.ops.cli import (
     release,
     scale,
     secrets,
+    share,
     upgrade,
 )
 from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
@@ -50,6 +51,7 @@ from clusterkit.ops.cli.options import (
 )
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.state import keystore
 from clusterkit.runtime import __version__
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._util.pipes import is_read
@@ -195,6 +197,8 @@ def up(
         stdout.print(timings.table(done.ran, done.seconds))
     views.show_deployed(loaded, done, stdout)
     views.show_drained(drain_marks.marks(loaded), stdout)
+    if loaded.tls and done.changes and not keystore.is_shared(loaded):
+        print_line(f"only this checkout has the cluster's secrets; to share: {loaded.make('cluster-share')}")
 
 
 @cluster_commands.command("status")
@@ -406,6 +410,9 @@ def rotate(
         )
 
 
+cluster_commands.command()(share.share)
+
+
 @cluster_commands.command()
 def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Stop all services and keep the data.
@@ -447,8 +454,11 @@ def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
         )
         question = f"Remove cluster {loaded.name!r} with its messages, results and secrets in {loaded.home}?"
         confirm(question, refusal, "nothing was removed")
+    had_vault = loaded.tls and keystore.path_of(loaded).exists()
     down.destroy(loaded, stderr)
     print_line(f"cluster {loaded.name} was destroyed")
+    if had_vault:
+        print_line(f"commit the deletion of {keystore.path_of(loaded)}", markup=False)
 
 
 BrokerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
@@ -564,6 +574,7 @@ def submit(
 def flower(
     cluster: ClusterName = DEFAULT_CLUSTER,
     open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
+    show_passwords: Annotated[bool, typer.Option("--passwords", help="Also print the passwords.")] = False,
     as_json: Json = False,
 ) -> None:
     """Show Flower's URL and the location of its passwords.
@@ -571,20 +582,26 @@ def flower(
     \b
     Examples:
       clusterkit flower
-      clusterkit flower --open
+      clusterkit flower --open --passwords
     """
     from clusterkit.ops.config import urls
+    from clusterkit.ops.state import secrets
 
     loaded = load_deployed(cluster, containers=True)
-    where = loaded.state_dir / "secrets.yml"
+    where, shared = secrets.store(loaded).path, keystore.is_shared(loaded)
+    passwords = dict(secrets.of(loaded).flower) if show_passwords else {}
     pages = urls.flower_pages(loaded)
     url = pages["admin"]
     if as_json:
-        print_json({"pages": pages, "password_file": str(where), "password_key": "flower"})
+        place = {"password_file": str(where), "password_key": "passwords.flower" if shared else "flower"}
+        print_json({"pages": pages, **place, **({"passwords": passwords} if passwords else {})})
     else:
         for user, page in pages.items():
-            print_line(f"{page}  user {user}")
-        print_line(f"passwords: under `flower` in {where}")
+            password = f"  password {passwords[user]}" if passwords else ""
+            print_line(f"{page}  user {user}{password}", markup=False)
+        if not passwords:
+            hint = loaded.make("flower", PASSWORDS="yes") if shared else f"under `flower` in {where}"
+            print_line(f"passwords: {hint}")
     if open_browser and not webbrowser.open(url):
         stderr.print("could not start a browser; open the URL manually")
 

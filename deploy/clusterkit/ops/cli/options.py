@@ -10,7 +10,7 @@ import typer
 from clusterkit.ops.cli.console import print_warnings
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.inventory import loader, project_root
-from clusterkit.ops.state import drain_marks, identity
+from clusterkit.ops.state import drain_marks, identity, keystore
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -56,15 +56,18 @@ AllowMissing = Annotated[
 Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the confirmation prompt.")]
 
 
-def load(name: str, *, containers: bool = False) -> Cluster:
+def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluster:
     """Load a cluster's inventory, omitting the worker nodes of hosts that `cluster drain` has stopped.
 
-    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
+    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true. Unless
+    ``secrets`` is false, check a shared cluster's vault file and rebuild its connection files.
     """
     project_root.check_owns(ROOT, name)
     cluster = drain_marks.without(loader.load(name, ROOT))
     loaded[:] = [cluster]
     identity.check_inventory(cluster)
+    if secrets and keystore.refresh(cluster) and cluster.derivation:  # its queues come from `client.json`
+        cluster = drain_marks.without(loader.load(name, ROOT))
     if cluster.service_backend == "compose" and not containers:
         raise BadInputError(
             f"cluster {cluster.name!r} is a Compose project, which this command cannot manage",
@@ -92,12 +95,17 @@ def raise_for_problems(status: Status) -> None:
 
 
 def load_deployed(name: str, *, containers: bool = False) -> Cluster:
-    """Load a cluster's inventory. Raise `NoClusterError` if this Git checkout never deployed the cluster."""
+    """Load a cluster's inventory. Raise `NoClusterError` if this checkout does not have its secrets."""
     cluster = load(name, containers=containers)
-    if not (cluster.state_dir / "secrets.yml").exists():
+    if not keystore.has_secrets(cluster):
+        there = (
+            f"run {cluster.make('cluster-share')} there, commit, and run git pull here"
+            if cluster.tls
+            else "run the command there, or restore its backup here"
+        )
         raise NoClusterError(
             f"cluster {cluster.name!r} was never deployed from this checkout",
-            next_step="if it was deployed from another checkout, run the command there, or restore its backup"
-            f" here; for a new cluster: make cluster-up CLUSTER={name}",
+            next_step=f"if it was deployed from another checkout, {there};"
+            f" for a new cluster: make cluster-up CLUSTER={name}",
         )
     return cluster

@@ -19,7 +19,7 @@ from clusterkit.ops.config import addresses, topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import baseline, prepare, schedule
 from clusterkit.ops.remote import queue_problems, schedule_problems, session
-from clusterkit.ops.state import audit
+from clusterkit.ops.state import audit, keystore
 from clusterkit.ops.state import secrets as secret_store
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.node_name import logical
@@ -27,8 +27,7 @@ from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
+    from collections.abc import Mapping
 
     from celery import Celery
 
@@ -158,7 +157,7 @@ def collect(cluster: Cluster, progress: Progress, *, drift: bool = False) -> Fac
         now=time.time(),
         tasks=ClusterFile.load(state / "operator.json").tasks,
         backed_up=audit.last_backup(cluster),
-        secrets_changed=max(path.stat().st_mtime for path in _secrets(state)),
+        secrets_changed=keystore.last_change(cluster),
         refused=refused,
         drift=baseline.drift(addresses.resolved(cluster)) if drift else {},
         **cluster_facts.result(),
@@ -243,8 +242,3 @@ def _preflight_problems(cluster: Cluster, progress: Progress) -> tuple[str, ...]
     except DeployError as error:  # a host cannot be reached
         return (str(error).splitlines()[0],)
     return ()
-
-
-def _secrets(state: Path) -> Iterator[Path]:
-    yield state / "secrets.yml"
-    yield from (state / "pki").rglob("*")

@@ -32,6 +32,8 @@ HOSTS_FILE: Final = "hosts.yml"
 SCALED_FILE: Final = "scaled-hosts.yml"
 #: Values of the app's secrets (`{file: secrets.yml}`). `ansible.cfg` makes Ansible ignore this file.
 SECRETS_FILE: Final = "secrets.yml"
+#: The encrypted passwords and CA of a shared cluster. Ansible ignores this file too.
+VAULT_FILE: Final = "vault.yml"
 _CLUSTER_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _VARIABLE_FILE_SUFFIXES = ("", ".yml", ".yaml", ".json")
 #: File name suffixes that Ansible ignores in an inventory directory (its REJECT_EXTS and defaults).
@@ -40,6 +42,7 @@ _NOT_INVENTORY = (
     *(".orig", ".cfg", ".retry"),
 )
 _INVENTORY_FOLDERS = ("group_vars", "host_vars")
+_KNOWN_ENTRIES = (HOSTS_FILE, SCALED_FILE, SECRETS_FILE, VAULT_FILE, *_INVENTORY_FOLDERS)
 
 
 def load(cluster: str | Path, root: Path) -> Cluster:
@@ -110,7 +113,7 @@ class _Loader:
             )
         for entry in sorted(self.directory.iterdir()):
             name = entry.name
-            if name in (HOSTS_FILE, SCALED_FILE, SECRETS_FILE, *_INVENTORY_FOLDERS) or name.startswith("."):
+            if name in _KNOWN_ENTRIES or name.startswith("."):
                 continue
             if not name.endswith(_NOT_INVENTORY):
                 self._report(

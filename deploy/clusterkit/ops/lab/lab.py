@@ -19,7 +19,7 @@ import yaml
 from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
-from clusterkit.ops.inventory.loader import SCALED_FILE
+from clusterkit.ops.inventory.loader import SCALED_FILE, VAULT_FILE
 from clusterkit.ops.lab import machines, plan, ssh
 from clusterkit.ops.lab.machines import Lab
 from clusterkit.ops.state import broker_upgrade, drain_marks, releases
@@ -190,6 +190,8 @@ def down(lab: Lab) -> list[str]:
     # This state describes the deleted hosts and must not apply to the next lab.
     for name in (broker_upgrade.FILE, drain_marks.FILE, releases.FILE):
         (lab.directory.parent / name).unlink(missing_ok=True)
+    if (lab.inventory / VAULT_FILE).exists():  # the cached secrets are useless without it
+        shutil.rmtree(lab.directory.parent, ignore_errors=True)
     _remove_inventory(lab)
     return list(existing)
 
@@ -299,7 +301,7 @@ def _write_inventory(lab: Lab, addresses: dict[str, str]) -> None:
 
 
 def _remove_inventory(lab: Lab) -> None:
-    for name in ("hosts.yml", SCALED_FILE, "group_vars/all.yml", ".gitignore"):
+    for name in ("hosts.yml", SCALED_FILE, VAULT_FILE, "group_vars/all.yml", ".gitignore"):
         (lab.inventory / name).unlink(missing_ok=True)
     for folder in (lab.inventory / "group_vars", lab.inventory, lab.directory.parent):
         with contextlib.suppress(OSError):  # it contains user files, or does not exist

@@ -28,7 +28,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import definitions, schedule, up
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state import keystore, secrets
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.vault import ENCRYPTED, write_private
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -63,6 +63,7 @@ class Backup:
     made: datetime
     inventory: Files = field(repr=False)
     state: Files = field(repr=False)
+    """Empty for a shared cluster, whose secrets are in the inventory's vault file."""
     definitions: dict[str, Any] = field(repr=False)
     schedule: tuple[ScheduleEntry, ...]
     modes: dict[str, int] = field(default_factory=dict)
@@ -154,7 +155,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             cluster.name,
             datetime.now(UTC),
             files,
-            _state_files(cluster.state_dir),
+            {} if keystore.is_shared(cluster) else _state_files(cluster.state_dir),
             found,
             entries,
             {name: (cluster.directory / name).stat().st_mode & _PERMISSIONS for name in files},
@@ -190,7 +191,7 @@ def read(path: Path, vault: Vault) -> Backup:
             f"{path} is not a cluster backup", next_step="use a file created by make cluster-backup"
         )
     backup = Backup.from_bytes(vault.decrypt(encrypted, path), path)
-    if not _are_secrets(backup.state.get(_SECRETS, b"")):
+    if not _are_secrets(backup.state.get(_SECRETS) or backup.inventory.get(loader.VAULT_FILE, b"")):
         raise PreflightError(f"the backup {path} contains no secrets for cluster {backup.cluster!r}")
     return backup
 
@@ -238,7 +239,7 @@ def conflicts(
 
 
 def _is_same_cluster(backup: Backup, state_dir: Path) -> bool:
-    return _state_files(state_dir).get(_SECRETS) == backup.state[_SECRETS]
+    return _state_files(state_dir).get(_SECRETS) == backup.state.get(_SECRETS)
 
 
 @dataclass(frozen=True)
@@ -275,6 +276,8 @@ def restore_files(backup: Backup, cluster: Cluster, directory: Path, *, keep_inv
                 shutil.move(path, aside / ("inventory" if path == directory else path.name))
         if not keep_inventory:
             _write_inventory(backup, directory)
+        elif not backup.state and not (directory / loader.VAULT_FILE).exists():
+            write_private(directory / loader.VAULT_FILE, backup.inventory[loader.VAULT_FILE])
         if aside and (scaled := aside / "inventory" / loader.SCALED_FILE).exists():
             shutil.copy(scaled, directory)  # the autoscaled machines still exist
         if not _is_same_cluster(backup, state_dir):

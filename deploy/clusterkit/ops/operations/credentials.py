@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.config import addresses, cluster_files
-from clusterkit.ops.state import pki, secrets
+from clusterkit.ops.state import keystore, pki, secrets
 from clusterkit.runtime._config.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class Credentials:
     def load(cls, cluster: Cluster) -> Credentials:
         """Load the credentials and generate missing ones. The hosts' IP addresses must be resolved first."""
         passwords = secrets.of(cluster)
-        certs = pki.ensure(cluster.state_dir / "pki", addresses.identities(cluster)) if cluster.tls else None
+        certs = pki.ensure(pki.location(cluster), addresses.identities(cluster)) if cluster.tls else None
         return cls(passwords, certs)
 
     def write_operator_file(self, cluster: Cluster) -> None:
@@ -34,14 +34,17 @@ class Credentials:
         path = cluster.state_dir / "operator.json"
         tasks = ClusterFile.load(path).tasks if path.exists() else {}
         self.write_ca(cluster)
-        cluster_files.write(cluster_files.cluster_file(cluster, self.secrets, "operator", tasks), path)
+        with keystore.publishing(cluster):
+            cluster_files.write(cluster_files.cluster_file(cluster, self.secrets, "operator", tasks), path)
 
     def write_cluster_files(self, cluster: Cluster, tasks: dict[str, str | None]) -> None:
         """Write the connection files for clients and for clusterkit. ``tasks`` maps task names to queues."""
         self.write_ca(cluster)
-        cluster_files.write_here(cluster, self.secrets, tasks)
+        with keystore.publishing(cluster):
+            cluster_files.write_here(cluster, self.secrets, tasks)
 
     def write_ca(self, cluster: Cluster) -> None:
         """Write the CA certificate to the cluster's state directory. Do nothing if TLS is not used."""
         if self.pki:
-            (cluster.state_dir / cluster_files.CA_FILE).write_text(self.pki.ca, encoding="utf-8")
+            with keystore.publishing(cluster):
+                (cluster.state_dir / cluster_files.CA_FILE).write_text(self.pki.ca, encoding="utf-8")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.state import keystore
 from clusterkit.ops.state.lock import cluster_lock
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ def destroy(cluster: Cluster, console: Console) -> None:
     if not cluster.tls:  # the playbook removes the home on hosts, but here Ansible was working in it
         shutil.rmtree(cluster.home, ignore_errors=True)
     shutil.rmtree(cluster.state_dir, ignore_errors=True)
+    if cluster.tls:
+        keystore.path_of(cluster).unlink(missing_ok=True)
 
 
 def _run(cluster: Cluster, name: str, console: Console) -> None:

@@ -82,13 +82,13 @@ def rotate(cluster: Cluster, name: str, console: Console) -> None:
         PreflightError, DeployError: a check or a step failed; the next `cluster-up` completes the rotation.
     """
     producer = find(cluster, name)
-    tasks = ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
     with (
         cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: rotate {name}", phases, console) as progress,
     ):
+        tasks = ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks
         hosts = prepare.check_hosts(cluster, progress)
         secrets.forget(cluster, producer.user)
         keys = Credentials.load(cluster)

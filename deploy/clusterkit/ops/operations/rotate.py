@@ -38,7 +38,7 @@ def rotate(
     """
     certificates.require(cluster)
     cluster = addresses.resolved(cluster)
-    directory, identities = cluster.state_dir / "pki", addresses.identities(cluster)
+    directory, identities = pki.location(cluster), addresses.identities(cluster)
     names = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
     with cluster_lock(cluster), Progress(f"cluster {cluster.name}: rotate", names, console) as progress:
         hosts = prepare.check_hosts(cluster, progress)

@@ -15,7 +15,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state import keystore, secrets
 from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
@@ -29,7 +29,6 @@ INVENTORY_FILE: Final = "inventory-path"
 #: In the state's `pki/`: a digest of every CA that the cluster has had. A host may have missed a rotation.
 _CA_DIGESTS_FILE: Final = "authorities"  # existing state directories have this name
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
-_HELP: Final = "docs/howto/operate.md#only-one-control-machine"
 
 #: The state directories and host names that this process has passed to `check_hosts`.
 _checked: set[tuple[Path, frozenset[str]]] = set()
@@ -39,7 +38,7 @@ def check_inventory(cluster: Cluster) -> None:
     """Raise PreflightError if the cluster's state was created from an inventory in another folder."""
     record = cluster.state_dir / INVENTORY_FILE
     owner = _read(record).rstrip("\n")
-    if owner and _has_secrets(cluster) and (cluster.root / owner).resolve() != cluster.directory:
+    if owner and keystore.has_secrets(cluster) and (cluster.root / owner).resolve() != cluster.directory:
         raise PreflightError(
             f"cluster {cluster.name!r} was deployed from the inventory {cluster.root / owner},"
             f" not from {cluster.directory}; nothing was changed",
@@ -81,11 +80,12 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
         raise PreflightError(
             "no host was changed; these hosts were deployed from another checkout:",
             [f"{host}: the CA certificate {cluster.home}/ca.pem matches none in {pki}" for host in foreign],
-            next_step="run the command in that checkout, or restore its newest backup here with"
-            f" {cluster.make('cluster-restore')} FILE=...; if both are lost, see {_HELP}",
+            next_step=f"run {cluster.make('cluster-share')} in that checkout, commit, and run git pull here;"
+            f" if that checkout is lost, see {keystore.GUIDE}",
         )
     if known != recorded:
-        write_private(pki / _CA_DIGESTS_FILE, "".join(f"{one}\n" for one in sorted(known)).encode())
+        with keystore.publishing(cluster):
+            write_private(pki / _CA_DIGESTS_FILE, "".join(f"{one}\n" for one in sorted(known)).encode())
     _checked.add((cluster.state_dir, frozenset(cluster.hosts)))
 
 
@@ -99,18 +99,13 @@ def _check_home(cluster: Cluster) -> None:
         return
     path = cluster.home / "rabbitmq" / ".erlang.cookie"
     cookie = _read(path)
-    if cookie and not (_has_secrets(cluster) and cookie == secrets.of(cluster).erlang_cookie):
+    if cookie and not (keystore.has_secrets(cluster) and cookie == secrets.of(cluster).erlang_cookie):
         raise PreflightError(
             f"the cluster in {cluster.home} was deployed from another checkout or inventory:"
             f" its Erlang cookie is not the one in {cluster.state_dir}; nothing was changed",
             next_step="run the command in the other checkout, restore a backup here, or set another `home`;"
             f" if that checkout and its backups are lost: rm {quote(str(path))}",
         )
-
-
-def _has_secrets(cluster: Cluster) -> bool:
-    """Return whether `secrets.yml` exists, which means that a deployment passed its preflight checks."""
-    return (cluster.state_dir / "secrets.yml").exists()
 
 
 def _digests(pem: str) -> set[str]:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import audit, identity
+from clusterkit.ops.state import audit, identity, keystore
 from clusterkit.ops.state.audit import AuditEntry
 
 if TYPE_CHECKING:
@@ -58,7 +58,9 @@ def cluster_lock(cluster: Cluster, *, state_only: bool = False) -> Iterator[Audi
         entry = _this_command()
         _write(file, json.dumps(entry.to_json()))
         try:
-            with _audited(cluster, entry):
+            with _audited(cluster, entry), keystore.writable(cluster, lambda: None):
+                if not state_only:
+                    keystore.refresh(cluster)
                 token, shared = _entry.set(entry), _descriptors.set((file.fileno(),))
                 try:
                     yield entry

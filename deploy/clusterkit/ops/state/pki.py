@@ -1,4 +1,4 @@
-"""A cluster's private certificate authority (CA) on the control machine, and one certificate per host.
+"""A cluster's private certificate authority (CA), and one certificate per host.
 
 A host's certificate is valid for both client and server use, because broker nodes connect to each other.
 All keys and certificates are in one file that is replaced atomically, so a crash cannot mismatch them.
@@ -31,11 +31,18 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.state import keystore
 from clusterkit.ops.state.vault import SecretFile, write_private
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
     from pathlib import Path
+    from typing import TypeAlias
+
+    from clusterkit.ops.inventory.model import Cluster
+
+    #: Where certificates are stored: a private directory, or the vault of a shared cluster.
+    Location: TypeAlias = Path | keystore.Section
 
 #: The step of a CA rotation. "settled": none in progress. "trust": the new CA is trusted, the old one issues.
 #: "issue": the new CA has issued all certificates, the old one is still trusted. "drop": it no longer is.
@@ -126,7 +133,25 @@ class Pki:
         return {name: host.end for name, host in self.hosts.items()}
 
 
-def ensure(directory: Path, identities: Mapping[str, Identity], *, now: datetime | None = None) -> Pki:
+def location(cluster: Cluster) -> Location:
+    """Return the location of the cluster's certificates, which the other functions take as ``directory``."""
+    return keystore.Section(cluster, "ca") if keystore.is_shared(cluster) else cluster.state_dir / "pki"
+
+
+def store(directory: Location) -> SecretFile | keystore.Section:
+    """Return the storage of the certificates and their private keys."""
+    if isinstance(directory, keystore.Section):
+        return directory
+    return SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT)
+
+
+def _ca_path(directory: Location) -> Path:
+    if isinstance(directory, keystore.Section):
+        return directory.cluster.state_dir / "pki" / _CA_FILE
+    return directory / _CA_FILE
+
+
+def ensure(directory: Location, identities: Mapping[str, Identity], *, now: datetime | None = None) -> Pki:
     """Return the certificates in ``directory``, reissuing any that are missing, expiring or outdated.
 
     A certificate is outdated if its host's names or addresses changed. Files get mode 0600, the directory
@@ -140,24 +165,24 @@ def ensure(directory: Path, identities: Mapping[str, Identity], *, now: datetime
     return _change(lambda state, _: state, directory, identities, now)
 
 
-def stored(directory: Path) -> Pki:
+def stored(directory: Location) -> Pki:
     """Return the certificates in ``directory`` without renewing any, even if they have expired.
 
     Raises:
         PreflightError: the files are missing, damaged or unprotected, or the vault password is unusable.
     """
-    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT)
-    with store.opened() as file:
+    storage = store(directory)
+    with storage.opened() as file:
         if not file.content:
             raise PreflightError(
-                f"{store.path} does not exist yet", next_step="run make cluster-up to create it"
+                f"{storage.path} does not exist yet", next_step="run make cluster-up to create it"
             )
-        state = _read(file.content, store)
-    return Pki(ca=state.bundle, ca_path=directory / _CA_FILE, hosts=state.hosts, step=state.step)
+        state = _read(file.content, storage)
+    return Pki(ca=state.bundle, ca_path=_ca_path(directory), hosts=state.hosts, step=state.step)
 
 
 def rotate(
-    directory: Path, identities: Mapping[str, Identity], *, ca: bool = False, now: datetime | None = None
+    directory: Location, identities: Mapping[str, Identity], *, ca: bool = False, now: datetime | None = None
 ) -> Pki:
     """Reissue every host's certificate with a new key or, with ``ca``, start a CA rotation.
 
@@ -168,7 +193,7 @@ def rotate(
 
 
 def renew(
-    directory: Path,
+    directory: Location,
     identities: Mapping[str, Identity],
     hosts: Collection[str],
     *,
@@ -185,7 +210,7 @@ def renew(
 
 
 def advance(
-    directory: Path, identities: Mapping[str, Identity], deployed: Pki, *, now: datetime | None = None
+    directory: Location, identities: Mapping[str, Identity], deployed: Pki, *, now: datetime | None = None
 ) -> Pki:
     """Move a CA rotation to its next step. Call this after ``deployed`` has reached every host.
 
@@ -234,20 +259,22 @@ def _ca_rotated(state: _State, now: datetime) -> _State:
 
 def _change(
     change: Callable[[_State, datetime], _State],
-    directory: Path,
+    directory: Location,
     identities: Mapping[str, Identity],
     now: datetime | None,
 ) -> Pki:
     """Apply ``change`` to the stored state, issue missing certificates and save, atomically under a lock."""
     now = (now or datetime.now(UTC)).replace(microsecond=0)
-    store = SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT)
-    ca_path = directory / _CA_FILE
-    with store.opened() as file:
-        state = _read(file.content, store) if file.content else _initial_state(store.path, ca_path, now)
+    storage = store(directory)
+    ca_path = _ca_path(directory)
+    with storage.opened() as file:
+        state = _read(file.content, storage) if file.content else _initial_state(storage.path, ca_path, now)
         state = change(state, now)
         state = replace(state, hosts=_issued(state, identities, now, directory))
         file.save(_to_yaml(state))
-        if not ca_path.exists() or ca_path.read_bytes() != state.bundle.encode():
+        # A read-only command does not save the CA of a new shared cluster, so it writes no certificate.
+        if file.content and (not ca_path.exists() or ca_path.read_bytes() != state.bundle.encode()):
+            ca_path.parent.mkdir(mode=0o700, exist_ok=True)
             write_private(ca_path, state.bundle.encode())
     return Pki(ca=state.bundle, ca_path=ca_path, hosts=state.hosts, step=state.step)
 
@@ -274,7 +301,7 @@ def _entry(certificate: Certificate) -> dict[str, str]:
     return {"certificate": certificate.certificate, "key": certificate.key}
 
 
-def _read(content: Mapping[str, Any], store: SecretFile) -> _State:
+def _read(content: Mapping[str, Any], store: SecretFile | keystore.Section) -> _State:
     step: Any = content.get("step")
     other, hosts = content.get("other"), content.get("hosts")
     if step not in get_args(Step) or (other is not None) != (step in {"trust", "issue"}):
@@ -289,7 +316,9 @@ def _read(content: Mapping[str, Any], store: SecretFile) -> _State:
     )
 
 
-def _certificate(entry: Any, name: str, store: SecretFile, *, key: bool = True) -> Certificate:
+def _certificate(
+    entry: Any, name: str, store: SecretFile | keystore.Section, *, key: bool = True
+) -> Certificate:
     try:
         certificate = Certificate(entry["certificate"], entry["key"])
         public = certificate.parsed.public_key()
@@ -303,11 +332,11 @@ def _certificate(entry: Any, name: str, store: SecretFile, *, key: bool = True) 
 
 
 def _issued(
-    state: _State, identities: Mapping[str, Identity], now: datetime, directory: Path
+    state: _State, identities: Mapping[str, Identity], now: datetime, directory: Location
 ) -> dict[str, Certificate]:
     if state.ca.end <= now:
         raise PreflightError(
-            f"the certificate authority in {directory} expired on {state.ca.end:%Y-%m-%d}",
+            f"the certificate authority in {store(directory).path.parent} expired on {state.ca.end:%Y-%m-%d}",
             next_step="make cluster-rotate NEW_CA=1",
         )
     return {

@@ -10,8 +10,9 @@ import contextlib
 import fcntl
 import os
 import stat
+import subprocess
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 
 #: Names the vault password file; Ansible reads the same variable.
 VAULT_VARIABLE: Final = "ANSIBLE_VAULT_PASSWORD_FILE"
+#: The other sources of the vault password: the password itself, and a shell command that prints it.
+PASSWORD_VARIABLE: Final = "CLUSTERKIT_VAULT_PASSWORD"  # noqa: S105 - a variable's name
+COMMAND_VARIABLE: Final = "CLUSTERKIT_VAULT_PASSWORD_COMMAND"
 #: The prefix of every encrypted file.
 ENCRYPTED: Final = b"$ANSIBLE_VAULT;"
 _READABLE_BY_OTHERS = 0o077
@@ -47,10 +51,11 @@ class SecretFile:
             PreflightError: other users can read the file, it is not a YAML mapping, or the vault password
                 is missing or wrong. The file is unchanged.
         """
-        vault = from_environment()
-        with _locked(self.path.parent):
+        with locked(self.path.parent):
             stored = self._stored()
             encrypted = stored is not None and stored.startswith(ENCRYPTED)
+            # A password that is exported for a shared cluster must not encrypt the local cluster's files too.
+            vault = _from_file() or (from_environment() if encrypted else None)
             content = {} if stored is None else self._parsed(self._plain(stored, vault))
             yield OpenedFile(self, content, vault, to_encrypt=bool(vault) and not encrypted)
 
@@ -122,8 +127,13 @@ class Vault:
     """Ansible Vault with one password. Ansible is imported lazily, because the import is slow."""
 
     password_file: Path | None = None
-    """A text file or a script that prints the password; if None, ``typed`` is the password."""
+    """A text file or a script that prints the password."""
     typed: str = field(default="", repr=False)
+    """The password, if there is neither a file nor a command."""
+    command: str = field(default="", repr=False)
+    """A shell command that prints the password. It runs at most once in a process."""
+    variable: str = ""
+    """The environment variable that supplied ``typed`` or ``command``, for error messages."""
 
     def encrypt(self, plain: bytes) -> bytes:
         """Encrypt ``plain`` in the format of `ansible-vault`."""
@@ -144,9 +154,12 @@ class Vault:
         except AnsibleError:
             # Drop Ansible's error, which references the encrypted data.
             password = f"the password in {self.password_file}" if self.password_file else "this password"
+            fix = f"set {VAULT_VARIABLE} to the file that contains the correct vault password"
+            if self.variable:
+                password, fix = f"the password from {self.variable}", f"correct {self.variable}"
             raise PreflightError(
                 f"{path} cannot be decrypted with {password}",
-                next_step=f"set {VAULT_VARIABLE} to the file that contains the correct vault password; "
+                next_step=f"{fix}; "
                 f"if the password is correct, {path.name} is damaged: restore it from a backup",
             ) from None
         return plain
@@ -158,7 +171,8 @@ class Vault:
         from ansible.parsing.vault import VaultLib, VaultSecret, get_file_vault_secret  # noqa: PLC0415
 
         if not self.password_file:
-            return VaultLib([("default", VaultSecret(self.typed.encode()))])
+            password = _printed_by(self.command) if self.command else self.typed.encode()
+            return VaultLib([("default", VaultSecret(password))])
         try:
             secret = get_file_vault_secret(filename=str(self.password_file), loader=DataLoader())
             secret.load()
@@ -171,14 +185,36 @@ class Vault:
         return VaultLib([("default", secret)])
 
 
+@cache
+def _printed_by(command: str) -> bytes:
+    # stdin and stderr stay on the terminal, so that the command can prompt for a passphrase.
+    done = subprocess.run(["/bin/sh", "-c", command], stdout=subprocess.PIPE, check=False)
+    if done.returncode or not done.stdout.strip():
+        problem = f"failed with exit code {done.returncode}" if done.returncode else "printed nothing"
+        raise PreflightError(
+            f"cannot get the vault password: the command in {COMMAND_VARIABLE} {problem}",
+            next_step="run the command by hand",
+        )
+    return done.stdout.strip()
+
+
 def from_environment() -> Vault | None:
-    """Return the vault for ``$ANSIBLE_VAULT_PASSWORD_FILE``, or None if the variable is not set."""
+    """Return the vault for the first password source that is set (variable, command, file), or None."""
+    if password := os.environ.get(PASSWORD_VARIABLE, "").strip():  # Ansible strips a password file too
+        return Vault(typed=password, variable=PASSWORD_VARIABLE)
+    if command := os.environ.get(COMMAND_VARIABLE):
+        return Vault(command=command, variable=COMMAND_VARIABLE)
+    return _from_file()
+
+
+def _from_file() -> Vault | None:
     name = os.environ.get(VAULT_VARIABLE)
     return Vault(Path(name).expanduser()) if name else None
 
 
 @contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[None]:
+def locked(directory: Path) -> Iterator[None]:
+    """Create ``directory`` with mode 0700, and lock it during the block. The lock is not re-entrant."""
     directory.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
     handle = os.open(directory, os.O_RDONLY)
     try:
