@@ -73,6 +73,7 @@ nav:
           - howto/release.md
       - Operate:
           - howto/operate.md
+          - howto/team.md
           - howto/scale.md
           - howto/autoscale.md
           - howto/brokers.md
