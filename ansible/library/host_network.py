@@ -12,7 +12,13 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_files import read, replace
-from ansible.module_utils.clusterkit_firewall import kernel_problem, ruleset, table
+from ansible.module_utils.clusterkit_firewall import (
+    CONFIG_DIRECTORY,
+    kernel_problem,
+    rules_file,
+    ruleset,
+    table,
+)
 from ansible.module_utils.clusterkit_hosts_block import (
     HostsFileError,
     begin_marker,
@@ -70,13 +76,14 @@ options:
         elements: str
         required: true
       control:
-        description: Whether O(control_address) may connect, too.
+        description: Whether O(operators) may connect, too.
         type: bool
         default: false
-  control_address:
-    description: Address of the machine that runs Ansible, as this host sees it.
-    type: str
-    default: ""
+  operators:
+    description: Addresses and address ranges of the machines that operate the cluster.
+    type: list
+    elements: str
+    default: []
   hosts_file:
     description: Path of the hosts file.
     type: path
@@ -105,7 +112,7 @@ EXAMPLES = r"""
       - {address: 192.0.2.1, name: brokers.lab.internal}
     openings:
       - {name: amqp, port: 5671, sources: [192.0.2.4, 198.51.100.0/24], control: true}
-    control_address: 203.0.113.9
+    operators: [203.0.113.9]
 """
 
 RETURN = r"""
@@ -248,7 +255,7 @@ class HostNetwork:
         rules, record, flush = self._firewall_files()
         values = {"cluster": self._cluster, "nft": nft, "rules": rules, "table": table(self._cluster)}
         texts = {
-            rules: ruleset(self._cluster, self._options["openings"], self._options["control_address"]),
+            rules: ruleset(self._cluster, self._options["openings"], self._options["operators"]),
             self._units / unit: _FIREWALL_UNIT.format(**values),
             flush: _AFTER_FLUSH.format(**values),
         }
@@ -271,7 +278,7 @@ class HostNetwork:
     def _firewall_files(self) -> tuple[Path, Path, Path]:
         """Return the paths of three files: the rules, a record of the loaded rules, a systemd drop-in."""
         return (
-            self._config / f"firewall-{self._cluster}.nft",
+            rules_file(self._cluster, str(self._config)),
             self._config / f"firewall-{self._cluster}.loaded",
             self._units / "nftables.service.d" / f"clusterkit-{self._cluster}.conf",
         )
@@ -349,9 +356,9 @@ def main() -> None:
                     "control": {"type": "bool", "default": False},
                 },
             },
-            "control_address": {"type": "str", "default": ""},
+            "operators": {"type": "list", "elements": "str", "default": []},
             "hosts_file": {"type": "path", "default": "/etc/hosts"},
-            "config_directory": {"type": "path", "default": "/etc/clusterkit"},
+            "config_directory": {"type": "path", "default": CONFIG_DIRECTORY},
             "unit_directory": {"type": "path", "default": "/etc/systemd/system"},
         },
         supports_check_mode=True,

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.clusterkit_firewall import kernel_problem
+from ansible.module_utils.clusterkit_firewall import admitted_operators, kernel_problem, rules_file
 from ansible.module_utils.clusterkit_packages import PACKAGE, found
 from ansible.module_utils.clusterkit_processes import (
     Listener,
@@ -205,6 +205,11 @@ machine:
 control_address:
   description: Address of the machine that runs Ansible as this host sees it; empty without SSH.
   type: str
+  returned: always
+operators:
+  description: The operators' addresses and networks that the cluster's firewall admits on this host.
+  type: list
+  elements: str
   returned: always
 programs:
   description: The same as C(programs) of M(distribution_packages).
@@ -675,6 +680,7 @@ def main() -> None:
         "python": f"{sys.version_info.major}.{sys.version_info.minor}",
         "machine": os.uname().machine,
         "control_address": control_address(),
+        "operators": admitted_operators(rules_file(options["cluster"])),
     }
     if problems:
         module.fail_json(msg=format_problems(problems), **result)

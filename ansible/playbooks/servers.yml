@@ -8,7 +8,8 @@
 #   cluster_broker_members   host, Erlang node name and address of each broker
 #   cluster_broker_remedies  the commands that broker errors suggest
 #   cluster_broker_packages  the archive of the operator's own broker packages, or empty
-#   cluster_names, cluster_openings, cluster_packages, cluster_control_addresses   per host
+#   cluster_operators    the addresses and networks of the control machines
+#   cluster_names, cluster_openings, cluster_packages   per host
 - name: Network
   hosts: all
   gather_facts: false
@@ -23,7 +24,7 @@
         host_ca: "{{ cluster_pki.ca }}"
         host_names: "{{ cluster_names[inventory_hostname] }}"
         host_openings: "{{ cluster_openings[inventory_hostname] }}"
-        host_control_address: "{{ cluster_control_addresses[inventory_hostname] }}"
+        host_operators: "{{ cluster_operators }}"
       when: cluster.tls
 
 # RabbitMQ takes about 10 s to boot. The result store starts meanwhile.

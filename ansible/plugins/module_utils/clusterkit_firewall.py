@@ -6,6 +6,7 @@ import ipaddress
 import os
 import socket
 import struct
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -20,10 +21,27 @@ _NLM_F_REQUEST = 1
 _GET_GENERATION = (10 << 8) | 16
 _HEADER = struct.Struct("=IHHII")
 
+CONFIG_DIRECTORY = "/etc/clusterkit"
+# Starts the comment in the rules that lets the next deployment, from any machine, keep the operators.
+_OPERATORS = "# Operators:"
+
 
 def table(cluster: str) -> str:
     """Return the name of the cluster's nftables table."""
     return f"clusterkit_{cluster}"
+
+
+def rules_file(cluster: str, directory: str = CONFIG_DIRECTORY) -> Path:
+    """Return the path of the cluster's nft script."""
+    return Path(directory, f"firewall-{cluster}.nft")
+
+
+def admitted_operators(rules: Path) -> list[str]:
+    """Return the operators' addresses and networks in the nft script `rules`; [] if it cannot be read."""
+    try:
+        return rules.read_text(encoding="utf-8").partition(_OPERATORS)[2].partition("\n")[0].split()
+    except OSError:
+        return []
 
 
 def networks(sources: Iterable[str]) -> list[Network]:
@@ -41,18 +59,20 @@ def networks(sources: Iterable[str]) -> list[Network]:
     return sorted(outermost, key=lambda one: (one.version, one))
 
 
-def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], control_address: str = "") -> str:
+def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], operators: Iterable[str] = ()) -> str:
     """Return an nft script that atomically replaces the cluster's nftables table, leaving other tables alone.
 
     Each of `openings` has a `port` and the `sources` that may connect to that port. If the opening's
-    `control` key is true, the Ansible control machine at `control_address` may connect too.
+    `control` key is true, the addresses and networks in `operators` may connect too.
     """
     name = table(cluster)
     openings = list(openings)
-    rules = [rule for opening in openings for rule in _rules(opening, control_address)]
+    admitted = [_short(one) for one in networks(operators)]
+    rules = [rule for opening in openings for rule in _rules(opening, admitted)]
     ports = ", ".join(str(port) for port in sorted({opening["port"] for opening in openings}))
     lines = [
         "# Written by the role `host`; changes are lost at the next run.",
+        " ".join([_OPERATORS, *admitted]),
         # Declare the table first: deleting a missing table is an error, but declaring an existing one is not.
         f"table inet {name}",
         f"delete table inet {name}",
@@ -70,8 +90,8 @@ def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], control_address
     return "\n".join(lines) + "\n"
 
 
-def _rules(opening: Mapping[str, Any], control_address: str) -> Iterable[str]:
-    control = [control_address] if opening["control"] and control_address else []
+def _rules(opening: Mapping[str, Any], operators: list[str]) -> Iterable[str]:
+    control = operators if opening["control"] else []
     allowed = networks([*opening["sources"], *control])
     action = f'tcp dport {opening["port"]} accept comment "{opening["name"]}"'
     for version, family in ((4, "ip"), (6, "ip6")):

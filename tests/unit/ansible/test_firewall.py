@@ -92,21 +92,21 @@ def firewall() -> ModuleType:
 
 
 def test_a_port_is_open_to_its_sources_and_to_the_control_machine(firewall: ModuleType) -> None:
-    rules = firewall.ruleset("lab", OPENINGS, "203.0.113.9")
+    rules = firewall.ruleset("lab", OPENINGS, ["203.0.113.9"])
     assert (
         'ip saddr { 192.0.2.4, 198.51.100.0/24, 203.0.113.9 } tcp dport 5671 accept comment "amqp"' in rules
     )
 
 
 def test_a_port_without_sources_is_only_dropped(firewall: ModuleType) -> None:
-    rules = firewall.ruleset("lab", OPENINGS, "203.0.113.9")
+    rules = firewall.ruleset("lab", OPENINGS, ["203.0.113.9"])
     assert [line.strip() for line in rules.splitlines() if "4369" in line] == [
         "tcp dport { 4369, 5671 } counter drop"
     ]
 
 
-def test_replaces_previous_control_address(firewall: ModuleType) -> None:
-    assert "203.0.113.9" not in firewall.ruleset("lab", OPENINGS, "203.0.113.10")
+def test_admits_only_the_given_operators(firewall: ModuleType) -> None:
+    assert "203.0.113.9" not in firewall.ruleset("lab", OPENINGS, ["203.0.113.10"])
 
 
 def test_sorts_addresses_and_drops_overlaps(firewall: ModuleType) -> None:
@@ -126,7 +126,7 @@ def test_ipv4_and_ipv6_sources_get_separate_rules(firewall: ModuleType) -> None:
 @pytest.mark.skipif(not shutil.which("nft") or os.geteuid() != 0, reason="needs nft, and root")
 def test_real_nft_accepts_the_rules(firewall: ModuleType, tmp_path: Path) -> None:
     file = tmp_path / "rules.nft"
-    file.write_text(firewall.ruleset("some-lab_1", OPENINGS, "2001:db8::9"))
+    file.write_text(firewall.ruleset("some-lab_1", OPENINGS, ["2001:db8::9"]))
     done = subprocess.run(["nft", "-c", "-f", str(file)], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -139,9 +139,17 @@ def test_loads_rules_only_once(host: Host) -> None:
     assert host.log.read_text() == "nft --stateless list table inet clusterkit_lab\n"
 
 
+def test_next_deployment_can_read_the_admitted_operators(host: Host, firewall: ModuleType) -> None:
+    rules = firewall.rules_file("lab", str(host.root / "etc"))
+    assert firewall.admitted_operators(rules) == []
+    host.apply(OPENINGS, operators=["203.0.113.9", "10.8.0.0/24", "10.8.0.3"])
+    assert firewall.admitted_operators(rules) == ["10.8.0.0/24", "203.0.113.9"]
+    assert not host.apply(OPENINGS, operators=firewall.admitted_operators(rules))["changed"]
+
+
 def test_reloads_changed_rules(host: Host) -> None:
     host.apply(OPENINGS)
-    assert host.apply(OPENINGS[:1], control_address="203.0.113.9")["loaded"] is True
+    assert host.apply(OPENINGS[:1], operators=["203.0.113.9"])["loaded"] is True
     assert "203.0.113.9" in host.table.read_text()
     assert "4369" not in host.table.read_text()
 

@@ -1,4 +1,4 @@
 ---
 host_names: []
 host_openings: []
-host_control_address: ""
+host_operators: []

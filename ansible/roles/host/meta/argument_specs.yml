@@ -55,11 +55,12 @@ argument_specs:
           control:
             type: bool
             default: false
-            description: Whether O(host_control_address) may connect, too.
-      host_control_address:
-        type: str
-        default: ""
-        description: Address of the machine that runs Ansible, as this host sees it; empty when it is that machine.
+            description: Whether O(host_operators) may connect, too.
+      host_operators:
+        type: list
+        elements: str
+        default: []
+        description: Addresses and address ranges of the machines that operate the cluster.
   home:
     short_description: Create only the home and its CA certificate
     options:

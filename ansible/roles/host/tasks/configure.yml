@@ -4,4 +4,4 @@
     cluster: "{{ host_cluster }}"
     names: "{{ host_names }}"
     openings: "{{ host_openings }}"
-    control_address: "{{ host_control_address }}"
+    operators: "{{ host_operators }}"

@@ -306,12 +306,13 @@ def logs(
     """
     from clusterkit.ops.remote import logs as logfiles
 
+    if task and follow:
+        raise BadInputError("--follow cannot be combined with --task", next_step="remove one of them")
+    loaded = load_deployed(cluster, connects=False)
     if task:
-        if follow:
-            raise BadInputError("--follow cannot be combined with --task", next_step="remove one of them")
-        logfiles.show_task(load_deployed(cluster), task, service, entries=lines, console=stdout)
+        logfiles.show_task(loaded, task, service, entries=lines, console=stdout)
         return
-    logfiles.show(load_deployed(cluster), service, lines=lines, follow=follow, console=stdout)
+    logfiles.show(loaded, service, lines=lines, follow=follow, console=stdout)
 
 
 @cluster_commands.command()
@@ -425,7 +426,7 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """
     from clusterkit.ops.operations import down
 
-    loaded = load_deployed(cluster)
+    loaded = load_deployed(cluster, connects=False)
     down.down(loaded, stderr)
     print_line(
         f"cluster {loaded.name} is down; its data is kept in {loaded.home}."
@@ -587,7 +588,7 @@ def flower(
     from clusterkit.ops.config import urls
     from clusterkit.ops.state import secrets
 
-    loaded = load_deployed(cluster, containers=True)
+    loaded = load_deployed(cluster, containers=True, connects=False)
     where, shared = secrets.store(loaded).path, keystore.is_shared(loaded)
     passwords = dict(secrets.of(loaded).flower) if show_passwords else {}
     pages = urls.flower_pages(loaded)

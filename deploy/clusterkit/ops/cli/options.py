@@ -10,6 +10,7 @@ import typer
 from clusterkit.ops.cli.console import print_warnings
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.inventory import loader, project_root
+from clusterkit.ops.remote import reachability
 from clusterkit.ops.state import drain_marks, identity, keystore
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -94,8 +95,11 @@ def raise_for_problems(status: Status) -> None:
         )
 
 
-def load_deployed(name: str, *, containers: bool = False) -> Cluster:
-    """Load a cluster's inventory. Raise `NoClusterError` if this checkout does not have its secrets."""
+def load_deployed(name: str, *, containers: bool = False, connects: bool = True) -> Cluster:
+    """Load a cluster's inventory. Raise `NoClusterError` if this checkout does not have its secrets.
+
+    If the command ``connects`` to the servers' ports, raise `PreflightError` if the firewall blocks them.
+    """
     cluster = load(name, containers=containers)
     if not keystore.has_secrets(cluster):
         there = (
@@ -108,4 +112,6 @@ def load_deployed(name: str, *, containers: bool = False) -> Cluster:
             next_step=f"if it was deployed from another checkout, {there};"
             f" for a new cluster: make cluster-up CLUSTER={name}",
         )
+    if connects:
+        reachability.check(cluster)
     return cluster

@@ -9,7 +9,7 @@ from clusterkit.ops.config import network
 from clusterkit.ops.state import servers
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from clusterkit.ops.inventory.model import Cluster, Group, Host
 
@@ -43,6 +43,8 @@ class HostFacts:
     """Installed program of each required package, keyed by its first name; empty if not installed."""
     running: bool = True
     """Whether any of the cluster's services is running on the host."""
+    operators: Sequence[str] = ()
+    """The operators' addresses and networks that the host's firewall admits."""
 
     @classmethod
     def of(cls, result: dict[str, Any]) -> Self:
@@ -50,8 +52,8 @@ class HostFacts:
         return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return the facts as a dict. Omit the ``running`` field, because a deployment changes its value."""
-        return {name: value for name, value in asdict(self).items() if name != "running"}
+        """Return the facts as a dict. Omit the fields whose values a deployment changes."""
+        return {name: value for name, value in asdict(self).items() if name not in {"running", "operators"}}
 
 
 def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:

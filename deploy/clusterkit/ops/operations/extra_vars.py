@@ -15,6 +15,7 @@ from clusterkit.ops.config import (
     host_requirements,
     monitoring,
     network,
+    operators,
     result_acl,
     topology,
 )
@@ -104,7 +105,7 @@ def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]
         "cluster_broker_remedies": _broker_remedies(cluster),
         "cluster_result_users": [acl.to_ansible() for acl in result_acl.matrix(cluster)],
         "cluster_flower": flower.to_ansible(cluster, keys.secrets),
-        "cluster_control_addresses": {name: facts.control_address for name, facts in hosts.items()},
+        "cluster_operators": operators.wanted(cluster, hosts),
         "cluster_names": network.names(cluster),
         "cluster_openings": network.firewall(cluster),
         "cluster_packages": host_requirements.packages(cluster),

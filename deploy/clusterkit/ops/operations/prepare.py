@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from clusterkit.ops.build import broker_packages, entry_point, release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, choices, host_requirements, routes
+from clusterkit.ops.config import addresses, choices, host_requirements, operators, routes
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.operations import broker_versions, extra_vars
 from clusterkit.ops.operations.broker_versions import Offer
@@ -203,10 +203,11 @@ def check_hosts(cluster: Cluster, progress: Progress, *, app_only: bool = False)
     }
     outcome = playbook.run(cluster, "preflight", variables, progress)
     found = outcome.of(playbook.Task.FIND_PROBLEMS)
+    hosts = {name: HostFacts.of(result) for name, result in found.items()}
+    operators.check(cluster, hosts)
     # Without this file, the cluster was deployed from another machine and we cannot log in to its broker.
     if any(result["running"] for result in found.values()) and (cluster.state_dir / "operator.json").exists():
         _refuse_alarms(cluster)
-    hosts = {name: HostFacts.of(result) for name, result in found.items()}
     if cluster.rabbitmq_packages:
         _check_offers(cluster, hosts, progress)
     return hosts

@@ -65,6 +65,7 @@ class Task(StrEnum):
     CHECK_QUEUES = "Check that the queues of the release's tasks exist"
     CHECK_TASKS = "Check that the release has the required tasks"
     COUNT_MESSAGES = "Count the messages of each queue"
+    FIND_OPERATORS = "Find the admitted operators"
     FIND_PROBLEMS = "Find all problems of the host"
     INSTALL_RELEASE = "Install the release and import the app"
     RECORD_RESTART = "Record the restart's versions and duration"

@@ -4,8 +4,11 @@
 celery_app: tasks.app:app
 app_source: .
 
-# Networks that may submit tasks or open Flower. The machine that runs make is always allowed.
+# Networks that may submit tasks or open Flower. Operators are always allowed.
 client_networks: [192.0.2.0/24]
+
+# Networks of the people and CI jobs that operate the cluster. Default: every address that has deployed it.
+# operator_networks: [198.51.100.0/24]
 
 # Queues are declared at deployment. Publishing to an unknown queue is an error and never creates one.
 queues:

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from clusterkit.ops.config import network
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.config import network, operators
+from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.inventory.model import GROUPS, Ports
 
 if TYPE_CHECKING:
@@ -158,3 +160,28 @@ def test_proxied_services_listen_on_loopback(load: Load) -> None:
         ("metrics", "127.0.0.1"),
         ("flower", "127.0.0.1"),
     ]
+
+
+def seen_from(address: str, *admitted: str) -> HostFacts:
+    return HostFacts("3.13", "x86_64", address, {}, operators=admitted)
+
+
+def test_deployment_keeps_other_operators_and_admits_them_on_a_new_host(load: Load) -> None:
+    hosts = {"h1": seen_from("203.0.113.2", "203.0.113.1"), "h2": seen_from("203.0.113.2")}
+    assert operators.wanted(load(), hosts) == ["203.0.113.1", "203.0.113.2"]
+
+
+def test_operator_networks_replace_the_recorded_addresses(load: Load) -> None:
+    cluster = load(x="operator_networks: [10.8.0.0/24]")
+    assert operators.wanted(cluster, {"h1": seen_from("10.8.0.2", "203.0.113.1")}) == ["10.8.0.0/24"]
+
+
+@pytest.mark.parametrize("address", ["203.0.113.2", "2001:db8::2", "fe80::2%eth0"])
+def test_refuses_an_operator_outside_operator_networks(load: Load, address: str) -> None:
+    key, hosts = "operator_networks: [10.8.0.0/24]", {"h1": seen_from(address)}
+    with pytest.raises(PreflightError, match=f"to h1 from {address}, which is not in operator_networks"):
+        operators.check(load(x=key), hosts)
+    operators.check(load(), hosts)
+    operators.check(load(x=key, firewall="firewall: false"), hosts)
+    # h2 is the control machine, and h5 has no port.
+    operators.check(load(x=key), {"h1": seen_from("10.8.0.2"), "h2": seen_from(""), "h5": seen_from(address)})

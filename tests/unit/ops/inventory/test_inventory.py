@@ -362,7 +362,8 @@ MISTAKES = {
             " writable, hooks, autoscale, service_backend, home, bind_address, port_base, ports,"
             " default_queue, queues, worker_nodes, producers, stop_timeout, serializers, result_backend,"
             " beat_scheduler, result_expires, outbox, log_level, log_format,"
-            " traces, logs, client_networks, firewall, prometheus, alerts, rabbitmq_packages, allow_untested,"
+            " traces, logs, client_networks, operator_networks,"
+            " firewall, prometheus, alerts, rabbitmq_packages, allow_untested,"
             " drills, celery_settings"
         ),
     ),

@@ -53,6 +53,7 @@ FACTS: dict[str, Any] = {
     "machine": "x86_64",
     "control_address": "192.0.2.9",
     "programs": {},
+    "operators": [],
 }
 
 

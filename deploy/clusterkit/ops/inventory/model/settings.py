@@ -165,7 +165,12 @@ class Settings(Model):
 
     client_networks: Networks = ()
     """Networks that the firewall allows to reach the broker, the result store and Flower, such as
-    `10.0.0.0/24`. The control machine is always allowed. Requires systemd."""
+    `10.0.0.0/24`. Operators are always allowed. Requires systemd."""
+
+    operator_networks: Networks = ()
+    """Networks from which people and CI jobs operate the cluster, such as a VPN's `10.8.0.0/24`. The firewall
+    opens the clients' ports and RabbitMQ's HTTP API to them. If unset, the firewall admits every address from
+    which the cluster was deployed. Requires systemd."""
 
     firewall: bool = True
     """Install nftables rules that restrict access to the cluster's ports. Requires systemd."""
