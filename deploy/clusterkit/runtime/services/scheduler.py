@@ -7,6 +7,7 @@ module uses UTC instead. This module also keeps custom schedule classes, which R
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -163,6 +164,8 @@ class Scheduler(RedBeatScheduler):
 
 def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
     """Return the app's scheduler if the inventory says so, else django-celery-beat's or RedBeat's."""
+    # As in a worker. Collecting the imported modules at exit would delay the next release's scheduler.
+    gc.freeze()
     cluster = app.conf.get("clusterkit_cluster_file")
     if cluster and cluster.app_scheduler:
         return app_scheduler.create(app, **options)
