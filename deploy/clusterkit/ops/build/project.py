@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import zipfile
@@ -84,7 +85,7 @@ def copy(source: Path, target: Path, without: Collection[Path] = (), *, link: bo
 def hard_link(source: str | Path, target: str | Path) -> None:
     """Create the file ``target`` as a hard link to ``source``, or else as a copy."""
     try:
-        Path(target).hardlink_to(Path(source).resolve())
+        os.link(os.path.realpath(source) if Path(source).is_symlink() else source, target)
     except OSError:  # another file system, or another user's file
         shutil.copy2(source, target)
 
