@@ -131,6 +131,10 @@ current:
   description: Whether the link C(current) points at the release.
   type: bool
   returned: success
+helpers_running:
+  description: Whether a process already runs from the release's environment for Flower and the exporter.
+  type: bool
+  returned: success
 import_failed:
   description: The app cannot be imported; C(stderr) has the reason.
   type: bool
@@ -288,6 +292,14 @@ class Release:
         """Return whether this is the active release, that is, the target of the `current` symlink."""
         return self._path.resolve() == (self._releases / "current").resolve()
 
+    def helpers_running(self) -> bool:
+        """Return whether a process runs from the release's environment for Flower and the exporter."""
+        link = self._path / _HELPERS
+        if not link.is_symlink():
+            return False
+        prefix = os.fsencode(f"{self._releases / _ENVIRONMENTS / link.readlink().name}/venv/")
+        return any(command.startswith(prefix) for command in _command_lines())
+
     def prune(self) -> None:
         """Remove old releases with their environments and interpreters, unless a process uses them."""
         protected = {self._path.name, (self._releases / "current").resolve().name, _ENVIRONMENTS, _PYTHONS}
@@ -332,11 +344,16 @@ def _extract(tar: tarfile.TarFile, names: list[str], folder: Path) -> None:
             shutil.copyfileobj(source, file)
 
 
-def _remove_unused(directories: list[Path]) -> None:
+def _command_lines() -> list[bytes]:
     commands = []
-    for path in Path("/proc").glob("[0-9]*/cmdline") if directories else ():
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):  # the process has exited
             commands.append(path.read_bytes())
+    return commands
+
+
+def _remove_unused(directories: list[Path]) -> None:
+    commands = _command_lines() if directories else []
     for directory in directories:
         if not any(command.startswith(os.fsencode(f"{directory}/venv/")) for command in commands):
             # Remove the completion markers first, in case the removal is interrupted.
@@ -352,8 +369,12 @@ def _apply(release: Release) -> dict[str, Any]:
     if changed:
         release.import_app()
         release.prune()
-    manifest = json.loads(release.manifest.read_bytes())
-    return {"changed": changed or release.changed, "manifest": manifest, "current": release.is_current()}
+    return {
+        "changed": changed or release.changed,
+        "manifest": json.loads(release.manifest.read_bytes()),
+        "current": release.is_current(),
+        "helpers_running": release.helpers_running(),
+    }
 
 
 def main() -> None:

@@ -175,6 +175,8 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         roll_out = later.enter_context(playbook.preloaded(cluster, _ROLLOUT, progress))
         sent = send(_for_sending(ready))
         tasks = prepare.task_names(cluster, sent, progress, new=record.is_new(ready.built.id))
+        if not record.unfinished:  # an interrupted release may have switched only some services of a host
+            ready.variables["cluster_flower_hosts"] = _outdated_monitors(cluster, sent) or "!all"
         progress.start(_GATE)
         _check_queues(cluster, sent.manifest())
         if not options.allow_missing:
@@ -251,6 +253,12 @@ def _restore_tasks(
 def _for_sending(ready: Prepared) -> dict[str, Any]:
     lacking = [name for name, facts in ready.hosts.items() if not all(facts.programs.values())]
     return {**ready.variables, "cluster_release_sent": True, "cluster_package_hosts": lacking or "!all"}
+
+
+def _outdated_monitors(cluster: Cluster, sent: playbook.Outcome) -> list[str]:
+    """Return the hosts whose Flower does not yet run from the environment that the new release has for it."""
+    installed = sent.of(playbook.Task.INSTALL_RELEASE)
+    return [host for host in cluster.group("monitors") if not installed[host]["helpers_running"]]
 
 
 def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[str, Any]:
