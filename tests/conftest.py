@@ -28,6 +28,7 @@ ALONE = {
     "integration/test_upgrade.py",
     "integration/test_versions.py",
     "cluster/test_lab.py",
+    "cluster/test_team.py",
 }
 #: Files that share the Debian 14 lab. Tests in other files whose first parameter is `forky` join them.
 DEBIAN_14 = {"cluster/test_autoscale.py", "cluster/test_debian14.py", "cluster/test_move.py"}

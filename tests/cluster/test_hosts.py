@@ -338,6 +338,9 @@ def test_a_second_checkout_cannot_change_the_hosts(cluster: LabCluster, tmp_path
     before = cluster.on("h1", command)
     with as_second_checkout(cluster, tmp_path / "state"):
         advice = cluster.make("cluster-status", code=13).stderr
+        assert (model.state_dir / "releases.json").read_text() == (
+            tmp_path / "state/releases.json"
+        ).read_text()
         refused = [cluster.make("cluster-up", code=4).stderr]
         assert not (model.state_dir / "secrets.yml").exists()
         refused.append(cluster.make("cluster-destroy", "YES=1", code=4).stderr)

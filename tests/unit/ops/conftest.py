@@ -6,11 +6,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import pytest
+from statehosts import StateHosts
 
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.loader import load
+from clusterkit.ops.state import host_ssh, shared
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
@@ -86,6 +89,16 @@ class Inventory:
         with pytest.raises(InventoryError) as caught:
             self.load()
         return [str(line).removeprefix("deploy/clusters/test/") for line in caught.value.problems]
+
+
+@pytest.fixture(autouse=True)
+def state_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StateHosts]:
+    """The inventories' hosts do not exist, so their lock and state are in folders of this machine."""
+    hosts = StateHosts(tmp_path.with_name(f"{tmp_path.name}-hosts"))
+    monkeypatch.setattr(host_ssh, "commands", hosts.commands)
+    monkeypatch.setenv("TEST_STATE_HOSTS", str(hosts.folder))
+    yield hosts
+    shared.disconnect()
 
 
 @pytest.fixture

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.state.archives import KEEP_DEPLOYED
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-#: The number of deployed releases that stay available for a rollback.
-KEEP_DEPLOYED: Final = 10
 #: The number of newest builds to keep, deployed or not, so that a retry need not build again.
 _KEEP_BUILT: Final = 2
 

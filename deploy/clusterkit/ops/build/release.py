@@ -31,11 +31,13 @@ from clusterkit.ops.build import (
     wheelhouse,
     wheels,
 )
-from clusterkit.ops.build.prune import KEEP_DEPLOYED, prune
+from clusterkit.ops.build.prune import prune
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.state import shared
+from clusterkit.ops.state.archives import KEEP_DEPLOYED
 from clusterkit.ops.state.releases import Record
 
 if TYPE_CHECKING:
@@ -211,11 +213,12 @@ def _same_siblings(resolved: Path, app: App) -> bool:
 
 
 def existing(cluster: Cluster, release_id: str, targets: Collection[Target]) -> Release:
-    """Return an existing release without building anything.
+    """Return an existing release without building anything; download it from the hosts if necessary.
 
     Raises:
         ReleaseError: the archive for one of ``targets`` is missing.
     """
+    shared.fetch(cluster, release_id)
     found = _release(cluster.state_dir / "builds", release_id, targets)
     missing = [str(target) for target, archive in found.archives.items() if not archive.exists()]
     if missing:
@@ -230,7 +233,8 @@ def existing(cluster: Cluster, release_id: str, targets: Collection[Target]) -> 
 def targets_of(cluster: Cluster, release_id: str) -> set[Target]:
     """Return the platforms (Python version and architecture) that ``release_id`` has been built for."""
     names = (path.name for path in (cluster.state_dir / "builds").glob(f"{release_id}-cp*.tar"))
-    found = (re.search(r"-cp(\d)(\d+)-(\w+)\.tar$", name) for name in names)
+    stored = shared.archive_names(cluster, release_id)
+    found = (re.search(r"-cp(\d)(\d+)-(\w+)\.tar$", name) for name in (*names, *stored))
     return {Target(f"{one[1]}.{one[2]}", one[3]) for one in found if one}
 
 
@@ -244,6 +248,7 @@ def twin(cluster: Cluster, release_id: str) -> str:
         ReleaseError: the release has no archive.
     """
     builds = cluster.state_dir / "builds"
+    shared.fetch(cluster, release_id)
     # The twin of a twin is the original, because an interrupted drill may have left the twin deployed.
     name = release_id.removesuffix(_TWIN) if release_id.endswith(_TWIN) else f"{release_id}{_TWIN}"
     archives = sorted(builds.glob(f"{release_id}-cp*.tar"))

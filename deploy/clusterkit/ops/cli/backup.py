@@ -10,6 +10,7 @@ import typer
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ROOT, ClusterName, Json, load, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
@@ -31,6 +32,7 @@ PasswordFile = Annotated[
 ]
 
 
+@locking
 def backup(
     file: Annotated[
         Path | None,
@@ -74,6 +76,7 @@ def backup(
     print_line("Store the file and its password on another machine.", markup=False)
 
 
+@locking
 def restore(
     file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="The backup file.")],
     cluster: ClusterName = DEFAULT_CLUSTER,

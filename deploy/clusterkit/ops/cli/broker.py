@@ -10,6 +10,7 @@ import typer
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli.console import confirm_steps, print_json, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 Timeout = Annotated[
@@ -18,6 +19,7 @@ Timeout = Annotated[
 ]
 
 
+@locking
 def restart(
     host: Annotated[str, typer.Option(help="Restart only the broker on this host.")] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
@@ -44,6 +46,7 @@ def restart(
         brokers.show(loaded, done, stdout)
 
 
+@locking
 def upgrade(
     cluster: ClusterName = DEFAULT_CLUSTER,
     bundle: Annotated[

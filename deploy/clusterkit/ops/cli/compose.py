@@ -16,6 +16,7 @@ from clusterkit.ops.cli.options import (
     command_group,
     raise_for_problems,
 )
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ compose_commands = command_group("Run the cluster with Docker Compose.")
 
 
 @compose_commands.command()
+@locking
 def up(
     variant: Annotated[
         str, typer.Option(help="Pool of the worker node io: gevent, eventlet or threads.")
@@ -98,6 +100,7 @@ def status(cluster: OwnClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
 
 
 @compose_commands.command()
+@locking
 def down(
     volumes: Annotated[
         bool, typer.Option("--volumes", help="Also delete messages, results and the schedule.")

@@ -78,7 +78,7 @@ def audit(
 ) -> None:
     """Show who changed the cluster, when, and with what result.
 
-    Lists the commands run from this Git checkout, oldest first. The audit log survives `cluster destroy`.
+    Lists the commands of all operators, oldest first. The audit log survives `cluster destroy`.
 
     \b
     Examples:
@@ -98,4 +98,4 @@ def audit(
     elif found:
         record.show(loaded, found, stdout)
     else:
-        print_line(f"no changes to cluster {loaded.name} were made from this checkout")
+        print_line(f"no changes to cluster {loaded.name} are recorded")

@@ -8,11 +8,13 @@ import typer
 
 from clusterkit.ops.cli.console import print_json, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 WorkerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
 
 
+@locking
 def drain(
     host: WorkerHost,
     cluster: ClusterName = DEFAULT_CLUSTER,
@@ -45,6 +47,7 @@ def drain(
         draining.show(loaded, done, stdout)
 
 
+@locking
 def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """Return a drained host to service.
 

@@ -11,11 +11,13 @@ from rich.table import Table
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 
+@locking
 def drill(
     name: Annotated[str, typer.Argument(metavar="[DRILL]", help="A drill's name, all, or random.")] = "all",
     cluster: ClusterName = DEFAULT_CLUSTER,

@@ -49,6 +49,7 @@ from clusterkit.ops.cli.options import (
     load_deployed,
     raise_for_problems,
 )
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.state import keystore
@@ -155,6 +156,7 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
 
 
 @cluster_commands.command()
+@locking
 def up(
     cluster: ClusterName = DEFAULT_CLUSTER,
     bundle: Annotated[
@@ -316,6 +318,7 @@ def logs(
 
 
 @cluster_commands.command()
+@locking
 def restart(
     services: Annotated[
         list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Services to restart. Default: all.")
@@ -361,6 +364,7 @@ cluster_commands.command()(diagnostics.audit)
 
 
 @cluster_commands.command()
+@locking
 def rotate(
     cluster: ClusterName = DEFAULT_CLUSTER,
     new_ca: Annotated[bool, typer.Option("--new-ca", help="Also replace the CA (in three steps).")] = False,
@@ -415,6 +419,7 @@ cluster_commands.command()(share.share)
 
 
 @cluster_commands.command()
+@locking
 def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Stop all services and keep the data.
 
@@ -435,6 +440,7 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
 
 
 @cluster_commands.command()
+@locking
 def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
     """Stop all services and delete the cluster's data.
 
@@ -466,6 +472,7 @@ BrokerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")
 
 
 @broker_commands.command("remove")
+@locking
 def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Remove a broker host from the RabbitMQ cluster.
 
@@ -487,6 +494,7 @@ def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> N
 
 
 @broker_commands.command("replace")
+@locking
 def replace_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Let a broker that lost its data rejoin as a new node.
 

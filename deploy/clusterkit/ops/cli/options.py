@@ -11,7 +11,7 @@ from clusterkit.ops.cli.console import print_warnings
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.inventory import loader, project_root
 from clusterkit.ops.remote import reachability
-from clusterkit.ops.state import drain_marks, identity, keystore
+from clusterkit.ops.state import drain_marks, identity, keystore, shared
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -64,11 +64,15 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
     ``secrets`` is false, check a shared cluster's vault file and rebuild its connection files.
     """
     project_root.check_owns(ROOT, name)
-    cluster = drain_marks.without(loader.load(name, ROOT))
+    cluster = loader.load(name, ROOT)
     loaded[:] = [cluster]
     identity.check_inventory(cluster)
-    if secrets and keystore.refresh(cluster) and cluster.derivation:  # its queues come from `client.json`
-        cluster = drain_marks.without(loader.load(name, ROOT))
+    if cluster.tls:
+        shared.pull(cluster)
+        if secrets:
+            keystore.refresh(cluster)
+        cluster = loader.load(name, ROOT)
+    cluster = drain_marks.without(cluster)
     if cluster.service_backend == "compose" and not containers:
         raise BadInputError(
             f"cluster {cluster.name!r} is a Compose project, which this command cannot manage",

@@ -9,6 +9,7 @@ import typer
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
@@ -89,6 +90,7 @@ def load_file(
 
 
 @commands.command()
+@locking
 def remove(
     queue: Annotated[str, typer.Argument(help="The queue to remove.")],
     to: Annotated[str, typer.Option("--to", help="The queue that receives its messages.")],

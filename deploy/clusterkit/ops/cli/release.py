@@ -9,6 +9,7 @@ import typer
 
 from clusterkit.ops.cli.console import print_json, stderr, stdout
 from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ Serial = Annotated[
 ]
 
 
+@locking
 def release(
     cluster: ClusterName = DEFAULT_CLUSTER,
     source: Source = "",
@@ -57,6 +59,7 @@ def release(
     _show(rolled, as_json=as_json)
 
 
+@locking
 def rollback(
     release_id: Annotated[
         str, typer.Argument(metavar="[RELEASE]", help="Release ID. Default: the previous one.")

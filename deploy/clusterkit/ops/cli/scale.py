@@ -9,6 +9,7 @@ import typer
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.autoscale import Scaled
 
 
+@locking
 def scale(
     node: Annotated[str, typer.Argument(help="Worker node name from the inventory.")],
     size: Annotated[int, typer.Argument(min=1, metavar="N", help="Concurrency on each host.")],
@@ -53,6 +55,7 @@ def scale(
         )
 
 
+@locking
 def autoscale(
     cluster: ClusterName = DEFAULT_CLUSTER,
     remove: Annotated[
@@ -133,6 +136,7 @@ def discover(
         discovery.show(loaded, found, stdout)
 
 
+@locking
 def tune(
     cluster: ClusterName = DEFAULT_CLUSTER,
     seconds: Annotated[float, typer.Option(min=1, help="Seconds to observe the tasks.")] = 30.0,

@@ -11,9 +11,11 @@ import typer
 from clusterkit.ops.cli import options
 from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, load
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 
+@locking
 def share(
     cluster: ClusterName = DEFAULT_CLUSTER,
     source: Annotated[

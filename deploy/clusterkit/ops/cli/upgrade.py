@@ -9,6 +9,7 @@ import typer
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
+from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.move import Moved
 
 
+@locking
 def upgrade(
     to: Annotated[Release, typer.Option(help=f"The next Debian release, e.g. {RELEASES[-1]}.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
@@ -50,6 +52,7 @@ def upgrade(
         host_upgrade.show(loaded, done, stdout)
 
 
+@locking
 def move(
     to: Annotated[str, typer.Option(metavar="NAME|DIRECTORY", help="The destination cluster.")],
     cluster: ClusterName = DEFAULT_CLUSTER,

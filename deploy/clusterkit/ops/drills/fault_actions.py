@@ -14,7 +14,7 @@ from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.drills import disks, scheduler_checks
 from clusterkit.ops.operations import brokers, restart, rollout, scale
 from clusterkit.ops.remote import queue_problems, session
-from clusterkit.ops.state import releases
+from clusterkit.ops.state import releases, shared
 from clusterkit.runtime.errors import ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
@@ -76,12 +76,13 @@ def _host_away(context: FaultContext, host: str, *, politely: bool) -> Iterator[
     else:
         context.log(f"host {host} powered off (network disconnect, docker kill), and started again later")
     context.mark_start()
-    try:
-        context.switch_off(host, politely=politely)
-        yield
-    finally:
-        context.switch_on(host)
-        context.mark_end()
+    with shared.outage(context.cluster):  # on a small lab, this host alone has the cluster's lock
+        try:
+            context.switch_off(host, politely=politely)
+            yield
+        finally:
+            context.switch_on(host)
+            context.mark_end()
 
 
 def worker_host_stopped(context: FaultContext) -> AbstractContextManager[None]:

@@ -88,7 +88,6 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
     started = time.time()
     stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(started))
     directory = cluster.state_dir / "drills" / f"{stamp}-{name}"
-    directory.mkdir(parents=True)
     found = Run(
         name,
         cluster.name,
@@ -102,8 +101,9 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
         bulk=plan.bulk,
         skipped={fault.title: why for fault, why in impossible.items()} if name == ALL else {},
     )
-    found.write(directory)
     with cluster_lock(cluster), _signals_interrupt():
+        directory.mkdir(parents=True)
+        found.write(directory)
         for number, fault in enumerate(faults, 1):
             title = f"drill {number} of {len(faults)} on {cluster.name}: {fault.title}"
             unhealthy = False

@@ -6,6 +6,7 @@ clusterkit settings in other group_vars) are rejected, so that nothing is silent
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -34,6 +35,8 @@ SCALED_FILE: Final = "scaled-hosts.yml"
 SECRETS_FILE: Final = "secrets.yml"
 #: The encrypted passwords and CA of a shared cluster. Ansible ignores this file too.
 VAULT_FILE: Final = "vault.yml"
+#: In the state directory: the changes made by `cluster-scale` (`state.scale_marks`).
+SCALE_FILE: Final = "scale.json"
 _CLUSTER_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _VARIABLE_FILE_SUFFIXES = ("", ".yml", ".yaml", ".json")
 #: File name suffixes that Ansible ignores in an inventory directory (its REJECT_EXTS and defaults).
@@ -64,6 +67,12 @@ def load(cluster: str | Path, root: Path) -> Cluster:
 def clusters(root: Path) -> list[str]:
     """Return the names of the inventories below `deploy/clusters/` of the project ``root``."""
     return sorted(file.parent.name for file in (root / "deploy" / "clusters").glob(f"*/{HOSTS_FILE}"))
+
+
+def scale_marks(state_dir: Path) -> dict[str, Any]:
+    """Return worker node -> the record of its last `cluster-scale`."""
+    path = state_dir / SCALE_FILE
+    return dict(json.loads(path.read_bytes())) if path.exists() else {}
 
 
 def _find(cluster: str | Path, root: Path) -> Path:
@@ -204,6 +213,7 @@ class _Loader:
                 self.positions.setdefault((*path[:-1], new), self._position(path))
         self._add(_templates(self.raw, ()))
         self.derivation = omitted.fill(written, self.root / ".cluster" / self.directory.name)
+        self._keep_scaled(written)
         try:
             settings = Settings.model_validate(self._with_home(self.raw))
         except ValidationError as error:
@@ -215,6 +225,20 @@ class _Loader:
         for path, message in rules.warnings(written):
             self._warn(self._position(path), path, message)
         return settings
+
+    def _keep_scaled(self, written: rules.RawSettings) -> None:
+        """Apply another operator's `cluster-scale`, if this inventory still has a value that it replaced."""
+        marks = scale_marks(self.root / ".cluster" / self.directory.name)
+        for path, node in written.nodes():
+            mark = marks.get(str(node.get("name")))
+            if mark and node.get("concurrency", "auto") in mark["replaces"]:
+                node["concurrency"] = size = mark["concurrency"]
+                self._warn(
+                    self._position((*path, "concurrency")),
+                    (*path, "concurrency"),
+                    f"is overridden: {mark['who']} scaled this node to {size}. Write {size} here, or"
+                    " change it with make cluster-scale",
+                )
 
     def _with_home(self, raw: dict[str, Any]) -> dict[str, Any]:
         home = raw.get("home", f".cluster/{self.directory.name}")

@@ -1,15 +1,17 @@
 """Fill in the queues and worker nodes that an inventory leaves out.
 
 Only a deployment imports the app (`config.routes.derived`). All other commands use the queues that the last
-deployment wrote to `client.json`.
+deployment recorded.
 """
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.inventory.model.cluster import Derivation
 from clusterkit.ops.inventory.model.workers import DEFAULT_PROFILE, profiles_of
+from clusterkit.ops.inventory.strict import Model
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
@@ -20,6 +22,16 @@ if TYPE_CHECKING:
 
 #: Stands in for the app's queues until the first deployment.
 _CELERY_DEFAULT: Final = "celery"
+#: In the state directory of a cluster on hosts: the part of `client.json` that is readable without secrets.
+ROUTING_FILE: Final = "routing.json"
+
+
+class Routing(Model):
+    """The deployed queues, and task name -> queue for the tasks that clients may send."""
+
+    queues: tuple[str, ...]
+    default_queue: str
+    tasks: dict[str, str | None]
 
 
 def fill(written: RawSettings, state_dir: Path) -> Derivation | None:
@@ -27,7 +39,7 @@ def fill(written: RawSettings, state_dir: Path) -> Derivation | None:
     raw = written.raw
     raw.setdefault("worker_nodes", _default_nodes(written))
     for_all = [node for _, node in written.nodes() if "queues" not in node]
-    derivation = None if "queues" in raw else _fill_queues(written, for_all, _deployed(state_dir))
+    derivation = None if "queues" in raw else _fill_queues(written, for_all, deployed(state_dir))
     for node in for_all:
         node["queues"] = list(written.queues or [_CELERY_DEFAULT])
     return derivation
@@ -42,7 +54,7 @@ def _default_nodes(written: RawSettings) -> list[dict[str, Any]]:
     return [{"name": name, "queues": names} for name, names in queues.items()] or [{"name": DEFAULT_PROFILE}]
 
 
-def _fill_queues(written: RawSettings, for_all: list[dict[str, Any]], last: ClusterFile | None) -> Derivation:
+def _fill_queues(written: RawSettings, for_all: list[dict[str, Any]], last: Routing | None) -> Derivation:
     raw = written.raw
     lists = [node.get("queues") for _, node in written.nodes()]
     if for_all:  # otherwise no node would consume these
@@ -60,8 +72,12 @@ def _fill_queues(written: RawSettings, for_all: list[dict[str, Any]], last: Clus
     return derivation
 
 
-def _deployed(state_dir: Path) -> ClusterFile | None:
+def deployed(state_dir: Path) -> Routing | None:
+    """Return the routing of the last deployment, or None if it is unknown."""
+    with contextlib.suppress(FileNotFoundError, ValueError):
+        return Routing.model_validate_json((state_dir / ROUTING_FILE).read_bytes())
     try:
-        return ClusterFile.load(state_dir / "client.json")
+        file = ClusterFile.load(state_dir / "client.json")
     except (NoClusterError, BadInputError):  # `cluster-up` must be able to rewrite a damaged file
         return None
+    return Routing(queues=tuple(file.queues), default_queue=file.default_queue, tasks=file.tasks)

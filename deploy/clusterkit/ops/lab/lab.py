@@ -22,7 +22,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory.loader import SCALED_FILE, VAULT_FILE
 from clusterkit.ops.lab import machines, plan, ssh
 from clusterkit.ops.lab.machines import Lab
-from clusterkit.ops.state import broker_upgrade, drain_marks, releases
+from clusterkit.ops.state import snapshot
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 if TYPE_CHECKING:
@@ -188,7 +188,7 @@ def down(lab: Lab) -> list[str]:
         docker("network", "rm", lab.network)
     shutil.rmtree(lab.directory, ignore_errors=True)
     # This state describes the deleted hosts and must not apply to the next lab.
-    for name in (broker_upgrade.FILE, drain_marks.FILE, releases.FILE):
+    for name in snapshot.FILES:
         (lab.directory.parent / name).unlink(missing_ok=True)
     if (lab.inventory / VAULT_FILE).exists():  # the cached secrets are useless without it
         shutil.rmtree(lab.directory.parent, ignore_errors=True)

@@ -265,7 +265,7 @@ def restore_files(backup: Backup, cluster: Cluster, directory: Path, *, keep_inv
     """
     aside = None
     # The deployment that follows checks the cluster's home against the restored secrets.
-    with cluster_lock(cluster.model_copy(update={"directory": directory}), state_only=True):
+    with cluster_lock(cluster.model_copy(update={"directory": directory}), state_only=True, local_only=True):
         state_dir = cluster.state_dir
         found = conflicts(backup, directory, state_dir, keep_inventory=keep_inventory)
         if found:

@@ -1,6 +1,6 @@
 """Detect that a cluster is unchanged since the last ``cluster up``, so that the deployment can be skipped.
 
-A successful run saves a baseline on the control machine: a digest of its inputs, and the final state of the
+A successful run saves a baseline in the cluster's state: a digest of its inputs, and the final state of the
 hosts and the broker. The next run compares against it. Any difference, or any doubt, causes a full run.
 """
 
@@ -23,7 +23,7 @@ from clusterkit.ops.operations import extra_vars
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import problems, services, session
 from clusterkit.ops.remote.playbook import Task
-from clusterkit.ops.state import audit, broker_upgrade
+from clusterkit.ops.state import audit, broker_upgrade, keystore, shared
 from clusterkit.ops.state.vault import write_private
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -67,7 +67,7 @@ class Baseline:
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
-        """Return the saved baseline, or None if the last deployment failed or ran from another machine."""
+        """Return the saved baseline, or None if the last deployment failed."""
         try:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
             facts = {name: HostFacts(**found) for name, found in content.pop("facts").items()}
@@ -91,6 +91,7 @@ def difference(before: State, now: State) -> str:
 def forget(cluster: Cluster) -> None:
     """Delete the saved baseline before hosts are changed, so that a failed deployment is never skipped."""
     _path(cluster).unlink(missing_ok=True)
+    shared.push(cluster)
 
 
 def capture(
@@ -125,7 +126,7 @@ def unchanged(
     """
     broker_upgrade.refuse(cluster)
     before = Baseline.load(cluster)
-    if not before or not record.current or record.unfinished:
+    if not before or not record.current or record.unfinished or not keystore.has_secrets(cluster):
         return None
     progress.start(_PHASE)
     try:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.config import addresses, cluster_files
-from clusterkit.ops.state import keystore, pki, secrets
+from clusterkit.ops.state import keystore, pki, secrets, shared
 from clusterkit.runtime._config.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
@@ -42,6 +42,7 @@ class Credentials:
         self.write_ca(cluster)
         with keystore.publishing(cluster):
             cluster_files.write_here(cluster, self.secrets, tasks)
+        shared.publish_routing(cluster, tasks)
 
     def write_ca(self, cluster: Cluster) -> None:
         """Write the CA certificate to the cluster's state directory. Do nothing if TLS is not used."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.state import keystore
+from clusterkit.ops.state import keystore, shared
 from clusterkit.ops.state.lock import cluster_lock
 
 if TYPE_CHECKING:
@@ -23,8 +23,10 @@ def down(cluster: Cluster, console: Console) -> None:
 
 def destroy(cluster: Cluster, console: Console) -> None:
     """Stop all services and delete the cluster's files, including its messages and secrets."""
-    if cluster.state_dir.exists() or cluster.home.exists():
-        _run(cluster, "destroy", console)
+    if cluster.tls or cluster.state_dir.exists() or cluster.home.exists():
+        with cluster_lock(cluster):
+            _run(cluster, "destroy", console)
+            shared.clear(cluster)
     if not cluster.tls:  # the playbook removes the home on hosts, but here Ansible was working in it
         shutil.rmtree(cluster.home, ignore_errors=True)
     shutil.rmtree(cluster.state_dir, ignore_errors=True)

@@ -13,12 +13,13 @@ from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, choices, host_requirements, operators, routes
 from clusterkit.ops.config.host_requirements import HostFacts
+from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import broker_versions, extra_vars
 from clusterkit.ops.operations.broker_versions import Offer
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
-from clusterkit.ops.state import app_environment, broker_upgrade, variable_changes
+from clusterkit.ops.state import app_environment, broker_upgrade, snapshot, variable_changes
 from clusterkit.ops.state.releases import Record
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -144,12 +145,16 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
         )
     with contextlib.suppress(ReleaseError):
         return release.existing(cluster, current.id, targets)
-    built = release.build(cluster.model_copy(update={"app_source": current.source}), targets, progress.doing)
+    # A build runs the source's code here, so a history that came from the hosts must not choose the source.
+    source = (
+        loader.load(cluster.directory, cluster.root).app_source if snapshot.stamp(cluster) else current.source
+    )
+    built = release.build(cluster.model_copy(update={"app_source": source}), targets, progress.doing)
     if built.id != current.id:
         pythons = ", ".join(sorted({target.python for target in targets}))
         raise ReleaseError(
             f"cannot rebuild the running release {current.id} for Python {pythons}:"
-            f" {current.source} has changed",
+            f" {current.source} has changed, or is not the inventory's app_source",
             next_step=f"run {cluster.make('cluster-release')}, then repeat this command",
         )
     return built

@@ -12,7 +12,7 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.inventory.model import Sizes
 from clusterkit.ops.remote import playbook, status
 from clusterkit.ops.remote.session import base_variables, operator_app
-from clusterkit.ops.state import inventory_edit
+from clusterkit.ops.state import scale_marks
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
@@ -75,7 +75,7 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
         cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: scale {node} to {size}", phases, console) as progress,
     ):
-        resized = inventory_edit.set_of_node(cluster, node, "concurrency", size)
+        resized = scale_marks.set_concurrency(cluster, node, size)
         found = resize(resized, node, size, timeout=timeout, progress=progress)
         return Scaled(size, found, round(progress.seconds, 1))
 

@@ -20,7 +20,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.inventory.model import Sizes
 from clusterkit.ops.operations import scale
 from clusterkit.ops.remote import discover
-from clusterkit.ops.state import inventory_edit
+from clusterkit.ops.state import inventory_edit, scale_marks
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client, script
 from clusterkit.runtime._config.node_name import logical
@@ -325,7 +325,7 @@ def apply(cluster: Cluster, tuning: Tuning) -> None:
     with cluster_lock(cluster):
         for proposal in tuning.proposals:
             if proposal.better_concurrency != proposal.concurrency:
-                inventory_edit.set_of_node(cluster, proposal.node, "concurrency", proposal.better_concurrency)
+                scale_marks.set_concurrency(cluster, proposal.node, proposal.better_concurrency)
             if proposal.better_prefetch != proposal.prefetch:
                 inventory_edit.set_of_node(
                     cluster, proposal.node, "prefetch_multiplier", proposal.better_prefetch

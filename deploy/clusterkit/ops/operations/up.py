@@ -16,7 +16,7 @@ from clusterkit.ops.config import addresses, urls
 from clusterkit.ops.operations import baseline, prepare, rollout
 from clusterkit.ops.operations.prepare import BUILD, PREFLIGHT
 from clusterkit.ops.remote import playbook, problems, session, status
-from clusterkit.ops.state import app_environment, drain_marks, releases, secrets, servers
+from clusterkit.ops.state import app_environment, drain_marks, releases, scale_marks, secrets, servers
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 
 if TYPE_CHECKING:
@@ -127,6 +127,7 @@ def up(  # noqa: PLR0913 - the options of the command
             tasks = prepare.task_names(cluster, outcome, progress, new=record.is_new(ready.built.id))
             ready.keys.write_cluster_files(cluster, tasks)
             secrets.forget(cluster)
+            scale_marks.forget_replaced(cluster)
             ready.app_variables.save()
             if kept:
                 record.discard_unfinished()

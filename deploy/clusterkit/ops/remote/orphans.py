@@ -34,14 +34,17 @@ def watched(artifacts: Path) -> Iterator[None]:
     """Stop the playbook that writes to ``artifacts`` if the ``with`` body raises or this process dies."""
     # Nobody writes to the pipe: `read` returns when this process is gone. A waiting shell costs no start-up.
     command = ["/bin/sh", "-c", 'read -r _; exec "$@"', "sh", sys.executable, "-P", "-m", __name__]
-    with subprocess.Popen(
-        [*command, str(artifacts)],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        pass_fds=lock.descriptors(),
-        start_new_session=True,
-    ) as watchdog:
+    with (
+        lock.descriptors() as descriptors,
+        subprocess.Popen(
+            [*command, str(artifacts)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=descriptors,
+            start_new_session=True,
+        ) as watchdog,
+    ):
         try:
             yield
         except BaseException:

@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import host_keys, resources
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
-from clusterkit.ops.remote import host_keys, orphans, stopping
+from clusterkit.ops.remote import orphans, stopping
 from clusterkit.ops.remote.timings import TaskRun
-from clusterkit.ops.state import identity, lock
+from clusterkit.ops.state import identity, lock, shared
 from clusterkit.runtime._deploy.environment import unpacked
 from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import InterruptedByUserError
@@ -254,6 +254,7 @@ def preloaded(
 
 
 def _check_hosts(cluster: Cluster, playbook: str, variables: dict[str, Any]) -> None:
+    shared.check(cluster)
     # Every command that changes hosts holds the lock. The preflight includes this check.
     if lock.is_held() and playbook != "preflight" and identity.needs_host_check(cluster):
         run(cluster, "identity", variables, partial=True)

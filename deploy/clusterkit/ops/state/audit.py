@@ -1,28 +1,32 @@
-"""The audit log: one JSON line for each command that changed a cluster, kept on the control machine.
+"""The audit log: one JSON line for each command that changed a cluster.
 
 The log is stored outside the cluster's state directory, so that it survives ``cluster destroy`` and shows who
-ran that command. The log is append-only, and is written through ``clusterkit.ops.state.lock``.
+ran that command. The log is append-only, and is written through ``clusterkit.ops.state.lock``. For a cluster
+on hosts, this file and the hosts' copies exchange the lines that they lack (``clusterkit.ops.state.shared``).
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import functools
 import getpass
 import json
 import os
 import re
 import socket
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import IO, TYPE_CHECKING, Any, Literal, Self
 
+from pydantic import TypeAdapter
 from rich.markup import escape
 
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from rich.console import Console
@@ -33,6 +37,12 @@ if TYPE_CHECKING:
 #: by the next command that takes the lock.
 Result = Literal["running", "ok", "failed", "interrupted", "killed"]
 
+#: An operator's name, from environment variables. The first template with all of its variables set applies.
+_NAMES = (
+    "{CLUSTERKIT_OPERATOR}",
+    "{GITHUB_TRIGGERING_ACTOR} via {GITHUB_SERVER_URL}/{GITHUB_REPOSITORY}/actions/runs/{GITHUB_RUN_ID}",
+    "{GITLAB_USER_LOGIN} via {CI_JOB_URL}",
+)
 _HIDDEN = "***"
 _SECRET_OPTION = re.compile(r"(?i)^-{0,2}[\w-]*(password|passphrase|secret|token|credential|api-?key)[\w-]*$")
 _LOGIN_IN_URL = re.compile(r"(?<=://)[^/@\s]+(?=@)")
@@ -44,7 +54,7 @@ class AuditEntry:
 
     since: str
     who: str
-    """The operator, as `user@host` of the control machine."""
+    """The operator or the CI run; see `person`."""
     pid: int
     command: str
     """The arguments of `clusterkit`, with secrets masked."""
@@ -96,8 +106,15 @@ _FIELDS = {one.name for one in fields(AuditEntry)}
 
 
 def person() -> str:
-    """Return who runs this command, as `user@host`. Under sudo, `user` is the user who ran sudo."""
-    return f"{os.environ.get('SUDO_USER') or getpass.getuser()}@{socket.gethostname()}"
+    """Return who runs this command: `$CLUSTERKIT_OPERATOR`, else the CI run, else `user@host`.
+
+    Under sudo, `user` is the user who ran sudo. The name is not authenticated.
+    """
+    given = {name: value for name, value in os.environ.items() if value}
+    for template in _NAMES:
+        with contextlib.suppress(KeyError):
+            return template.format_map(given)
+    return f"{given.get('SUDO_USER') or getpass.getuser()}@{socket.gethostname()}"
 
 
 def without_secrets(arguments: list[str]) -> str:
@@ -131,18 +148,66 @@ def path(cluster: Cluster) -> Path:
 
 
 def write(cluster: Cluster, entry: AuditEntry) -> None:
-    """Append ``entry`` to the log in a single write, because several commands may append at once."""
+    """Append ``entry`` to the log."""
+    with _appending(cluster) as file:
+        file.write(json.dumps(entry.to_json()) + "\n")
+
+
+@contextlib.contextmanager
+def _appending(cluster: Cluster) -> Iterator[IO[str]]:
     descriptor = os.open(path(cluster), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     with os.fdopen(descriptor, "a", encoding="utf-8") as file:
-        file.write(json.dumps(entry.to_json()) + "\n")
+        fcntl.flock(file, fcntl.LOCK_EX)  # several commands may append at once
+        yield file
+
+
+def lines(cluster: Cluster) -> list[str]:
+    """Return the unparsed lines of the log, oldest first."""
+    try:
+        return path(cluster).read_text(encoding="utf-8").splitlines()
+    except FileNotFoundError:
+        return []
+
+
+def validated(line: str) -> AuditEntry | None:
+    """Parse a line that comes from a host. Return None unless each field has the right type."""
+    if not line or len(line.splitlines()) > 1:
+        return None
+    try:
+        entry = _adapter().validate_json(line, strict=True)
+        datetime.fromisoformat(entry.since)
+    except ValueError:
+        return None
+    return entry
+
+
+@functools.cache
+def _adapter() -> TypeAdapter[AuditEntry]:
+    return TypeAdapter(AuditEntry)
+
+
+def merge(cluster: Cluster, others: Iterable[str]) -> None:
+    """Append those of the lines ``others`` that are valid and new, oldest first."""
+    found = {
+        line: datetime.fromisoformat(one.since).timestamp() for line in others if (one := validated(line))
+    }
+    if found:
+        with _appending(cluster) as file:
+            known = set(lines(cluster))
+            file.writelines(f"{line}\n" for line in sorted(found, key=found.__getitem__) if line not in known)
+
+
+def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
+    """Log the lock's ``earlier`` holder as killed, unless the log already has its outcome."""
+    if earlier:
+        logged = (AuditEntry.from_json(line) for line in lines(cluster) if earlier.since in line)
+        if not any(one and (one.who, one.pid) == (earlier.who, earlier.pid) for one in logged):
+            write(cluster, replace(earlier, outcome="killed"))
 
 
 def entries(cluster: Cluster, last: int) -> list[AuditEntry]:
     """Return the newest entries of the audit log, at most ``last`` of them, oldest first."""
-    lines: list[str] = []
-    with contextlib.suppress(FileNotFoundError):
-        lines = path(cluster).read_text(encoding="utf-8").splitlines()[-last:]
-    return [entry for entry in map(AuditEntry.from_json, lines) if entry]
+    return [entry for entry in map(AuditEntry.from_json, lines(cluster)[-last:]) if entry]
 
 
 def last(cluster: Cluster, command: str) -> AuditEntry | None:
@@ -172,10 +237,10 @@ def show(cluster: Cluster, found: list[AuditEntry], console: Console) -> None:
         changed = ", ".join([*entry.hosts, *([f"release {entry.release}"] if entry.release else [])])
         table.add_row(
             entry.since[:19].replace("T", " "),
-            entry.who,
+            escape(entry.who),
             escape(entry.command),
             f"[green]{outcome}[/]" if good else f"[red]{outcome}[/]",
             "" if entry.seconds is None else f"{entry.seconds:.0f} s",
-            changed,
+            escape(changed),
         )
     console.print(table)

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.state import shared
 from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
@@ -75,12 +76,14 @@ class BrokerUpgrade:
         """Save ``stage`` as the stage to resume at; return the updated record. Needs the cluster lock."""
         found = replace(self, stage=stage, held=held or self.held, since=self.since or time.time())
         write_private(_path(cluster), json.dumps(asdict(found)).encode())
+        shared.push(cluster)
         return found
 
 
 def forget(cluster: Cluster) -> None:
     """Delete the record of an upgrade that has finished or was rolled back."""
     _path(cluster).unlink(missing_ok=True)
+    shared.push(cluster)
 
 
 def refuse(cluster: Cluster) -> None:

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import audit
+from clusterkit.ops.state import audit, shared
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -82,6 +82,7 @@ def _write(cluster: Cluster, found: dict[str, DrainMark]) -> None:
     partial = _path(cluster).with_suffix(".part")
     partial.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
     partial.rename(_path(cluster))
+    shared.push(cluster)
 
 
 def without(cluster: Cluster, but: str = "") -> Cluster:

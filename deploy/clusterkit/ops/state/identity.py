@@ -89,6 +89,13 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
     _checked.add((cluster.state_dir, frozenset(cluster.hosts)))
 
 
+def accepts(cluster: Cluster, host_ca: str) -> bool:
+    """Return whether a host whose `ca.pem` has this content is blank, or belongs to this checkout."""
+    pki, found = cluster.state_dir / "pki", _digests(host_ca)
+    known = {*_read(pki / _CA_DIGESTS_FILE).split(), *_digests(_read(pki / "ca.pem"))}
+    return not found or bool(found & known) or not needs_host_check(cluster)
+
+
 def needs_host_check(cluster: Cluster) -> bool:
     """Return whether the cluster uses TLS and this process has not yet verified its hosts' CAs."""
     return cluster.tls and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked

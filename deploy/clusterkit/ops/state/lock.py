@@ -1,7 +1,8 @@
 """The cluster lock: only one command at a time may change a cluster. Each such command is audit-logged.
 
-The lock is an flock, so the kernel releases it when its holder exits. If the holder is killed during a
-playbook, the lock lasts until the playbook stops. The lock file contains the holder's audit entry.
+An flock in the state directory keeps out other commands of this checkout. A cluster on hosts is also locked
+there (`shared.locked`). Both locks end when their holder exits; if the holder is killed during a playbook,
+they last until the playbook stops. The lock file contains the holder's audit entry.
 """
 
 from __future__ import annotations
@@ -19,8 +20,10 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import audit, identity, keystore
+from clusterkit.ops.state import audit, identity, keystore, shared
 from clusterkit.ops.state.audit import AuditEntry
+from clusterkit.ops.state.host_link import LEASE
+from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -31,44 +34,93 @@ _FILE: Final = "lock"
 #: Seconds to wait for a killed command's playbook, whose running tasks get 60 (``ops.remote.orphans``).
 _KILLED_TIMEOUT: Final = 120.0
 _POLL_INTERVAL: Final = 0.2
+#: Seconds between the attempts of a command that waits for the lock.
+_WAIT_INTERVAL: Final = 1.0
 #: The audit entry of the command that holds the lock.
 _entry: ContextVar[AuditEntry | None] = ContextVar("entry", default=None)
 _descriptors: ContextVar[tuple[int, ...]] = ContextVar("descriptors", default=())
+_waits: ContextVar[bool] = ContextVar("waits", default=False)
+
+
+class LockedError(PreflightError):
+    """Another command holds the cluster's lock. Nothing was changed."""
 
 
 @contextlib.contextmanager
-def cluster_lock(cluster: Cluster, *, state_only: bool = False) -> Iterator[AuditEntry]:
+def waiting(*, enabled: bool) -> Iterator[None]:
+    """Make `cluster_lock` wait for other commands during the block, instead of raising `LockedError`."""
+    token = _waits.set(enabled)
+    try:
+        yield
+    finally:
+        _waits.reset(token)
+
+
+@contextlib.contextmanager
+def cluster_lock(
+    cluster: Cluster, *, state_only: bool = False, local_only: bool = False
+) -> Iterator[AuditEntry]:
     """Hold the cluster's lock during the block, and append the command to the audit log afterwards.
 
     Yield the audit entry, so that the command can add to it. The lock is re-entrant: nested calls share one
-    entry. ``state_only`` skips the check that a single-machine cluster's data belongs to this checkout.
+    entry. ``state_only`` skips the checks that the cluster's data and vault file belong to this checkout.
+    ``local_only`` does not lock the hosts, for a step that changes only this checkout.
 
     Raises:
-        PreflightError: another command holds the lock, or the state belongs to another inventory.
+        LockedError: another command holds the lock.
+        OutdatedError: another command has run since ``cluster`` was loaded; load it again and retry.
+        PreflightError: the hosts cannot be locked, or the state belongs to another inventory.
+        DeployError: the lock on the hosts was lost.
     """
     held = _entry.get()
     if held:
         yield held
         return
+    with contextlib.ExitStack() as stack:
+        refusal = ""
+        while True:
+            try:
+                entry = stack.enter_context(_locked(cluster, state_only=state_only, local_only=local_only))
+                break
+            except LockedError as error:
+                if not _waits.get():
+                    raise
+                if str(error) != refusal:
+                    sys.stderr.write(f"waiting: {error}\n")
+                refusal = str(error)
+                time.sleep(_WAIT_INTERVAL)
+        if refusal:  # the other command may also have edited the inventory
+            raise shared.OutdatedError(cluster)
+        stack.enter_context(_audited(cluster, entry))
+        stack.enter_context(keystore.writable(cluster, lambda: shared.push(cluster)))
+        if not state_only:
+            keystore.refresh(cluster)
+        stack.callback(_entry.reset, _entry.set(entry))
+        try:
+            yield entry
+        except (KeyboardInterrupt, ClusterkitError):
+            shared.check(cluster)  # a lost lock interrupts the command
+            raise
+
+
+@contextlib.contextmanager
+def _locked(cluster: Cluster, *, state_only: bool, local_only: bool) -> Iterator[AuditEntry]:
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file:
+    with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file, contextlib.ExitStack() as stack:
         _acquire(cluster, file)
         identity.claim(cluster, state_only=state_only)
-        _record_killed(cluster, _read(file))
+        audit.record_killed(cluster, _read(file))
+        _write(file, "")
+        stack.callback(_write, file, "")  # text left in an unlocked file means that its holder was killed
         entry = _this_command()
+        if cluster.tls and not local_only:
+            try:
+                stack.enter_context(shared.locked(cluster, entry, lambda ca: identity.accepts(cluster, ca)))
+            except shared.BusyError as busy:
+                raise _locked_error(cluster, busy.holder, here=False) from None
         _write(file, json.dumps(entry.to_json()))
-        try:
-            with _audited(cluster, entry), keystore.writable(cluster, lambda: None):
-                if not state_only:
-                    keystore.refresh(cluster)
-                token, shared = _entry.set(entry), _descriptors.set((file.fileno(),))
-                try:
-                    yield entry
-                finally:
-                    _entry.reset(token)
-                    _descriptors.reset(shared)
-        finally:
-            _write(file, "")  # text left in an unlocked file means that its holder was killed
+        stack.callback(_descriptors.reset, _descriptors.set((file.fileno(),)))
+        yield entry
 
 
 def _acquire(cluster: Cluster, file: IO[str]) -> None:
@@ -97,9 +149,11 @@ def _is_running(pid: int) -> bool:
         return False
 
 
-def descriptors() -> tuple[int, ...]:
-    """Return a tuple with the held lock's file descriptor, or (). Pass it to a child to share the lock."""
-    return _descriptors.get()
+@contextlib.contextmanager
+def descriptors() -> Iterator[tuple[int, ...]]:
+    """Yield the held lock's file descriptors, if any. Pass them to a child to share the lock."""
+    with shared.descriptors() as sessions:
+        yield (*_descriptors.get(), *sessions)
 
 
 @contextlib.contextmanager
@@ -109,8 +163,11 @@ def audited(cluster: Cluster) -> Iterator[None]:
     A release or a drain can hold the lock for hours. Moving messages must not wait for that lock or
     block other commands. If the command is killed, no audit entry is written.
     """
-    with _audited(cluster, _this_command()):
-        yield
+    try:
+        with _audited(cluster, _this_command()):
+            yield
+    finally:
+        shared.push_audit(cluster)
 
 
 def _this_command() -> AuditEntry:
@@ -151,6 +208,10 @@ def is_held() -> bool:
 
 def holder(cluster: Cluster) -> AuditEntry | None:
     """Return the audit entry of the command that holds the cluster's lock, or None."""
+    return _holder_here(cluster) or shared.holder(cluster)
+
+
+def _holder_here(cluster: Cluster) -> AuditEntry | None:
     try:
         file = (cluster.state_dir / _FILE).open("r+", encoding="utf-8")
     except FileNotFoundError:
@@ -166,29 +227,26 @@ def holder(cluster: Cluster) -> AuditEntry | None:
     return None
 
 
-def _locked_error(cluster: Cluster, other: AuditEntry | None) -> PreflightError:
+def _locked_error(cluster: Cluster, other: AuditEntry | None, *, here: bool = True) -> LockedError:
+    wait = "wait for it to finish (WAIT=yes or --wait does that)"
     if other is None:  # the holder has not written its entry yet
-        return PreflightError(
+        return LockedError(
             f"another command has just started to change cluster {cluster.name!r}",
-            next_step="wait for it to finish",
+            next_step=wait,
         )
     details = f"{other.who} since {other.since}, process {other.pid}: clusterkit {other.command}"
     stop = f"stop it with Ctrl-C in its terminal or kill -INT {other.pid}"
     if other.command.partition(" ")[0] == "dev":  # it never finishes by itself
-        return PreflightError(
+        return LockedError(
             f"`make dev` is running on cluster {cluster.name!r}: {details}",
             next_step=f"to restart its workers, save a source file; to run this command, first {stop}",
         )
-    return PreflightError(
+    return LockedError(
         f"another command is changing cluster {cluster.name!r}: {details}",
-        next_step=f"wait for it to finish, or {stop}",
+        next_step=f"{wait}, or {stop}"
+        if here
+        else f"{wait}; if that command has died, its lock ends within {LEASE} s",
     )
-
-
-def _record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
-    if earlier:
-        earlier.outcome = "killed"
-        audit.write(cluster, earlier)
 
 
 def _read(file: IO[str]) -> AuditEntry | None:

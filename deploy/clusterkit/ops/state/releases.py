@@ -5,16 +5,16 @@ The history is a JSON list in the state directory, newest last. Writing it requi
 
 from __future__ import annotations
 
-import getpass
 import json
-import socket
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal
 
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.ops.inventory import omitted
+from clusterkit.ops.state import audit, shared
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
@@ -55,8 +55,11 @@ class ReleaseEntry:
 class Record:
     """The release history of one cluster, oldest first."""
 
-    def __init__(self, path: Path, entries: list[ReleaseEntry]) -> None:
+    def __init__(
+        self, path: Path, entries: list[ReleaseEntry], on_write: Callable[[], None] = lambda: None
+    ) -> None:
         self._path = path
+        self._on_write = on_write
         self.entries = entries
         self._before = entries
 
@@ -64,9 +67,8 @@ class Record:
     def load(cls, cluster: Cluster) -> Record:
         """Read the history, which is empty if the cluster was never deployed."""
         path = cluster.state_dir / FILE
-        if not path.exists():
-            return cls(path, [])
-        return cls(path, [ReleaseEntry(**entry) for entry in json.loads(path.read_text(encoding="utf-8"))])
+        entries = json.loads(path.read_text(encoding="utf-8")) if path.exists() else []
+        return cls(path, [ReleaseEntry(**entry) for entry in entries], lambda: shared.push(cluster))
 
     @property
     def current(self) -> ReleaseEntry | None:
@@ -165,18 +167,18 @@ class Record:
         partial = self._path.with_suffix(".part")
         partial.write_text(json.dumps([asdict(entry) for entry in self.entries], indent=1), encoding="utf-8")
         partial.replace(self._path)
+        self._on_write()
 
 
 def new_entry(
     release_id: str, how: How, source: str, tasks: dict[str, str | None], *, pinned: bool = False
 ) -> ReleaseEntry:
     """Return an entry stamped with the current time and user."""
-    who = f"{getpass.getuser()}@{socket.gethostname()}"
     when = datetime.now(UTC).isoformat(timespec="seconds")
-    return ReleaseEntry(release_id, how, when, who, source, tasks, pinned)
+    return ReleaseEntry(release_id, how, when, audit.person(), source, tasks, pinned)
 
 
 def tasks_of_clients(cluster: Cluster) -> dict[str, str | None]:
-    """Return task name -> queue for the tasks that clients may send, as listed in `client.json`."""
-    path = cluster.state_dir / "client.json"
-    return ClusterFile.load(path).tasks if path.exists() else {}
+    """Return task name -> queue for the tasks that clients may send."""
+    routing = omitted.deployed(cluster.state_dir)
+    return routing.tasks if routing else {}

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import yaml
 
 from clusterkit.ops.inventory.loader import SCALED_FILE
+from clusterkit.ops.state import shared
 from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
@@ -36,11 +37,12 @@ def addresses(cluster: Cluster) -> dict[str, str]:
 def write(cluster: Cluster, hosts: Mapping[str, str]) -> None:
     """Write ``hosts`` (name -> address) to the inventory as the complete list of added hosts."""
     file = cluster.directory / SCALED_FILE
-    if not hosts:
-        file.unlink(missing_ok=True)
-        return
     group = {"workers": {"hosts": {host: {"ansible_host": address} for host, address in hosts.items()}}}
-    write_private(file, (_HEADER + yaml.safe_dump(group, sort_keys=False)).encode())
+    if hosts:
+        write_private(file, (_HEADER + yaml.safe_dump(group, sort_keys=False)).encode())
+    else:
+        file.unlink(missing_ok=True)
+    shared.push(cluster)
 
 
 def unfinished(cluster: Cluster) -> list[str]:
@@ -54,6 +56,7 @@ def unfinished(cluster: Cluster) -> list[str]:
 def start(cluster: Cluster, hosts: Iterable[str]) -> None:
     """Record ``hosts`` as being added or removed. Without `finish`, the autoscaler later destroys them."""
     write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
+    shared.push(cluster)
 
 
 def finish(cluster: Cluster, hosts: Iterable[str]) -> None:
@@ -62,6 +65,7 @@ def finish(cluster: Cluster, hosts: Iterable[str]) -> None:
         write_private(_unfinished(cluster), "\n".join(sorted(left)).encode())
     else:
         _unfinished(cluster).unlink(missing_ok=True)
+    shared.push(cluster)
 
 
 def spare_for(cluster: Cluster, host: str) -> float:

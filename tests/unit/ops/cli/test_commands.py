@@ -166,7 +166,7 @@ def test_audit_shows_commands_verbatim_including_the_running_one(
     call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(console.stdout, "width", 200)  # a narrow table breaks the command's line
-    assert call("cluster", "audit").output == "no changes to cluster test were made from this checkout\n"
+    assert call("cluster", "audit").output == "no changes to cluster test are recorded\n"
     for typed in (["cluster", "release", "--source", "shop[redis]"], ["cluster", "drain", "h1"]):
         monkeypatch.setattr("sys.argv", ["clusterkit", *typed])
         with lock.cluster_lock(inventory.load()):

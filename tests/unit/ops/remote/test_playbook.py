@@ -15,6 +15,7 @@ import psutil
 import pytest
 from harness import WAIT_TIMEOUT, eventually
 from rich.console import Console
+from statehosts import PREAMBLE
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.progress import Progress
@@ -179,7 +180,7 @@ def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
         {"name": "Wait", "shell": f"touch {started}; until test -e {proceed}; do sleep 0.1; done"},
         {"name": "Continue", "command": f"touch {after}"},
     )
-    command = [sys.executable, "-c", COMMAND, str(cluster.directory), str(cluster.root)]
+    command = [sys.executable, "-c", PREAMBLE + COMMAND, str(cluster.directory), str(cluster.root)]
     with subprocess.Popen(command, env={**os.environ, "PASSWORD": SECRET}, start_new_session=True) as running:
         try:
             eventually(lambda: started.exists() or running.poll() is not None, what="the second task runs")

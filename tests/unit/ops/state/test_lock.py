@@ -11,6 +11,8 @@ import sys
 from typing import TYPE_CHECKING
 
 import pytest
+from harness import eventually
+from statehosts import PREAMBLE
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.state import audit, lock
@@ -48,7 +50,7 @@ def _command(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def holder(root: Path) -> subprocess.Popen[str]:
     process = subprocess.Popen(
-        [sys.executable, "-c", _HOLDER.format(root=str(root))], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", PREAMBLE + _HOLDER.format(root=str(root))], stdout=subprocess.PIPE, text=True
     )
     assert process.stdout
     assert process.stdout.readline() == "held\n"
@@ -94,7 +96,7 @@ def test_a_killed_command_leaves_no_lock_and_the_next_one_records_it(
     process = holder(inventory.root)
     process.send_signal(signal.SIGKILL)
     process.wait()
-    assert lock.holder(cluster) is None
+    eventually(lambda: lock.holder(cluster) is None, what="the hosts release the lock")
     with lock.cluster_lock(cluster):
         pass
     assert [(entry.command, entry.outcome) for entry in audit.entries(cluster, 10)] == [

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterkit.ops.remote import host_keys
+from clusterkit.ops.common import host_keys
 
 
 def test_advice_has_the_port_of_a_host_that_is_not_on_port_22() -> None:

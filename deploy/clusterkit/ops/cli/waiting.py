@@ -1,0 +1,36 @@
+"""The `--wait` option of the commands that take the cluster's lock."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from clusterkit.ops.state import lock, shared
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_Wait = Annotated[bool, typer.Option("--wait", help="Wait if another command is changing the cluster.")]
+
+
+def locking(command: Callable[..., None]) -> Callable[..., None]:
+    """Add `--wait` to ``command``, and restart it if the cluster changed before it got the lock.
+
+    A command decides what to do from the state that it loaded, such as the drained hosts.
+    """
+
+    @functools.wraps(command)
+    def run(*arguments: Any, wait: bool = False, **options: Any) -> None:
+        with lock.waiting(enabled=wait):
+            while True:
+                with contextlib.suppress(shared.OutdatedError):
+                    return command(*arguments, **options)
+
+    signature = inspect.signature(command, eval_str=True)
+    option = inspect.Parameter("wait", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=_Wait)
+    run.__signature__ = signature.replace(parameters=[*signature.parameters.values(), option])  # type: ignore[attr-defined]
+    return run

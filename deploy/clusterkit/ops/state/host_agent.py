@@ -1,0 +1,181 @@
+"""The program that holds a cluster's lock and stores its state on one host.
+
+It is sent over SSH for each session and is never installed, so it may use only the standard library. Each
+request and each reply is one line of JSON. The kernel releases the lock when this program exits: at the end
+of its input, or when no request arrives within the lease.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+#: Starts each reply, because a login shell may print other lines.
+REPLY = b"clusterkit:"
+#: Bytes that release archives leave free: twice the `disk_free_limit` at which the broker blocks publishers.
+_RESERVE = 1 << 30
+
+
+def line_key(line: str) -> str:
+    """Return a short digest that identifies a line of the audit log."""
+    return hashlib.sha256(line.encode()).hexdigest()[:16]
+
+
+class Agent:
+    """The requests for the cluster ``name``, whose services are installed in ``home``."""
+
+    def __init__(self, root: Path, name: str, home: str) -> None:
+        self._folder = root / "var/lib/clusterkit-state" / name
+        # In memory: locking writes nothing to the disk of a host that then fails its preflight checks.
+        self._lock_file = root / "run" / f"clusterkit-{name}.lock"
+        self._ca = root / home.lstrip("/") / "ca.pem"
+        self._chunks = self._folder / "chunks"
+        self._lock: int | None = None
+
+    def read(self, known: list[str]) -> dict[str, Any]:
+        """Return the state, the lock's holder, and the audit lines whose keys are not ``known``."""
+        keys = set(known)
+        return {
+            "state": _read(self._folder / "state.json"),
+            "locked": self._lock is not None,
+            "holder": self._holder(),
+            "ca": _read(self._ca),
+            "audit": [line for key, line in self._audit().items() if key not in keys],
+        }
+
+    def lock(self, holder: str, epoch: int) -> bool:
+        """Take or keep the lock; return whether this session has it.
+
+        A holder that reconnects passes its ``epoch``, and is refused if a later holder has written here.
+        """
+        if self._lock is not None:
+            return True
+        self._lock_file.parent.mkdir(parents=True, exist_ok=True)
+        self._lock = os.open(self._lock_file, os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            os.lockf(self._lock, os.F_TLOCK, 0)
+        except (BlockingIOError, PermissionError):
+            self.unlock()
+            return False
+        if epoch and self._epoch() > epoch:
+            self.unlock()
+            return False
+        os.ftruncate(self._lock, 0)
+        os.pwrite(self._lock, holder.encode(), 0)
+        return True
+
+    def unlock(self) -> None:
+        """Release the lock, if this session has it."""
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    def write(self, state: str) -> None:
+        """Replace the state. Needs the lock."""
+        self._replace(self._folder / "state.json", state.encode())
+
+    def audit_keys(self) -> list[str]:
+        """Return the key of each line of the audit log."""
+        return list(self._audit())
+
+    def append(self, lines: list[str]) -> None:
+        """Add lines to the audit log."""
+        with (self._folder / "audit.jsonl").open("ab", buffering=0) as file:
+            # The newline comes first, to end a line that a full disk has cut short.
+            file.write("".join(f"\n{line}" for line in lines).encode())
+            os.fsync(file.fileno())
+
+    def missing(self, indexes: list[str]) -> list[str]:
+        """Return the digests of the absent ``indexes``, and of the absent chunks that the others list."""
+        return sorted(one for one in self._needed(indexes) if not (self._chunks / one).exists())
+
+    def put(self, content: str) -> None:
+        """Store a chunk, given in base64, under its SHA-256 digest. Needs the lock."""
+        disk = os.statvfs(self._folder)
+        if disk.f_bavail * disk.f_frsize < _RESERVE:
+            raise OSError(f"less than 1 GiB is free in {self._folder}")
+        chunk = base64.b64decode(content)
+        self._replace(self._chunks / hashlib.sha256(chunk).hexdigest(), chunk)
+
+    def get(self, digest: str) -> str:
+        """Return a chunk in base64."""
+        return base64.b64encode((self._chunks / digest).read_bytes()).decode()
+
+    def prune(self, indexes: list[str]) -> None:
+        """Delete the chunks that none of ``indexes`` lists. Needs the lock."""
+        self._require_lock()
+        needed = self._needed(indexes)
+        for path in self._chunks.glob("*"):
+            if path.name not in needed:
+                path.unlink()
+
+    def _needed(self, indexes: list[str]) -> set[str]:
+        listed = (json.loads(_read(self._chunks / index) or "{}") for index in indexes)
+        return {*indexes, *(one for members in listed for chunks in members.values() for one in chunks)}
+
+    def _audit(self) -> dict[str, str]:
+        return {line_key(line): line for line in _read(self._folder / "audit.jsonl").splitlines() if line}
+
+    def _epoch(self) -> int:
+        try:
+            return int(json.loads(_read(self._folder / "state.json"))["version"][0])
+        except (ValueError, LookupError, TypeError):
+            return 0
+
+    def _holder(self) -> str:
+        if self._lock is None:  # closing any descriptor of the file would release this session's lock
+            with contextlib.suppress(FileNotFoundError), self._lock_file.open(encoding="utf-8") as file:
+                try:
+                    os.lockf(file.fileno(), os.F_TEST, 0)
+                except (BlockingIOError, PermissionError):
+                    return file.read()
+        return ""
+
+    def _require_lock(self) -> None:
+        if self._lock is None:
+            raise OSError("this command does not hold the host's lock")
+
+    def _replace(self, path: Path, content: bytes) -> None:
+        self._require_lock()
+        path.parent.mkdir(parents=True, exist_ok=True)
+        partial = path.with_name("partial")
+        with partial.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path)
+        if path.parent == self._folder:  # once for the state and the chunks before it
+            folder = os.open(self._folder, os.O_RDONLY)
+            os.fsync(folder)
+            os.close(folder)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8", errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+def serve(root: str, name: str, home: str, lease: int) -> None:
+    """Answer requests until the input ends, or is silent for ``lease`` seconds."""
+    os.umask(0o077)
+    agent = Agent(Path(root), name, home)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(lease)
+    for line in sys.stdin.buffer:
+        signal.alarm(lease)
+        try:
+            method, *arguments = json.loads(line)
+            reply = {"result": getattr(agent, method)(*arguments)}
+        except (OSError, ValueError) as error:
+            reply = {"error": str(error)}
+        sys.stdout.buffer.write(b"\n" + REPLY + json.dumps(reply).encode() + b"\n")
+        sys.stdout.buffer.flush()

@@ -1,0 +1,52 @@
+"""The record of `cluster scale`, which keeps an inventory that lacks the edit from undoing it.
+
+`scale.json` maps a worker node to its ``concurrency``, and to the inventory values that it ``replaces``. The
+inventory loader applies it. All functions need the cluster lock.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.state import audit, inventory_edit, shared
+from clusterkit.ops.state.vault import write_private
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+
+
+def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
+    """Set the concurrency of ``node`` in the inventory and for all operators; return the reloaded cluster.
+
+    Raises:
+        InventoryError: the inventory could not be edited; nothing was changed.
+    """
+    marks = loader.scale_marks(cluster.state_dir)
+    before = next(one.concurrency for one in cluster.worker_nodes if one.name == node)
+    earlier = {before, *marks.get(node, {}).get("replaces", ())} - {size}
+    mark = {"concurrency": size, "replaces": sorted(earlier, key=str), "who": audit.person()}
+    _write(cluster, {**marks, node: mark})
+    try:
+        changed = inventory_edit.set_of_node(cluster, node, "concurrency", size)
+    except BaseException:
+        _write(cluster, marks)
+        raise
+    shared.push(cluster)
+    return changed
+
+
+def forget_replaced(cluster: Cluster) -> None:
+    """Delete the records of nodes that a deployment of ``cluster`` gave another concurrency."""
+    sizes = {node.name: node.concurrency for node in cluster.worker_nodes}
+    marks = loader.scale_marks(cluster.state_dir)
+    kept = {node: mark for node, mark in marks.items() if sizes.get(node) == mark["concurrency"]}
+    if kept != marks:
+        _write(cluster, kept)
+        shared.push(cluster)
+
+
+def _write(cluster: Cluster, marks: dict[str, Any]) -> None:
+    if cluster.tls:  # a cluster on this machine has only one inventory
+        write_private(cluster.state_dir / loader.SCALE_FILE, json.dumps(marks).encode())

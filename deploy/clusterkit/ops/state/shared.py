@@ -1,0 +1,390 @@
+"""The state that all operators of a cluster share: it lives on the hosts, and the state directory caches it.
+
+Commands read and write the files in the state directory (`snapshot.FILES`). `pull` updates those files, and
+`push` uploads them. Clusters that run on this machine have no shared state, so both do nothing there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import random
+import signal
+import sys
+import threading
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from pydantic import ValidationError
+
+from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
+from clusterkit.ops.inventory import omitted
+from clusterkit.ops.state import archives, audit, host_agent, host_link, snapshot
+from clusterkit.ops.state.host_link import Link, LinkError
+from clusterkit.ops.state.quorum import OVERRIDE, RECOVERY, Heartbeat, Quorum, View, is_majority, members
+from clusterkit.ops.state.snapshot import Snapshot
+from clusterkit.runtime import __version__
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.audit import AuditEntry
+
+#: Seconds that a read-only command waits for a majority, if it has a cached state to fall back on.
+_READ_TIMEOUT: Final = 5.0
+#: Seconds that the slower hosts get for a command's last write.
+_GRACE: Final = 3.0
+#: Attempts to get the lock. Two commands that start together may each get a minority.
+_ATTEMPTS: Final = 5
+
+# By state directory: the open sessions, the locks held, and the files that this process last read or wrote.
+_quorums: dict[Path, Quorum] = {}
+_held: dict[Path, _Holder] = {}
+_seen: dict[Path, dict[str, str]] = {}
+
+
+class BusyError(Exception):
+    """Another command has the lock on the hosts. ``holder`` is None if it has not named itself yet."""
+
+    def __init__(self, holder: AuditEntry | None) -> None:
+        super().__init__()
+        self.holder = holder
+
+
+class OutdatedError(PreflightError):
+    """Another command changed the cluster after this command had loaded it. Nothing was changed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(
+            f"another command has just changed cluster {cluster.name!r}", next_step="run the command again"
+        )
+
+
+def pull(cluster: Cluster) -> None:
+    """Update the cache without taking the lock. Warn, and keep the cache, if the hosts are unreachable.
+
+    Load the inventory again afterwards: its hosts, queues and concurrency depend on the state.
+
+    Raises:
+        PreflightError: a newer version of clusterkit has changed the cluster.
+    """
+    if not cluster.tls or cluster.state_dir in _held:
+        return
+    quorum = _quorum(cluster)
+    view = quorum.read(_READ_TIMEOUT if snapshot.stamp(cluster) else host_link.TIMEOUT)
+    with _cache_lock(cluster):
+        newest, cached = view.newest, snapshot.stamp(cluster) or Snapshot()
+        # A holder in this checkout may have written files that it has not uploaded yet.
+        if newest and (newest.version, not newest.running) > (cached.version, False):
+            snapshot.apply(cluster, newest)
+        _seen[cluster.state_dir] = snapshot.texts(snapshot.collect(cluster))
+    if not is_majority(view.replies.keys() - view.problems.keys(), quorum.voters):
+        _warn("releases, drained hosts and the audit log may be out of date", view.reasons())
+
+
+def push(cluster: Cluster) -> None:
+    """Upload the shared files to a majority of the hosts. Do nothing without the lock.
+
+    Raises:
+        DeployError: the lock was lost, or no majority could store the state.
+    """
+    if held := _held.get(cluster.state_dir):
+        held.push()
+
+
+def publish_routing(cluster: Cluster, tasks: dict[str, str | None]) -> None:
+    """Share the deployed queues, and the ``tasks`` (name -> queue) that clients may send. See `push`."""
+    if cluster.tls:
+        routing = omitted.Routing(
+            queues=tuple(cluster.queues), default_queue=cluster.default_queue, tasks=tasks
+        )
+        snapshot.save_routing(cluster, routing)
+        push(cluster)
+
+
+def clear(cluster: Cluster) -> None:
+    """Delete a destroyed cluster's state, except for its audit log and its autoscaled machines."""
+    for path in snapshot.paths(cluster).values():
+        if path.parent == cluster.state_dir:
+            path.unlink(missing_ok=True)
+    push(cluster)
+
+
+def holder(cluster: Cluster) -> AuditEntry | None:
+    """Return the audit entry of the other command that has the lock on the hosts, or None."""
+    return _quorum(cluster).read(_READ_TIMEOUT).holder if cluster.tls else None
+
+
+def push_audit(cluster: Cluster) -> None:
+    """Upload new audit entries without the lock. If that fails, the next change from here uploads them."""
+    if cluster.tls and snapshot.stamp(cluster):
+        _quorum(cluster).broadcast(_audit_upload(cluster), _GRACE)
+
+
+def archive_names(cluster: Cluster, release_id: str) -> dict[str, str]:
+    """Return file name -> index for the archives of a release that the hosts store."""
+    stored = (snapshot.stamp(cluster) or Snapshot()).archives
+    return {name: index for name, index in stored.items() if name.startswith(f"{release_id}-cp")}
+
+
+def fetch(cluster: Cluster, release_id: str) -> None:
+    """Download the archives of a release that `builds/` lacks. Raise `ReleaseError` if that fails."""
+    for name, index in archive_names(cluster, release_id).items():
+        path = cluster.state_dir / "builds" / name
+        if not path.exists():
+            try:
+                archives.Store(_quorum(cluster).responsive(_GRACE)).download(index, path)
+            except (LinkError, ValueError) as error:
+                raise ReleaseError(
+                    f"cannot download release {release_id} from the hosts: {error}",
+                    next_step=f"check the brokers with {cluster.make('cluster-status')}, or build a release"
+                    f" with {cluster.make('cluster-release')}",
+                ) from None
+
+
+def check(cluster: Cluster) -> None:
+    """Raise `DeployError` if this command has lost the lock on the hosts."""
+    if held := _held.get(cluster.state_dir):
+        held.heartbeat.check()
+
+
+def outage(cluster: Cluster) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the holder may itself switch off the hosts that have its lock."""
+    held = _held.get(cluster.state_dir)
+    return held.heartbeat.outage() if held else contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def descriptors() -> Iterator[list[int]]:
+    """Yield file descriptors with which a child process keeps the lock, for at most the lease."""
+    with contextlib.ExitStack() as stack:
+        found = []
+        for link in (link for held in _held.values() for link in held.quorum.links.values()):
+            with contextlib.suppress(OSError):  # the session has just ended
+                if socket := link.socket:
+                    found.append(stack.enter_context(socket.dup()).fileno())
+        yield found
+
+
+def disconnect() -> None:
+    """Close all sessions. A command need not call this: they end with its process."""
+    while _quorums:
+        _quorums.popitem()[1].close()
+    _seen.clear()
+
+
+@contextlib.contextmanager
+def locked(cluster: Cluster, entry: AuditEntry, owns: Callable[[str], bool]) -> Iterator[None]:
+    """Hold the lock on the hosts for ``entry``, with an up-to-date cache. Upload all changes at the end.
+
+    Hosts without state get this checkout's, if ``owns`` accepts the CA certificate that each of them has.
+
+    Raises:
+        BusyError: another command has the lock.
+        OutdatedError: the state has changed since `pull`.
+        PreflightError: no majority is reachable, or a newer clusterkit has changed the cluster.
+        DeployError: the lock was lost, or the state could not be stored.
+    """
+    quorum, running = _quorum(cluster), json.dumps(entry.to_json())
+    with contextlib.ExitStack() as stack:
+        stack.callback(quorum.unlock, _GRACE)
+        view = _acquire(quorum, running)
+        _update_cache(cluster, view.newest)
+        # A shell starts background jobs with SIGINT ignored, and the heartbeat needs that signal.
+        in_main = threading.current_thread() is threading.main_thread()
+        if in_main and signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+            stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        held = _held[cluster.state_dir] = _Holder(quorum, view, running, owns)
+        stack.callback(_held.pop, cluster.state_dir)
+        stack.callback(held.heartbeat.stop)
+        held.start()
+        try:
+            yield
+        except BaseException:
+            with contextlib.suppress(DeployError):  # the first error is the one to report
+                held.finish(entry)
+            raise
+        held.finish(entry)
+
+
+def _acquire(quorum: Quorum, running: str) -> View:
+    for _ in range(_ATTEMPTS):
+        view = quorum.read(host_link.TIMEOUT, running)
+        if view.locked == view.replies.keys() or quorum.suffices(view.locked, view.newest):
+            _check_view(quorum, view)
+            return view
+        quorum.unlock(0)
+        time.sleep(random.uniform(0.05, 0.4))  # noqa: S311 - not a secret
+    raise BusyError(view.holder)
+
+
+def _check_view(quorum: Quorum, view: View) -> None:
+    name, voters, newest = quorum.cluster.name, ", ".join(quorum.voters), view.newest
+    if newest and not quorum.suffices(quorum.voters, newest):
+        raise PreflightError(
+            f"cluster {name!r} has the brokers {', '.join(newest.brokers)}, but this inventory has {voters}",
+            next_step="update the inventory (git pull). If you removed or renamed those brokers, run the"
+            f" command once with the environment variable {OVERRIDE}={','.join(quorum.voters)}",
+        )
+    # If the hosts that replied are blank, the only copy may be on a host that did not.
+    if not quorum.suffices(view.locked, newest) or (view.problems and not newest):
+        raise PreflightError(
+            f"nothing was changed; cannot lock cluster {name!r} on {voters}:",
+            view.reasons(),
+            next_step="each host needs SSH access with a key, passwordless sudo and Python 3.11 or later."
+            f" If these hosts are gone for good, see {RECOVERY}",
+        )
+    if view.standbys and not newest and not os.environ.get(OVERRIDE):
+        raise PreflightError(
+            f"{voters} has lost the state of cluster {name!r}, but {min(view.standbys)} has a copy",
+            next_step="if you trust that host, run the command once with the environment variable"
+            f" {OVERRIDE}={min(view.standbys)}: {RECOVERY}",
+        )
+
+
+def _update_cache(cluster: Cluster, newest: Snapshot | None) -> None:
+    if not newest:
+        if routing := omitted.deployed(cluster.state_dir):  # an earlier version wrote only client.json
+            snapshot.save_routing(cluster, routing)
+        return
+    with _cache_lock(cluster):
+        snapshot.apply(cluster, newest)
+    audit.record_killed(cluster, audit.validated(newest.running))
+    current = snapshot.texts(newest.files)
+    if _seen.pop(cluster.state_dir, current) != current:
+        raise OutdatedError(cluster)
+
+
+class _Holder:
+    """Writes the state while this command has the lock."""
+
+    def __init__(self, quorum: Quorum, view: View, running: str, owns: Callable[[str], bool]) -> None:
+        self.quorum, self._cluster = quorum, quorum.cluster
+        self._owns_hosts = lambda: all(owns(reply.ca) for reply in view.replies.values())
+        self._is_stored = bool(view.newest)
+        found = view.newest or Snapshot()
+        # The clock also puts a recovery from one outdated host ahead of the hosts that come back later.
+        epoch = max(found.version[0] + 1, time.time_ns() // 1_000_000)
+        self._state = found.model_copy(update={"version": (epoch, 0), "running": running})
+        self._tried: set[str] = set()
+        self.heartbeat = Heartbeat(quorum, running, epoch, view.locked)
+
+    def start(self) -> None:
+        """Store the new epoch, which shuts out an earlier holder that reconnects."""
+        if self._is_stored:
+            self.quorum.broadcast(_audit_upload(self._cluster))  # it may have a killed command's entry
+            self._write()
+        else:
+            self.push()
+
+    def push(self) -> None:
+        files = snapshot.collect(self._cluster)
+        changed = snapshot.texts(files) != snapshot.texts(self._state.files)
+        if files != self._state.files and (self._is_stored or self._owns_hosts()):
+            self._write(files=files, kit=__version__ if changed else self._state.kit)
+        if self._is_stored:
+            self._upload_archives()
+
+    def finish(self, entry: AuditEntry) -> None:
+        self.push()
+        if not self._is_stored:
+            return
+        self.quorum.broadcast(_audit_upload(self._cluster))
+        self._write(running="", kit=__version__ if entry.hosts else self._state.kit)
+        if entry.outcome == "ok":
+            # New hosts, and hosts that were down, get the archives from the others.
+            links, indexes = self.quorum.responsive(_GRACE), list(self._state.archives.values())
+            for link in links:
+                link.request("prune", indexes)
+            if archives.Store(links).replicate(indexes):
+                for index in indexes:  # one incomplete archive must not block the others
+                    archives.Store(links).replicate([index])
+
+    def _upload_archives(self) -> None:
+        releases = self._state.releases()[: archives.KEEP_DEPLOYED]
+        kept = {name: one for name, one in self._state.archives.items() if name.split("-cp")[0] in releases}
+        built = (path for one in releases for path in self._cluster.state_dir.glob(f"builds/{one}-cp*.tar"))
+        for path in built:
+            if path.name in {*kept, *self._tried}:
+                continue
+            self._tried.add(path.name)
+            links = self.quorum.responsive(_GRACE)
+            store = archives.Store(links)
+            index = store.add(path)
+            failed = store.replicate([index])
+            if is_majority({link.host for link in links} - failed.keys(), self.quorum.voters):
+                kept[path.name] = index
+            else:
+                reasons = [f"{host}: {reason}" for host, reason in failed.items()]
+                _warn(f"{path.name} was not stored, so other operators cannot roll back to it", reasons)
+        if kept != self._state.archives:
+            self._write(archives=kept)
+
+    def _write(self, **changes: Any) -> None:
+        self.heartbeat.check()
+        epoch, count = self._state.version
+        # Also after a failed write, which a minority may have stored, the next one gets a higher version.
+        self._state = self._state.model_copy(update={"version": (epoch, count + 1)})
+        summary = f"cannot store the state of cluster {self._cluster.name!r} on its hosts:"
+        try:
+            state = Snapshot(**{**dict(self._state), "brokers": self._cluster.group("brokers"), **changes})
+        except ValidationError as error:
+            raise DeployError(
+                f"{summary} {error.errors()[0]['msg']}",
+                next_step="check that file; names of tasks and sources must not contain `{{` or `{%`",
+            ) from None
+        text = state.model_dump_json()
+
+        def write(link: Link) -> None:
+            self.heartbeat.renew(link)  # the host may have restarted since the last renewal
+            link.call("write", text)
+
+        with _cache_lock(self._cluster):
+            if problems := self.quorum.broadcast(write):
+                raise DeployError(
+                    "\n  ".join([summary, *problems]), next_step="fix these hosts, then run the command again"
+                )
+            snapshot.save_stamp(self._cluster, state)
+        self._state, self._is_stored = state, True
+        _seen[self._cluster.state_dir] = snapshot.texts(state.files)
+
+
+def _audit_upload(cluster: Cluster) -> Callable[[Link], None]:
+    lines = {host_agent.line_key(line): line for line in audit.lines(cluster)}
+
+    def upload(link: Link) -> None:
+        link.connect()
+        present = set(link.call("audit_keys"))
+        if missing := [line for key, line in lines.items() if key not in present]:
+            link.call("append", missing)
+
+    return upload
+
+
+def _quorum(cluster: Cluster) -> Quorum:
+    """Return the cluster's sessions. One login to each host serves both `pull` and the lock."""
+    cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    known = _quorums.get(cluster.state_dir)
+    if known and (cluster.state_dir in _held or (known.voters, tuple(known.links)) == members(cluster)):
+        return known
+    if known:
+        known.close()
+    _quorums[cluster.state_dir] = Quorum(cluster)
+    return _quorums[cluster.state_dir]
+
+
+@contextlib.contextmanager
+def _cache_lock(cluster: Cluster) -> Iterator[None]:
+    """Keep other commands of this checkout from updating the cache."""
+    with (cluster.state_dir / "snapshot.lock").open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def _warn(summary: str, reasons: list[str]) -> None:
+    sys.stderr.write("\n  ".join([f"warning {summary}:", *reasons]) + "\n")
