@@ -190,7 +190,8 @@ def deduplicate(failures: list[Failure]) -> list[Failure]:
 def phases(cluster: Cluster, playbook: str) -> list[str]:
     """Return the names of a playbook's plays, including imported ones, for use as progress phases."""
     names: list[str] = []
-    for play in yaml.safe_load(_path(playbook).read_text(encoding="utf-8")):
+    loader = yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader  # ten times as fast
+    for play in yaml.load(_path(playbook).read_text(encoding="utf-8"), loader):  # noqa: S506 - both are safe
         imported = play.get("ansible.builtin.import_playbook")
         names += phases(cluster, imported.removesuffix(".yml")) if imported else [play["name"]]
     return names
