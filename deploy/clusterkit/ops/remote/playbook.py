@@ -51,9 +51,9 @@ _FINISHED = {"runner_on_ok", "runner_on_skipped", *_FAILED}
 _KEPT_MODULES = "CLUSTERKIT_KEPT_MODULES"
 #: Marks the result of a host whose SSH key was refused.
 _HOST_KEY_REFUSED = "host_key_refused"
-#: Playbooks that run roles of `up` with the same arguments. They skip Ansible's validation of role arguments,
-#: which costs 0.1 s for each role and host. No other task has the tag `always`.
-_PARTS_OF_UP = {"send", "rollout", "switch"}
+#: Playbooks that skip Ansible's validation of role arguments (the only task with the tag `always`), which
+#: costs 0.1 s for each role and host. The preflight's module, or else `up`, validates the same arguments.
+_VALIDATED_ELSEWHERE = {"preflight", "send", "rollout", "switch"}
 #: Lines of a failed task's output that are shown.
 _TAIL = 40
 #: What Python raises on a full disk. `tempfile` reports the second when it cannot write to any candidate.
@@ -279,7 +279,7 @@ def _run(  # noqa: PLR0913 - options by name
     artifacts.mkdir(mode=0o700, parents=True)
     command = [str(_LAUNCHER), str(_path(playbook))]
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    if playbook in _PARTS_OF_UP:
+    if playbook in _VALIDATED_ELSEWHERE:
         command.append("--skip-tags=always")
     try:
         with orphans.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
