@@ -54,7 +54,7 @@ def test_a_package_declares_what_it_imports(project: str, folder: str) -> None:
     declared = tomllib.loads((ROOT / project / "pyproject.toml").read_text())["project"]
     wanted = [*declared["dependencies"], *chain(*declared.get("optional-dependencies", {}).values())]
     names = {_normal(re.split(r"[^\w.-]", one)[0]) for one in wanted}
-    if "clusterkit-runtime" in names:
+    if "celery-clusterkit-runtime" in names:
         names |= {"celery", "redis"}
     missing = {BROUGHT_ALONG.get(name, name) for name in imported(ROOT / folder)} - names
     assert missing == set()

@@ -6,6 +6,7 @@ import tarfile
 import zipfile
 from typing import TYPE_CHECKING
 
+from clusterkit.ops.build.wheels import RUNTIME_NAMES
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ def is_in(state_dir: Path, release_id: str) -> bool:
     for archive in (state_dir / "builds").glob(f"{release_id}-cp*.tar"):
         with tarfile.open(archive) as tar:
             for member in tar:
-                if member.name.startswith("clusterkit_runtime-") and (file := tar.extractfile(member)):
+                name = member.name.partition("-")[0].replace("_", "-")
+                if name in RUNTIME_NAMES and (file := tar.extractfile(member)):
                     with zipfile.ZipFile(file) as wheel:
                         return "clusterkit/runtime/entry.py" in wheel.namelist()
     return True

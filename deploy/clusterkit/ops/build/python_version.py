@@ -16,7 +16,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from packaging.requirements import Requirement
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
+from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build import app_wheel, interpreter, plain_folder, wheels
 from clusterkit.ops.build.tools import run
@@ -120,6 +122,9 @@ def of_packages(requirements: tuple[str, ...], cache: Path) -> tuple[str, ...]:
 
     For the others, the resolver can choose a version that fits. Answers are kept in the folder ``cache``.
     """
+    requirements = tuple(
+        one for one in requirements if canonicalize_name(Requirement(one).name) not in wheels.RUNTIME_NAMES
+    )
     deciding = [*requirements[:1], *(one for one in requirements[1:] if "==" in one)]
     with ThreadPoolExecutor() as pool:
         return tuple(pool.map(partial(_requires_python, cache), deciding))

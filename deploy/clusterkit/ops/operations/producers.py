@@ -55,7 +55,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
         ) from error
     file = ClusterFile.load(path)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for old in folder.glob("clusterkit_runtime-*.whl"):
+    for old in folder.glob("*clusterkit_runtime-*.whl"):  # up to 0.3, the name lacked "celery_"
         old.unlink()
     wheel = Path(shutil.copy(release.runtime_wheel(cluster.root), folder))
     written = [folder / producer_guide.CLUSTER_FILE, wheel]

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 
-def write_release(state_dir: Path, module: str) -> None:
+def write_release(state_dir: Path, module: str, name: str = "clusterkit_runtime") -> None:
     """Write the archive of release r1, whose runtime has only ``module``."""
     (state_dir / "builds").mkdir(parents=True, exist_ok=True)
-    wheel = state_dir / "clusterkit_runtime-0.3.0-py3-none-any.whl"
+    wheel = state_dir / f"{name}-0.3.0-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as content:
         content.writestr(f"clusterkit/runtime/{module}.py", "")
     with tarfile.open(state_dir / "builds/r1-cp313-x86_64.tar", "w") as archive:
@@ -27,8 +27,9 @@ def write_release(state_dir: Path, module: str) -> None:
 
 
 @pytest.mark.parametrize("module", ["entry", "app"])
-def test_looks_for_the_entry_point_in_the_runtime_wheel(tmp_path: Path, module: str) -> None:
-    write_release(tmp_path, module)
+@pytest.mark.parametrize("name", ["clusterkit_runtime", "celery_clusterkit_runtime"])
+def test_looks_for_the_entry_point_in_the_runtime_wheel(tmp_path: Path, module: str, name: str) -> None:
+    write_release(tmp_path, module, name)
     assert entry_point.is_in(tmp_path, "r1") is (module == "entry")
 
 

@@ -123,9 +123,34 @@ def test_caches_the_runtime_wheel_for_all_clusters(monkeypatch: pytest.MonkeyPat
 
 def test_archive_has_everything_a_host_installs(built: tuple[Path, Release]) -> None:
     found = names(built[1].archives[OWN])
-    for wanted in ("plain-1-", "clusterkit_runtime-", "celery-5.7", "helpers/flower-", "requirements.txt"):
+    for wanted in (
+        "plain-1-",
+        "celery_clusterkit_runtime-",
+        "celery-5.7",
+        "helpers/flower-",
+        "requirements.txt",
+    ):
         assert any(name.startswith(wanted) for name in found), wanted
     assert not [name for name in found if name.startswith(("flower", "tornado", "helpers/gevent", "python/"))]
+
+
+@pytest.mark.parametrize("source", ["requirements.txt", "dependencies", "uv"])
+def test_app_that_requires_the_old_runtime_name_gets_this_runtime(
+    project: Path, tmp_path: Path, source: str
+) -> None:
+    settings = project / "pyproject.toml"
+    text = settings.read_text().replace("[tool", 'dependencies = ["clusterkit-runtime[django]>=0.2"]\n[tool')
+    if source == "uv":
+        text += f'[tool.uv.sources]\nclusterkit-runtime = {{path = "{release.RUNTIME}"}}\n'
+    settings.write_text(text)
+    if source == "requirements.txt":
+        settings.unlink()
+        with zipfile.ZipFile(tmp_path / "clusterkit_runtime-9-py3-none-any.whl", "w") as impostor:
+            metadata = "Metadata-Version: 2.1\nName: clusterkit-runtime\nVersion: 9\n"
+            impostor.writestr("clusterkit_runtime-9.dist-info/METADATA", metadata)
+        (project / source).write_text(f"--find-links {tmp_path}\nClusterkit_Runtime\n")
+    found = wheelhouse.versions(build(tmp_path, "plain").archives[OWN])
+    assert [name for name in found if name.endswith("runtime")] == ["celery-clusterkit-runtime"]
 
 
 def test_one_release_has_an_archive_per_python(
