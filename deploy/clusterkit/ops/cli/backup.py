@@ -162,7 +162,7 @@ def _directory(cluster: str, name: str) -> Path:
     if directory.name != name:
         raise BadInputError(
             f"this is a backup of cluster {name!r}, not of {directory.name!r}",
-            next_step=f"pass CLUSTER={name} or --cluster {name}",
+            next_step=f"pass CLUSTER={name}",
         )
     return directory.resolve()
 

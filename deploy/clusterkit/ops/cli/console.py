@@ -11,13 +11,29 @@ import typer
 from rich.console import Console
 from rich.markup import escape
 
-from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
+from clusterkit.ops.common import hints
+from clusterkit.runtime import errors
+from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
+    from rich.text import Text
+
     from clusterkit.ops.inventory.model import Cluster
 
 
-class _PipeSafeConsole(Console):
+#: Top-level keys of JSON output that hold the kit's own messages, as opposed to the user's data.
+_MESSAGE_KEYS = frozenset({"problems", "warnings", "remarks", "findings", "next_step"})
+
+
+class _HintConsole(Console):
+    """A console that converts the hints in strings. Print data, such as a log line, as a `Text` instead."""
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        """Convert a string into a `Text`. Rich calls this for every string, including table cells."""
+        return super().render_str(hints.as_typed(text), **options)
+
+
+class _PipeSafeConsole(_HintConsole):
     """A console that lets the command continue after its pipe closes: `make cluster-up 2>&1 | head`."""
 
     def on_broken_pipe(self) -> None:
@@ -25,7 +41,7 @@ class _PipeSafeConsole(Console):
         os.dup2(os.open(os.devnull, os.O_WRONLY), self.file.fileno())
 
 
-stdout = Console()
+stdout = _HintConsole()
 #: Standard output of a command that must keep running when its reader is gone.
 live_stdout = _PipeSafeConsole()
 stderr = _PipeSafeConsole(stderr=True)
@@ -33,7 +49,23 @@ stderr = _PipeSafeConsole(stderr=True)
 
 def print_json(value: Any) -> None:
     """Print ``value`` as indented JSON."""
+    if isinstance(value, dict):
+        value = {key: _as_typed(one) if key in _MESSAGE_KEYS else one for key, one in value.items()}
     typer.echo(json.dumps(value, indent=2))
+
+
+def _as_typed(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _as_typed(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_typed(one) for one in value]
+    return hints.as_typed(value) if isinstance(value, str) else value
+
+
+def report(error: ClusterkitError) -> int:
+    """Print an error and its next step to standard error, and return its exit code."""
+    errors.report(ClusterkitError(hints.as_typed(str(error)), next_step=hints.as_typed(error.next_step)))
+    return error.exit_code
 
 
 def print_line(line: object, *, markup: bool = True) -> None:
@@ -71,6 +103,6 @@ def confirm_steps(steps: str, warning: str, *, yes: bool) -> None:
     if yes:
         return
     refusal = BadInputError(
-        f"nothing was changed: {warning}", next_step="to confirm, repeat the command with YES=yes or --yes"
+        f"nothing was changed: {warning}", next_step="to confirm, repeat the command with YES=yes"
     )
     confirm("Proceed?", refusal, "nothing was changed")

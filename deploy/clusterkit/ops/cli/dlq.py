@@ -74,7 +74,8 @@ def list_dead_letters(
         return
     stdout.print(table)
     print_line(
-        f"{number} of {total} dead letters. Next: {loaded.make('dlq-show')} ID=..., dlq-replay, dlq-drop"
+        f"{number} of {total} dead letters. Next: {loaded.make('dlq-show')} ID=...,"
+        f" {loaded.make('dlq-replay')} or {loaded.make('dlq-drop')}"
     )
 
 
@@ -267,9 +268,7 @@ def _confirm_drop(cluster: Cluster, found: Survey, *, yes: bool) -> None:
     if yes:
         return
     question = f"Drop {found.matched} of {found.total} dead letters of cluster {cluster.name!r}?"
-    refusal = BadInputError(
-        question, next_step=f"to confirm: {cluster.make('dlq-drop', YES='yes')}, or --yes"
-    )
+    refusal = BadInputError(question, next_step=f"to confirm: {cluster.make('dlq-drop', YES='yes')}")
     confirm(question, refusal, "nothing was dropped")
 
 

@@ -37,7 +37,7 @@ from clusterkit.ops.cli import (
     share,
     upgrade,
 )
-from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.console import confirm, print_json, print_line, report, stderr, stdout
 from clusterkit.ops.cli.options import (
     ROOT,
     AllowMissing,
@@ -50,7 +50,7 @@ from clusterkit.ops.cli.options import (
     raise_for_problems,
 )
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import hints, resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.state import keystore
 from clusterkit.runtime import __version__
@@ -60,7 +60,6 @@ from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
     InterruptedByUserError,
-    report,
 )
 
 if TYPE_CHECKING:
@@ -457,7 +456,7 @@ def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
     if not yes:
         refusal = BadInputError(
             f"destroying cluster {loaded.name!r} removes its messages and results",
-            next_step=f"to confirm: {loaded.make('cluster-destroy', YES='yes')}, or --yes",
+            next_step=f"to confirm: {loaded.make('cluster-destroy', YES='yes')}",
         )
         question = f"Remove cluster {loaded.name!r} with its messages, results and secrets in {loaded.home}?"
         confirm(question, refusal, "nothing was removed")
@@ -626,6 +625,14 @@ def parser() -> Any:
 
 
 def main() -> NoReturn:
+    """Run the command, with hints in the syntax of `clusterkit` instead of make's."""
+    from clusterkit.ops.cli import make
+
+    hints.syntax = make.syntax(sys.argv[1:])
+    execute()
+
+
+def execute() -> NoReturn:
     """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error."""
     if (old := " ".join(sys.argv[1:3])) in _REPLACED:
         sys.exit(report(BadInputError(f"`clusterkit {old}` is now `clusterkit {_REPLACED[old]}`")))

@@ -24,8 +24,9 @@ if __name__ == "__main__":  # before the large imports; see ansible/bin/ansible-
     gc.set_threshold(200_000)
     atexit.register(gc.freeze)
 
-from clusterkit.ops.cli.main import main, parser
-from clusterkit.ops.common.makeflags import command_line_variables
+from clusterkit.ops.cli.main import execute, parser
+from clusterkit.ops.common import hints
+from clusterkit.ops.common.makeflags import BOOLEANS, command_line_variables
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError, report
 
@@ -34,20 +35,14 @@ if TYPE_CHECKING:
 
 #: Accepted by every target: the interpreter that deploy/bootstrap creates .venv with.
 _INTERPRETER: Final = "PYTHON"
-_YES: Final = {"1": True, "yes": True, "true": True, "": False, "0": False, "no": False, "false": False}
 
 
 @dataclass(frozen=True)
-class Variable:
+class Variable(hints.Parameter):
     """A make variable and the CLI option or argument that it maps to."""
 
-    name: str
-    words: tuple[str, ...]
-    """The option, then its negative form if any. Empty for a positional argument."""
     required: bool
-    is_flag: bool
     is_path: bool
-    many: bool
     default: Any
     help: str
     environment: str
@@ -60,12 +55,12 @@ class Variable:
             BadInputError: a flag's value is not yes or no, or a list has unbalanced quotes.
         """
         if self.is_flag:
-            if value.lower() not in _YES:
+            if value.lower() not in BOOLEANS:
                 raise BadInputError(
                     f"make {target}: {self.name}={value} is neither yes nor no",
                     next_step=f"pass {self.name}=yes, or omit it",
                 )
-            return list(self.words[:1] if _YES[value.lower()] else self.words[1:])
+            return list(self.words[:1] if BOOLEANS[value.lower()] else self.words[1:])
         try:
             values = shlex.split(value) if self.many else [value]
         except ValueError as error:
@@ -96,6 +91,13 @@ def variables(command: Any) -> dict[str, Variable]:
     return {variable.name: variable for variable in found}
 
 
+def syntax(typed: Sequence[str]) -> hints.Syntax:
+    """Return the converter of hints for a `clusterkit` command that has the arguments ``typed``."""
+    known = {target: variables(command) for target, command in targets().items()}
+    candidates = ("-".join(typed[:2]), *typed[:1])
+    return hints.Syntax(known, next((one for one in candidates if one in known), ""))
+
+
 def _variable(parameter: Any) -> Variable:
     option = parameter.param_type_name == "option"
     # A metavar may have brackets and dots, as in `[ID]...`.
@@ -106,10 +108,10 @@ def _variable(parameter: Any) -> Variable:
     return Variable(
         re.sub(r"[^A-Z0-9]+", "_", word.upper()).strip("_"),
         words,
-        parameter.required,
         bool(getattr(parameter, "is_flag", False)),
-        Path in (annotation, *get_args(annotation)),
         many,
+        parameter.required,
+        Path in (annotation, *get_args(annotation)),
         parameter.default,
         f"{(parameter.help or '').rstrip('.')}{_choices(parameter)}",
         parameter.envvar or "",
@@ -170,7 +172,7 @@ def run() -> None:
         sys.argv = ["clusterkit", *arguments(sys.argv[1], _variables_for(sys.argv[1], sys.argv[2:]))]
     except BadInputError as error:
         sys.exit(report(error))
-    main()
+    execute()
 
 
 def _variables_for(target: str, goals: Sequence[str]) -> dict[str, str]:

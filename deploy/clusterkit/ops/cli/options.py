@@ -76,7 +76,7 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
     if cluster.service_backend == "compose" and not containers:
         raise BadInputError(
             f"cluster {cluster.name!r} is a Compose project, which this command cannot manage",
-            next_step="use make compose-up, compose-status or compose-down",
+            next_step="use make compose-up, make compose-status or make compose-down",
         )
     if cluster.service_backend == "supervisor" and platform.system() != "Linux":
         raise PreflightError("a cluster on this machine needs Linux; on macOS, use `make compose-up`")

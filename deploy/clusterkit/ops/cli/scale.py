@@ -157,7 +157,7 @@ def tune(
     Examples:
       clusterkit cluster tune --cluster lab --seconds 300
       clusterkit cluster tune --task tasks.compute.monte_carlo_pi --args '[200000]'
-      clusterkit cluster tune --apply && make cluster-up
+      clusterkit cluster tune --apply && clusterkit cluster up
     """
     from clusterkit.ops.operations import tune as tuning
     from clusterkit.ops.remote.session import operator_app

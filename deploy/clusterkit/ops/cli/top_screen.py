@@ -23,6 +23,7 @@ from textual.widgets import Footer, Input, Static
 
 from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.cli.top_tables import NODES, QUEUES, TASKS, Table
+from clusterkit.ops.common import hints
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import metrics
 from clusterkit.ops.remote.rates import INTERVAL, ClusterRates, Watch, source_down_message
@@ -99,7 +100,7 @@ class Section(Vertical):
 class Top(App[None]):
     """A full-screen live view of ``cluster``."""
 
-    TITLE = "make cluster-top"
+    TITLE = "clusterkit cluster top"
     AUTO_FOCUS = _DEFAULT_FOCUS
     ENABLE_COMMAND_PALETTE = False
     CSS = """
@@ -194,7 +195,7 @@ class Top(App[None]):
         self.query_one("#head", Static).update(self._head())
         grid = Grid.grid(padding=(0, 1))
         for line in [line for lines in self._lines.values() for line in lines or ()]:
-            grid.add_row(Text(line.label, _STYLES[line.label]), Text(line.text))
+            grid.add_row(Text(line.label, _STYLES[line.label]), Text(hints.as_typed(line.text)))
         self.query_one("#status", Static).update(grid)
         pattern = self.query_one("#filter", Input).value.lower()
         shown = {
@@ -284,7 +285,8 @@ def problems(cluster: Cluster) -> list[Line]:
     The command runs in a subprocess, so that quitting the dashboard leaves no Ansible run or files behind.
     """
     noun = "compose" if cluster.service_backend == "compose" else "cluster"
-    command = [sys.executable, "-m", "clusterkit", noun, "status", "--cluster", cluster.typed, "--json"]
+    program = "from clusterkit.ops.cli.main import execute; execute()"  # this process converts the hints
+    command = [sys.executable, "-Pc", program, noun, "status", "--cluster", cluster.typed, "--json"]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     try:
         status = json.loads(done.stdout)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from rich.markup import escape
 from rich.text import Text
 
+from clusterkit.ops.common import hints
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
 from clusterkit.ops.remote.models import RETIRING
@@ -82,7 +83,7 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
 
 def _print(console: Console, label: str, text: str, style: str = "bold") -> None:
     """Print ``text`` after a styled ``label``. Brackets in ``text`` are not parsed as Rich markup."""
-    console.print(Text.assemble((f"{label:9}", style), " ", text), soft_wrap=True)
+    console.print(Text.assemble((f"{label:9}", style), " ", hints.as_typed(text)), soft_wrap=True)
 
 
 def leak_lines(found: Iterable[NodeStatus]) -> list[str]:

@@ -243,7 +243,7 @@ def _check_key_exists(lab: Lab, existing: dict[str, Container]) -> None:
     if existing and not lab.key.exists():
         raise PreflightError(
             f"lab {lab.name!r} has hosts, but their SSH key {lab.key} is missing",
-            next_step=f"recreate the lab: make lab-down LAB={lab.name}, then lab-up",
+            next_step=f"recreate the lab: make lab-down LAB={lab.name}, then make lab-up LAB={lab.name}",
         )
 
 

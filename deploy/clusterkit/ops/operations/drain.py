@@ -232,7 +232,7 @@ def _mark_drained(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOpti
         raise PreflightError(
             f"draining {host} would leave no consumer for queues: {', '.join(nodes.orphaned_queues)};"
             " nothing was changed",
-            next_step="consume these queues on another host, or pass --force (FORCE=1) to let messages wait",
+            next_step="consume these queues on another host, or pass FORCE=1 to let messages wait",
         )
     add_to_audit(hosts=[host])
     return drain_marks.mark(cluster, host, options.reason)

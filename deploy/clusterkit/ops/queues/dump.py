@@ -118,7 +118,7 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
         raise BadInputError(
             f"{path} is truncated because the command that wrote it was killed; its last messages may also"
             f" still be in queue {summary.queue} of cluster {summary.cluster!r}",
-            next_step="check that queue; --force (FORCE=1) loads the file anyway, but tasks may run twice",
+            next_step="check that queue; FORCE=1 loads the file anyway, but tasks may run twice",
         )
     queue = queue or summary.queue
     with connected(cluster) as connection:

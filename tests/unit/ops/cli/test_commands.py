@@ -90,7 +90,7 @@ def test_dlq_commands_require_a_selection(command: str, call: Call) -> None:
 def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
     with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as refusal:
         dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=False)
-    assert "--yes" in refusal.value.next_step
+    assert "YES=yes" in refusal.value.next_step
     dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=True)
 
 

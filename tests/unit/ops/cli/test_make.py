@@ -52,7 +52,7 @@ Typed = Callable[..., list[list[str]]]
 def typed(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> Typed:
     """Return a function that runs make and returns the `clusterkit` arguments of each goal."""
     commands: list[list[str]] = []
-    monkeypatch.setattr(make, "main", lambda: commands.append(sys.argv[1:]))
+    monkeypatch.setattr(make, "execute", lambda: commands.append(sys.argv[1:]))
 
     def typed(*words: str, environment: Mapping[str, str] = {}) -> list[list[str]]:
         usual = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
