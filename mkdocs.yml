@@ -67,6 +67,7 @@ nav:
           - howto/bulk.md
           - howto/executor.md
       - Deploy:
+          - howto/install.md
           - howto/local-servers.md
           - howto/hosts.md
           - howto/compose.md

@@ -61,15 +61,16 @@ def read_arguments(text: str) -> tuple[list[Any], dict[str, Any]]:
     )
 
 
-def run(main: Callable[[], int | None]) -> NoReturn:
+def run(main: Callable[[], int | None], *, on_error: Callable[[ClusterkitError], int] = report) -> NoReturn:
     """Call `main` and exit with its return value, skipping `atexit` handlers.
 
     On a `ClusterkitError`, a broker or result store error, or Ctrl-C, print a message without a traceback and
     exit with that error's code. If standard output is closed, as in `script | head`, exit with 0.
+    `on_error` prints the error and returns the exit code.
     """
     stdout = os.dup(1)  # rich replaces descriptor 1 after a broken pipe, then exits with 1
     try:
-        code = _exit_code(main)
+        code = _exit_code(main, on_error)
         sys.stdout.flush()
     except BrokenPipeError:
         code = 0
@@ -82,7 +83,7 @@ def run(main: Callable[[], int | None]) -> NoReturn:
     os._exit(code)
 
 
-def _exit_code(main: Callable[[], int | None]) -> int:
+def _exit_code(main: Callable[[], int | None], report: Callable[[ClusterkitError], int]) -> int:
     try:
         return main() or 0
     except ClusterkitError as error:

@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from clusterkit.ops.build import conda
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.output import end_of
 
@@ -45,9 +47,9 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
         ToolError: the command failed. The message has ``action`` and the last lines of the output.
         ReleaseError: the command is not installed, timed out, or could not reach a server.
     """
-    # Prefer the virtual environment's tools. uv is installed there, and keeps its cache and locks there.
+    # Prefer the virtual environment's tools. In a checkout, uv also keeps its cache and locks there.
     tool = Path(sys.executable).parent / command[0]
-    cache = Path(sys.prefix) / "cache"
+    cache = conda.cache() / "uv" if resources.INSTALLED else Path(sys.prefix) / "cache"
     (cache / "tmp").mkdir(parents=True, exist_ok=True)
     caches = {"UV_CACHE_DIR": str(cache), "TMPDIR": str(cache / "tmp"), "PIP_NO_CACHE_DIR": "1"}
     try:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shutil
 from typing import Annotated
 
 import typer
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
-from clusterkit.ops.cli.options import Json, OwnClusterName, load
+from clusterkit.ops.cli.options import ROOT, Json, OwnClusterName, load
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ComparisonError
 from clusterkit.ops.compare.workloads import Selection  # noqa: TC001 - typer reads the annotation at run time
 
@@ -50,6 +54,8 @@ def compare(
 
     names = tuple(name for given in only or () for name in given.replace(",", " ").split())
     wanted = runs.Wanted(work, names, repeats, calls, concurrency, function, arguments, keep)
+    if cluster == "compare":
+        _provide_inventory()
     found, directory = runs.run(load(cluster), wanted, stderr)
     if as_json:
         print_json({**found.to_json(), "directory": str(directory)})
@@ -67,3 +73,15 @@ def compare(
             ),
             next_step=f"see {directory / report.PAGE} and make cluster-logs CLUSTER={cluster}",
         )
+
+
+def _provide_inventory() -> None:
+    """Copy the kit's inventory `compare` into a project that has none."""
+    place = "deploy/clusters/compare"
+    if (ROOT / place).exists():
+        return
+    shutil.copytree(resources.KIT / place, ROOT / place)
+    settings = ROOT / place / "group_vars" / "all.yml"
+    line = f"app_source: {json.dumps(str(resources.PACKAGE / 'comparison'))}"
+    settings.write_text(re.sub(r"(?m)^app_source: .*", lambda _: line, settings.read_text("utf-8")), "utf-8")
+    (ROOT / place / ".gitignore").write_text("*\n", "ascii")  # that path is machine-specific

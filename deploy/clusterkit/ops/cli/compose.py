@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -17,7 +18,8 @@ from clusterkit.ops.cli.options import (
     raise_for_problems,
 )
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.ops.common import resources
+from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 if TYPE_CHECKING:
     from clusterkit.ops.compose.compose import Up
@@ -129,6 +131,13 @@ def _load(name: str) -> Cluster:
     from clusterkit.ops.inventory import loader
     from clusterkit.ops.state import identity
 
+    clusters = ROOT / "deploy" / "clusters"
+    if name == DEFAULT_CLUSTER and clusters.is_dir() and not (clusters / name).exists():
+        copy = shlex.join(["cp", "-r", str(resources.KIT / "deploy" / "clusters" / name), str(clusters)])
+        raise NoClusterError(
+            f"no cluster {name!r} found in {clusters}",
+            next_step=f"copy the template with `{copy}`, and set its celery_app; see docs/howto/compose.md",
+        )
     cluster = loader.load(name, ROOT)
     identity.check_inventory(cluster)
     if cluster.service_backend != "compose":

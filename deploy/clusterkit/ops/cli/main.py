@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
@@ -10,6 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
@@ -558,24 +560,32 @@ def submit(
 ) -> None:
     """Submit a task by name and print its result.
 
-    The task is sent by the script clients/submit.py.
-
     \b
     Examples:
       clusterkit submit --list
       clusterkit submit tasks.compute.fibonacci '[30]'
       clusterkit submit tasks.probes.sleep '[5]' --no-wait --countdown 60
     """
-    values = {"--timeout": timeout, "--queue": queue or None, "--countdown": countdown}
-    flags = {"--wait": wait and not listed, "--list": listed}
-    arguments = [
-        *("--cluster", cluster),
-        *(word for name, value in values.items() if value is not None for word in (name, str(value))),
-        *(name for name, is_set in flags.items() if is_set),
-        *(["--", task, args] if task else []),
-    ]
-    script = resources.KIT / "clients" / "submit.py"
-    os.execv(sys.executable, [sys.executable, str(script), *arguments])  # noqa: S606 - becomes the script
+    from clusterkit.runtime import client, script
+
+    if not (task or listed):
+        raise BadInputError("the task's name is missing", next_step="pass LIST=yes to list the tasks")
+    positional, keywords = script.read_arguments(args)
+
+    def send() -> None:
+        celery = client.connect(cluster=cluster)
+        if listed:
+            typer.echo("\n".join(f"{name:40} {where}" for name, where in client.known_tasks(celery).items()))
+            return
+        default = client.queue_of(celery, task)
+        result = celery.send_task(task, positional, keywords, queue=queue or default, countdown=countdown)
+        typer.echo(f"submitted task {result.id}", err=True)
+        # The default hint names a script that only a checkout has.
+        state = f"make cluster-logs CLUSTER={quote(cluster)} TASK={result.id} shows the task's state"
+        resume = state if resources.INSTALLED else ""
+        typer.echo(json.dumps(client.wait(result, timeout=timeout, resume=resume)) if wait else result.id)
+
+    script.run(send, on_error=report)
 
 
 @app.command()

@@ -87,7 +87,9 @@ def project(cluster: Cluster, variants: list[str]) -> Project:
         BadInputError: An override file does not exist.
         InventoryError: The inventory and the Compose files define different worker nodes.
     """
-    folder = resources.KIT / "compose"
+    folder = cluster.root / "compose"  # a project with other worker nodes has its own copy
+    if not all((folder / name).exists() for name in ("compose.yaml", "services.yaml")):
+        folder = resources.KIT / "compose"
     files = (folder / "compose.yaml", *(_variant(folder / _VARIANTS, name) for name in variants if name))
     merged: dict[str, dict[str, Any]] = {}
     for file in files:
@@ -156,10 +158,12 @@ def _check(project: Project) -> None:
         *(f"service {name}: the inventory has no such worker node" for name in sorted(has - wanted)),
     ]
     if problems:
+        folder, root = project.files[0].parent, project.cluster.root
+        copy = "" if folder.parent == root else f"copy {folder} to {root / 'compose'}, then "
         raise InventoryError(
             "the worker nodes of the inventory and the services of compose/compose.yaml differ:",
             problems,
-            next_step="add or remove services in compose/compose.yaml to match worker_nodes",
+            next_step=f"{copy}add or remove services in compose/compose.yaml to match worker_nodes",
         )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import shutil
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -344,6 +345,17 @@ def test_service_is_running_only_when_its_container_is_healthy(
     found = {one.name: one for one in compose.services(composeplan.project(cluster, []))}
     assert (found["worker-io"].host, found["worker-io"].state) == ("worker", shown)
     assert found["broker1"].state == "missing"
+
+
+def test_project_can_have_its_own_compose_files(cluster: Cluster, tmp_path: Path) -> None:
+    renamed = cluster.worker_nodes[0].model_copy(update={"name": "mail"})
+    own = cluster.model_copy(update={"root": tmp_path, "worker_nodes": (renamed, *cluster.worker_nodes[1:])})
+    with pytest.raises(InventoryError) as caught:
+        composeplan.project(own, [])
+    assert caught.value.next_step.startswith(f"copy {ROOT}/compose to {tmp_path}/compose")
+    file = shutil.copytree(ROOT / "compose", tmp_path / "compose") / "compose.yaml"
+    file.write_text(file.read_text().replace("worker-cpu", "worker-mail"))
+    assert "worker-mail" in composeplan.project(own, []).services
 
 
 def test_rejects_cluster_that_is_not_a_compose_project() -> None:

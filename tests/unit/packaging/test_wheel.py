@@ -1,0 +1,111 @@
+"""The wheel works without a checkout."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pexpect
+import pytest
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
+
+pytestmark = pytest.mark.integration
+
+FOLDERS = ("ansible", "compose", "docs", "requirements")
+
+
+def run(*command: str | Path, cwd: Path, code: int = 0, **variables: str) -> str:
+    environment = {**ENVIRONMENT, "UV_CACHE_DIR": str(ROOT / ".venv/cache"), **variables}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    done = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def tracked(*paths: str) -> list[str]:
+    return run("git", "ls-files", *paths, cwd=ROOT).splitlines()
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel, built through the sdist from a used checkout that no longer exists."""
+    folder = tmp_path_factory.mktemp("wheel")
+    kit = folder / "kit"
+    for name in tracked("LICENSE", "deploy", *FOLDERS):
+        (kit / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, kit / name, follow_symlinks=False)
+    for name in ("deploy/clusters/compose", "deploy/clusterkit/runtime/build", "ansible/.ansible"):
+        (kit / name).mkdir(exist_ok=True)
+        (kit / name / "leftover.yml").touch()
+    run(BIN / "uv", "build", "--no-build-isolation", "-p", sys.executable, "-o", folder, "deploy", cwd=kit)
+    shutil.rmtree(kit)
+    return next(folder.glob("celery_clusterkit-*.whl"))
+
+
+@pytest.fixture(scope="module")
+def tool(wheel: Path) -> Path:
+    """The virtual environment that `uv tool install` creates."""
+    folder = wheel.parent
+    options = ("--python", sys.executable, "--constraints", f"{ROOT}/requirements/control.txt")
+    run(
+        BIN / "uv",
+        "tool",
+        "install",
+        *options,
+        wheel,
+        cwd=folder,
+        UV_TOOL_DIR=f"{folder}/tools",
+        UV_TOOL_BIN_DIR=f"{folder}/bin",
+    )
+    return folder / "tools/celery-clusterkit"
+
+
+def test_wheel_has_the_kits_files_and_no_leftovers(wheel: Path) -> None:
+    wanted = {name.removeprefix("deploy/"): name for name in tracked("deploy/clusterkit")}
+    data = tracked("LICENSE", "deploy/clusters/compare", "deploy/clusters/compose", *FOLDERS)
+    wanted |= {f"clusterkit/_kit/{name}": name for name in data}
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == set(wanted)
+        assert [name for name in wanted if archive.read(name) != (ROOT / wanted[name]).read_bytes()] == []
+        assert archive.getinfo("clusterkit/_kit/compose/images/start").external_attr >> 16 & 0o111
+
+
+def test_builds_and_runs_playbooks_without_writing_to_the_installation(tool: Path, tmp_path: Path) -> None:
+    def files() -> dict[Path, float]:
+        paths = (path for path in tool.rglob("*") if "__pycache__" not in path.parts)
+        return {path: path.is_file() and path.stat().st_mtime for path in paths}
+
+    before, command = files(), tool / "bin/clusterkit"
+    run(command, "compare", "math:sqrt", "--args=[4]", "-n1", "--only=plain", "--repeats=1", cwd=tmp_path)
+    run(command, "cluster", "destroy", "--cluster", "compare", "--yes", cwd=tmp_path)
+    assert (tmp_path / ".cluster/.ansible").is_dir()
+    build = "from clusterkit.ops.build import release; print(release.runtime_wheel(release.Path.cwd()))"
+    assert "celery_clusterkit_runtime-" in run(tool / "bin/python", "-c", build, cwd=tmp_path)
+    assert files() == before
+
+
+def test_hints_name_commands_and_files_that_exist(tool: Path, tmp_path: Path) -> None:
+    command = tool / "bin/clusterkit"
+    shutil.copytree(ROOT / "deploy/clusters/local", tmp_path / "deploy/clusters/local")
+    assert "clusterkit cluster up" in run(command, "submit", "--list", cwd=tmp_path, code=13)
+    hint = run(command, "compose", "up", cwd=tmp_path, code=13)
+    assert Path(hint.split()[-1]).read_bytes() == (ROOT / "docs/howto/compose.md").read_bytes()
+    run("sh", "-c", hint.split("`")[1], cwd=tmp_path)
+    assert "next:  clusterkit compose up" in run(command, "compose", "status", cwd=tmp_path, code=13)
+
+
+def test_bash_completes_commands_options_and_clusters(tool: Path, tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "deploy/clusters/local", tmp_path / "deploy/clusters/production")
+    environment = {"HOME": str(tmp_path), "PATH": f"{tool}/bin:/usr/bin:/bin", "TERM": "dumb"}
+    with pexpect.spawn(
+        "bash", cwd=tmp_path, env=environment, timeout=WAIT_TIMEOUT, dimensions=(24, 500)
+    ) as bash:
+        bash.sendline("clusterkit --install-completion; . ~/.bashrc; PS1=ready$((1 + 1))")
+        bash.expect_exact("ready2")
+        # Ctrl-A moves to the start of the line, so that the completed line is printed instead of run.
+        bash.sendline("clusterkit clu\tpref\t--clu\tpro\t\x01printf '<%s>' ")
+        bash.expect(r"<clusterkit>(\S*)ready2")
+        assert bash.match[1] == b"<cluster><preflight><--cluster><production>"
