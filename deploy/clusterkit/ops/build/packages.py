@@ -163,7 +163,7 @@ class Fetcher:
             return
         with wheels.requirements_file([*self.options, package.requirement]) as name:
             command = ["pip", "--python", python, "wheel", "--no-deps", "-w", str(scratch), "-r", name]
-            run([sys.executable, "-m", *command], action, folder=self.source)
+            run([sys.executable, "-Pm", *command], action, folder=self.source)
 
 
 def _label(package: _Package) -> str:

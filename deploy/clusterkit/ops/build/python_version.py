@@ -134,7 +134,7 @@ def _requires_python(cache: Path, requirement: str) -> str:
     path = cache / f"python-{hashlib.sha256(requirement.encode()).hexdigest()[:12]}.txt"
     if not path.exists():
         # uv ignores upper limits, and does not print this field. Wheels only, so that no setup.py runs.
-        command = [sys.executable, "-m", "pip", "install", "--dry-run", "--quiet", "--report=-", "--no-deps"]
+        command = [sys.executable, "-Pm", "pip", "install", "--dry-run", "--quiet", "--report=-", "--no-deps"]
         command += ["--only-binary=:all:", "--ignore-installed", "--ignore-requires-python", "--retries=1"]
         try:
             with wheels.requirements_file([requirement]) as name:

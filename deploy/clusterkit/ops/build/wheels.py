@@ -271,7 +271,7 @@ def pip_download(
     """
     platforms = [option for tag in target.platforms for option in ("--platform", tag)]
     python = ["--python-version", target.full_version, "--implementation", "cp", *platforms]
-    command = [sys.executable, "-m", "pip", "download", "--no-deps", "--only-binary=:all:", *python]
+    command = [sys.executable, "-Pm", "pip", "download", "--no-deps", "--only-binary=:all:", *python]
     with requirements_file(lines) as name:
         run([*command, "-d", str(folder), "-r", name], action, folder=source)
 

@@ -47,7 +47,7 @@ class Producer:
     def _start(self, options: Options) -> subprocess.Popen[str]:
         with self._log.open("a", encoding="utf-8") as log:
             return subprocess.Popen(
-                [sys.executable, "-m", "clusterkit.ops.drills.load", options.to_json()],
+                [sys.executable, "-Pm", "clusterkit.ops.drills.load", options.to_json()],
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
