@@ -306,6 +306,8 @@ def test_a_broker_host_is_replaced_by_a_blank_one(cluster: LabCluster, app: Cele
 def test_a_host_of_another_cluster_is_refused(cluster: LabCluster, tmp_path: Path) -> None:
     other = tmp_path / "other"
     subprocess.run(["cp", "-r", str(cluster.directory), str(other)], check=True)
+    hosts = other / "hosts.yml"  # it names the lab's SSH key by a relative path
+    hosts.write_text(hosts.read_text().replace("{{ inventory_dir }}", str(cluster.directory)))
     done = subprocess.run(
         ["make", "cluster-up", f"CLUSTER={other}"],
         cwd=ROOT,
