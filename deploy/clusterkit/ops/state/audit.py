@@ -155,6 +155,7 @@ def write(cluster: Cluster, entry: AuditEntry) -> None:
 
 @contextlib.contextmanager
 def _appending(cluster: Cluster) -> Iterator[IO[str]]:
+    path(cluster).parent.mkdir(exist_ok=True)
     descriptor = os.open(path(cluster), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     with os.fdopen(descriptor, "a", encoding="utf-8") as file:
         fcntl.flock(file, fcntl.LOCK_EX)  # several commands may append at once

@@ -15,6 +15,8 @@ import re
 import shlex
 import subprocess
 import sys
+import tempfile
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common import resources
@@ -56,8 +58,7 @@ def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
         cached: dict[str, list[str]] = json.loads(path.read_bytes())[key]
         return cached
     found = {host: _command(*settings) for host, *settings in _query(cluster, hosts)}
-    if key:
-        cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if key and cluster.state_dir.exists():
         path.write_text(json.dumps({key: found}), encoding="utf-8")
     return found
 
@@ -88,14 +89,24 @@ def _template() -> str:
 
 def _query(cluster: Cluster, hosts: Sequence[str]) -> list[Any]:
     task = ["--module-name", "ansible.builtin.debug", "--args", json.dumps({"msg": _template()})]
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "ansible.cli.adhoc", "-i", cluster.directory, *task, ",".join(hosts)],
-        env={**os.environ, **resources.ansible_environment(cluster.root)},
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    with tempfile.TemporaryDirectory() as home:
+        done = subprocess.run(
+            [
+                sys.executable,
+                "-P",
+                "-m",
+                "ansible.cli.adhoc",
+                "-i",
+                cluster.directory,
+                *task,
+                ",".join(hosts),
+            ],
+            env={**os.environ, **resources.ansible_environment(Path(home))},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     found = [json.loads(base64.b64decode(one)) for one in re.findall(r"settings:([\w+/=]+)", done.stdout)]
     if {one[0] for one in found} != set(hosts):
         raise InventoryError(

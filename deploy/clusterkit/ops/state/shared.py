@@ -76,7 +76,7 @@ def pull(cluster: Cluster) -> None:
         return
     quorum = _quorum(cluster)
     view = quorum.read(_READ_TIMEOUT if snapshot.stamp(cluster) else host_link.TIMEOUT)
-    with _cache_lock(cluster):
+    with _cache_lock(cluster) if view.newest else contextlib.nullcontext():
         newest, cached = view.newest, snapshot.stamp(cluster) or Snapshot()
         # A holder in this checkout may have written files that it has not uploaded yet.
         if newest and (newest.version, not newest.running) > (cached.version, False):
@@ -368,7 +368,6 @@ def _audit_upload(cluster: Cluster) -> Callable[[Link], None]:
 
 def _quorum(cluster: Cluster) -> Quorum:
     """Return the cluster's sessions. One login to each host serves both `pull` and the lock."""
-    cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     known = _quorums.get(cluster.state_dir)
     if known and (cluster.state_dir in _held or (known.voters, tuple(known.links)) == members(cluster)):
         return known
@@ -381,6 +380,7 @@ def _quorum(cluster: Cluster) -> Quorum:
 @contextlib.contextmanager
 def _cache_lock(cluster: Cluster) -> Iterator[None]:
     """Keep other commands of this checkout from updating the cache."""
+    cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (cluster.state_dir / "snapshot.lock").open("a") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
