@@ -265,7 +265,7 @@ class _Holder:
 
     def __init__(self, quorum: Quorum, view: View, running: str, owns: Callable[[str], bool]) -> None:
         self.quorum, self._cluster = quorum, quorum.cluster
-        self._owns_hosts = lambda: all(owns(reply.ca) for reply in view.replies.values())
+        self._owns_hosts: Callable[[], bool] = lambda: all(owns(reply.ca) for reply in view.replies.values())
         self._is_stored = bool(view.newest)
         found = view.newest or Snapshot()
         # The clock also puts a recovery from one outdated host ahead of the hosts that come back later.
