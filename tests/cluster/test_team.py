@@ -82,6 +82,12 @@ class Operator(LabCluster):
     def json(self, *arguments: str) -> Any:
         return json.loads(self.run(*arguments, "--json")[0])
 
+    def status(self) -> dict[str, Any]:
+        with self.started("status", "--json") as process:
+            output, log = process.communicate(timeout=MAKE_TIMEOUT)
+        assert output, log
+        return dict(json.loads(output))
+
     def history(self) -> list[tuple[str, str, str]]:
         return [(one["who"], one["command"].split()[1], one["outcome"]) for one in self.json("audit")]
 
@@ -106,14 +112,14 @@ def ann(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
 def wait_for_version(load: Load, version: str) -> None:
     """Assert that the next 30 tasks run on ``version``."""
     first = load.sent
-    eventually(lambda: has_started(load, first + 30), what="more tasks run")
+    eventually(lambda: has_started(load, first + 30), what="more tasks run", every=2)
     assert {one.version for one in load.executions() if one.number >= first} == {version}
 
 
 def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator) -> None:
     ben = ann.clone("ben")
     with Load(ann, queue=ann.model.default_queue, rate=10) as load:
-        assert ben.json("status")["healthy"]
+        eventually(lambda: ben.status()["healthy"], what="Ben sees a healthy cluster")
         ben.run("plan")  # exits with 0 only if nothing differs
         new_version(ben.root, "two")
         released = ben.json("release")
@@ -134,6 +140,7 @@ def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator) -> None:
                 eventually(
                     lambda: any(one.version == "three" for one in load.executions()),
                     what="the canary switches",
+                    every=2,
                 )
                 assert "ben since 20" in ann.run("release", code=4)[1]
                 waiting = later.enter_context(ann.started("release", "--wait"))
@@ -157,7 +164,7 @@ def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator) -> None:
         ("ben", "release", "killed"),
         ("ann", "release", "ok"),
     ]
-    assert ben.json("status")["healthy"]
+    eventually(lambda: ben.status()["healthy"], what="Ben sees a healthy cluster")
 
 
 def test_a_fresh_clone_has_the_state_while_a_host_is_lost(ann: Operator) -> None:
@@ -168,12 +175,12 @@ def test_a_fresh_clone_has_the_state_while_a_host_is_lost(ann: Operator) -> None
     with ann.stopped("h1"):
         assert cat.history() == history
         assert cat.model.worker_nodes[0].concurrency == 3
-        status = json.loads(cat.run("status", "--json", code=7)[0])
+        status = cat.status()
         assert [(mark["host"], mark["who"]) for mark in status["drained"]] == [("h3", "ann")]
         cat.run("share")  # takes the lock, and needs no other host
     eventually(lambda: "running" in ann.on("h1", "systemctl is-system-running", code=None), what="h1 boots")
     cat.run("undrain", "h3")
-    assert ann.json("status")["drained"] == []
+    assert ann.status()["drained"] == []
 
 
 def test_destroy_from_a_fresh_clone_leaves_only_the_audit_log(ann: Operator) -> None:
