@@ -100,7 +100,7 @@ class Section(Vertical):
 class Top(App[None]):
     """A full-screen live view of ``cluster``."""
 
-    TITLE = "clusterkit cluster top"
+    TITLE = "clusterkit"
     AUTO_FOCUS = _DEFAULT_FOCUS
     ENABLE_COMMAND_PALETTE = False
     CSS = """
