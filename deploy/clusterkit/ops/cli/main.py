@@ -54,6 +54,7 @@ from clusterkit.ops.cli.options import (
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import hints, resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.inventory.loader import VAULT_FILE
 from clusterkit.ops.state import keystore
 from clusterkit.runtime import __version__
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -571,6 +572,9 @@ def submit(
     if not (task or listed):
         raise BadInputError("the task's name is missing", next_step="pass LIST=yes to list the tasks")
     positional, keywords = script.read_arguments(args)
+    places = (ROOT / "deploy" / "clusters" / cluster, Path(cluster).expanduser())
+    if any((place / VAULT_FILE).exists() for place in places):
+        load_deployed(cluster)  # a shared cluster's connection file is a cache, which this rebuilds
 
     def send() -> None:
         celery = client.connect(cluster=cluster)
