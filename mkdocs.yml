@@ -71,6 +71,7 @@ nav:
           - howto/local-servers.md
           - howto/hosts.md
           - howto/compose.md
+          - howto/plan.md
           - howto/release.md
       - Operate:
           - howto/operate.md

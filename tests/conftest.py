@@ -29,6 +29,7 @@ ALONE = {
     "integration/test_versions.py",
     "cluster/test_lab.py",
     "cluster/test_team.py",
+    "cluster/test_operators.py",
 }
 #: Files that share the Debian 14 lab. Tests in other files whose first parameter is `forky` join them.
 DEBIAN_14 = {"cluster/test_autoscale.py", "cluster/test_debian14.py", "cluster/test_move.py"}

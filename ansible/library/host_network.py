@@ -245,6 +245,8 @@ class HostNetwork:
     def _nft(self) -> str:
         """Return the path of nft. Raise HostNetworkError if nft or kernel support for it is missing."""
         nft: str | None = self._module.get_bin_path("nft")
+        if not nft and self._module.check_mode:  # a real run has installed the package by now
+            return "/usr/sbin/nft"
         problem = kernel_problem() if nft else "the package nftables is not installed"
         if problem or not nft:
             raise HostNetworkError(f"cannot set up the firewall: {problem}. Set `firewall: false` to skip it")
@@ -263,7 +265,9 @@ class HostNetwork:
         self._write(self._units / unit, texts[self._units / unit], 0o644)
         self._write(flush, texts[flush], 0o644)
         wanted = "".join(texts.values())
-        if not self._enabled(unit) or self._loaded_record(nft, wanted) != read(record):
+        if not (self._enabled(unit) and Path(nft).exists()) or self._loaded_record(nft, wanted) != read(
+            record
+        ):
             self.loaded = True
             self._systemctl("daemon-reload")
             self._systemctl("enable", unit)

@@ -42,6 +42,9 @@ options:
     description: Path on the host of a JSON file in RabbitMQ's export format.
     type: path
     required: true
+  content:
+    description: The JSON to use instead of the file's content, which may be outdated in check mode.
+    type: str
   port:
     description: The node's client port. The node is ready once it listens there.
     type: int
@@ -253,10 +256,10 @@ def reconcile(api: Api, wanted: Definitions, own_name: str, *, check_mode: bool)
     return difference.changes
 
 
-def read_definitions(path: str) -> dict[str, list[dict[str, Any]]]:
-    """Load a definitions file. Raise BrokerError if it is unreadable or has unknown sections."""
+def read_definitions(path: str, text: str | None = None) -> dict[str, list[dict[str, Any]]]:
+    """Load a definitions file, or `text`. Raise BrokerError if it is unreadable or has unknown sections."""
     try:
-        content = json.loads(Path(path).read_text(encoding="utf-8"))
+        content = json.loads(text or Path(path).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise BrokerError(f"cannot read the definitions file {path}: {error}") from None
     unknown = sorted(set(content) - set(KEYS))
@@ -271,6 +274,7 @@ def main() -> None:
         argument_spec={
             **CONNECTION,
             "definitions_file": {"type": "path", "required": True},
+            "content": {"type": "str", "no_log": True},
             "port": {"type": "int", "required": True},
         },
         supports_check_mode=True,
@@ -278,8 +282,9 @@ def main() -> None:
     options = module.params
     api = Api(options["url"], options["username"], options["password"], options["ca"])
     try:
-        wanted = read_definitions(options["definitions_file"])
-        waited = wait_for_node(api, options["port"], options["timeout"])
+        wanted = read_definitions(options["definitions_file"], options["content"])
+        # Check mode has not revived a node that is in maintenance mode.
+        waited = 0.0 if module.check_mode else wait_for_node(api, options["port"], options["timeout"])
     except BrokerError as error:
         module.fail_json(msg=with_node_log(str(error), options["log_file"]))
     try:

@@ -101,7 +101,8 @@ options:
     default: ""
 attributes:
   check_mode:
-    support: none
+    support: partial
+    description: Does not import the app, so RV(manifest) is returned only if an earlier import still applies.
 author:
   - clusterkit
 """
@@ -135,6 +136,10 @@ helpers_running:
   description: Whether a process already runs from the release's environment for Flower and the exporter.
   type: bool
   returned: success
+helpers:
+  description: The environment that Flower would get, relative to O(directory).
+  type: str
+  returned: in check mode, when the release lacks that environment
 import_failed:
   description: The app cannot be imported; C(stderr) has the reason.
   type: bool
@@ -210,6 +215,16 @@ class Release:
             self._install_app(parts[_DEPENDENCIES], folder)
         shutil.rmtree(folder)
         return []
+
+    def preview(self) -> dict[str, Any]:
+        """Return the module's result for check mode."""
+        parts, imported = self._missing_parts(), self.is_imported()
+        result: dict[str, Any] = {"changed": bool(parts) or not imported, "current": self.is_current()}
+        if imported:
+            result["manifest"] = json.loads(self.manifest.read_bytes())
+        if _HELPERS in parts:
+            result["helpers"] = str(parts[_HELPERS].environment.path.parent.relative_to(self._releases))
+        return result
 
     def _missing_parts(self) -> dict[str, _Part]:
         """Return the environments that the release has yet to link to, by the name of the link."""
@@ -397,11 +412,13 @@ def main() -> None:
             "interpreter": {"type": "str", "default": ""},
             "upload": {"type": "path"},
             "inline": {"type": "str", "default": "", "no_log": True},  # too long for a log
-        }
+        },
+        supports_check_mode=True,
     )
     umask = os.umask(0o022)  # all service users must be able to read the release
     try:
-        result = _apply(Release(module.params))
+        release = Release(module.params)
+        result = release.preview() if module.check_mode else _apply(release)
     except subprocess.CalledProcessError as error:
         stderr = error.stderr.decode(errors="replace")
         module.fail_json(msg=f"exit status {error.returncode}", stderr=stderr, import_failed=True)

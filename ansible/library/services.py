@@ -57,6 +57,15 @@ changed_paths:
   type: list
   elements: str
   returned: always
+summary:
+  description: The effect on each affected service, by its name without a slot. One of C(add), C(start),
+    C(restart), C(replace) and C(remove). Includes the steps in RV(pending) and RV(leaving).
+  type: dict
+  returned: always
+new:
+  description: Whether the host had no service of this set.
+  type: bool
+  returned: always
 started:
   description: Names of the services that were not running, or are new, and were started.
   type: list

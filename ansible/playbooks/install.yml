@@ -3,8 +3,9 @@
 #   cluster_release_sent   true: do not switch the `current` link yet
 #   cluster_required_tasks task names that the release must have
 #   cluster_known_queues   empty: accept any queue, because the queues will be derived from this import
+#   cluster_install_hosts  the hosts to install on (default: all that run the app)
 - name: Release
-  hosts: workers:schedulers:monitors
+  hosts: "{{ cluster_install_hosts | default('workers:schedulers:monitors') }}"
   gather_facts: false
   any_errors_fatal: true
   roles:

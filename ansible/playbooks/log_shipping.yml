@@ -10,6 +10,7 @@
     - name: Check whether log shipping is installed
       ansible.builtin.raw: test -e /etc/systemd/system/clusterkit-logs.service && echo yes || true
       register: log_shipping_before
+      check_mode: false
       changed_when: false
       when: cluster.tls and not cluster.logs
 

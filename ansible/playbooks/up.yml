@@ -1,5 +1,6 @@
 ---
-# Deploys or updates the cluster. Variables: those of servers.yml, and
+# Deploys or updates the cluster. `cluster plan` runs it in check mode, also on blank hosts.
+# Variables: those of servers.yml, and
 #   cluster_files        the cluster file of each role (clusterkit.runtime._config.cluster_file)
 #   cluster_release      the release id, and for each host the archive for its Python
 #   cluster_handover     the command that waits until new worker nodes are ready (role worker)

@@ -109,6 +109,11 @@ class LocalCluster:
         self.deployed = self.variables.read_text()
         return result
 
+    def plan(self, *, differs: bool = True) -> set[str]:
+        """Return the planned changes as "action kind name". Fail unless the exit code matches ``differs``."""
+        found = json.loads(self.make("cluster-plan", "JSON=1", code=17 if differs else 0).stdout)
+        return {f"{one['action']} {one['kind']} {one['name']}" for one in found["changes"]}
+
     def ensure_deployed(self, **changes: Any) -> None:
         """Deploy these settings, unless the cluster is already healthy with them: a deploy takes a minute."""
         self.settings(**changes)

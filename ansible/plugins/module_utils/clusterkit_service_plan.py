@@ -179,6 +179,17 @@ class Run:
             elif not self._backend.runs_as(service):
                 (self.changes.restarted if self._options["restart"] else self.changes.pending).add(name)
 
+    def summary(self) -> dict[str, str]:
+        """Return service name -> add, start, restart, replace or remove. Ignore retired slots."""
+        changes = self.changes
+        known = {base(name) for name, one in self._own.items() if one.mark != RETIRED}
+        found = dict.fromkeys(known - {base(service["name"]) for service in self.services}, "remove")
+        for name in map(base, {*changes.started, *changes.joining}):
+            found[name] = "start" if name in known else "add"
+        found |= {base(name): "replace" for name, old in changes.joining.items() if old}
+        found |= {base(name): "restart" for name in changes.restarted | changes.pending}
+        return dict(sorted(found.items()))
+
     def apply(self, *, check_mode: bool) -> dict[str, Any]:
         """Apply the planned changes, except in check mode, and return the module's result.
 
@@ -190,7 +201,7 @@ class Run:
         if not check_mode:
             self._stop_outgoing()
             self._start()
-        result = self.changes.result()
+        result = {**self.changes.result(), "summary": self.summary(), "new": not self._own}
         paths = self._backend.files.changed
         return {**result, "changed": result["changed"] or other or bool(paths), "changed_paths": paths}
 

@@ -36,8 +36,7 @@ class FakeBackend:
         return self.services[service["name"]][2]
 
 
-def plan(found: FakeBackend, *names: str, handover: bool = True) -> dict[str, Any]:
-    """Return the non-empty parts of the plan for running the services `names`."""
+def run_of(found: FakeBackend, *names: str, handover: bool = True) -> Any:
     defaults = {name: option.get("default") for name, option in SERVICE.items()}
     services = [{**defaults, "name": name, "command": "/bin/x", "handover": handover} for name in names]
     common = {
@@ -49,7 +48,12 @@ def plan(found: FakeBackend, *names: str, handover: bool = True) -> dict[str, An
         "keep_serving": False,
         "timeout": 1,
     }
-    result = Run(found, {**common, "services": services}).changes.result()
+    return Run(found, {**common, "services": services})
+
+
+def plan(found: FakeBackend, *names: str, handover: bool = True) -> dict[str, Any]:
+    """Return the non-empty parts of the plan for running the services `names`."""
+    result = run_of(found, *names, handover=handover).changes.result()
     return {key: value for key, value in result.items() if value and key != "changed"}
 
 
@@ -110,3 +114,18 @@ def test_backends_implement_protocol(backend: type) -> None:
         if not name.startswith("_"):
             wanted, actual = inspect.signature(method), inspect.signature(getattr(backend, name))
             assert list(actual.parameters.values()) == list(wanted.parameters.values()), name
+
+
+@pytest.mark.parametrize(
+    ("found", "summary"),
+    [
+        (FakeBackend(), {"w": "add"}),
+        (FakeBackend(w_b=(ACTIVE, STOPPED, True)), {"w": "start"}),
+        (FakeBackend(w=(ACTIVE, RUNNING, False)), {"w": "replace"}),
+        (FakeBackend(w=(ACTIVE, RUNNING, True), x_b=(ACTIVE, RUNNING, True)), {"x": "remove"}),
+        (FakeBackend(w=(RETIRED, STOPPED, False), w_b=(ACTIVE, RUNNING, True)), {}),
+        (FakeBackend(w=(ACTIVE, RUNNING, True), x=(RETIRED, STOPPED, False)), {}),
+    ],
+)
+def test_summary_names_services_and_omits_retired_slots(found: FakeBackend, summary: dict[str, str]) -> None:
+    assert run_of(found, "w").summary() == summary

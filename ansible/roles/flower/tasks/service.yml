@@ -25,4 +25,4 @@
   until: __flower_health.status == 200
   retries: 30
   delay: 1
-  when: service_result is changed
+  when: service_result is changed and not ansible_check_mode

@@ -2,8 +2,10 @@
 __flower_directory: "{{ flower_home }}/flower"
 __flower_config: "{{ __flower_directory }}/cluster.json"
 __flower_state: "{{ __flower_directory }}/state"
-# In a container, the environment is the release's directory `helpers`.
-__flower_places: "{{ __flower_found.stdout_lines | default([]) or [flower_release ~ '/helpers'] }}"
+# In a container, the environment is the release's directory `helpers`. In check mode, it may not be installed yet.
+__flower_places: >-
+  {{ [release_result.helpers] if release_result.helpers is defined
+  else __flower_found.stdout_lines | default([]) or [flower_release ~ '/helpers'] }}
 __flower_programs: "{{ flower_release_directory }}/{{ __flower_places | first }}/venv/bin"
 __flower_exporter_programs: "{{ flower_release_directory }}/{{ __flower_places | last }}/venv/bin"
 __flower_environment:

@@ -9,4 +9,4 @@
 
 - name: Install the packages
   ansible.builtin.include_tasks: install.yml
-  when: packages_result.missing | length > 0
+  when: packages_result.missing | length > 0 and not ansible_check_mode

@@ -27,7 +27,7 @@
   delay: 1
   when:
     - prometheus_files | length > 0
-    - service_result is changed
+    - service_result is changed and not ansible_check_mode
 
 # A signal, because enabling the HTTP reload endpoint would let any local user stop Prometheus.
 - name: Reload the configuration # noqa: no-handler

@@ -34,4 +34,4 @@
   until: __proxy_health.status == 403
   retries: 30
   delay: 1
-  when: service_result is changed
+  when: service_result is changed and not ansible_check_mode

@@ -13,7 +13,7 @@
   rabbitmq_node:
     state: startable
     directory: "{{ __rabbitmq_directory }}"
-    program: "{{ rabbitmq_server }}"
+    program: "{{ '' if ansible_check_mode else rabbitmq_server }}" # check mode has not installed it
     found: "{{ rabbitmq_members | map(attribute='name') | select('in', ansible_play_hosts) | map('extract', hostvars, '__rabbitmq_found') }}"
   args: "{{ __rabbitmq_member_arguments }}"
   when: not __rabbitmq_found.ready

@@ -20,6 +20,7 @@
     quiet: true
     that: release_queues | length == 0 or __release_lacks | length == 0
     fail_msg: "The release routes tasks to queues that do not exist: {{ __release_lacks | join(', ') }}."
+  when: release_result.manifest is defined # check mode does not import the app
 
 # Messages for a missing task would become dead letters.
 - name: Check that the release has the required tasks
@@ -27,6 +28,7 @@
     quiet: true
     that: __release_missing | length == 0
     fail_msg: "The release lacks these tasks: {{ __release_missing | join(', ') }}."
+  when: release_result.manifest is defined
 
 - name: Switch to the release
   ansible.builtin.import_tasks: switch.yml

@@ -1,6 +1,6 @@
 ---
 - name: Apply pending restarts
-  when: __valkey_pending | default([]) | length > 0
+  when: __valkey_pending | default([]) | length > 0 and not ansible_check_mode
   module_defaults:
     valkey_cluster: "{{ __valkey_module }}"
   block:

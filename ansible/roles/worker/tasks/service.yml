@@ -22,7 +22,7 @@
         backend: "{{ service_backend }}"
         home: "{{ service_home }}"
         pids: "{{ service_result.pids }}"
-      when: __worker_unverified | length > 0 and __worker_replacing
+      when: __worker_unverified | length > 0 and __worker_replacing and not ansible_check_mode
   rescue:
     # Empty if the failure was on another host.
     - name: Record the failure
@@ -54,7 +54,7 @@
     public: false
   vars:
     service_names: "{{ __worker_joining | map(attribute='name') }}"
-  when: __worker_joining | length > 0
+  when: __worker_joining | length > 0 and not ansible_check_mode
 
 # Last: the nodes that take over their queues may be on another host.
 - name: Stop the nodes that are no longer in the inventory
@@ -66,4 +66,4 @@
     service_user: "{{ worker_user }}"
     service_list: "{{ __worker_services }}"
     service_directories: "{{ __worker_directories + __worker_writable }}"
-  when: service_result.leaving | default([]) | length > 0 and not worker_keep_removed
+  when: service_result.leaving | default([]) | length > 0 and not worker_keep_removed and not ansible_check_mode

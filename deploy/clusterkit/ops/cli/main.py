@@ -31,6 +31,7 @@ from clusterkit.ops.cli import (
     lab,
     metrics,
     options,
+    plan,
     producer,
     queue,
     release,
@@ -72,7 +73,8 @@ EXIT_CODES = """
 Exit codes: 0 success; 2 usage error; 3 invalid inventory; 4 preflight failed (nothing was changed);
 5 deployment failed; 6 cluster unreachable; 7 cluster unhealthy; 8 release failed; 9 task failed;
 10 unknown task; 11 result timed out; 12 publish not confirmed; 13 no such cluster;
-14 task rejected by the broker; 15 comparison failed; 16 permission denied; 130 interrupted.
+14 task rejected by the broker; 15 comparison failed; 16 permission denied; 17 changes pending (plan);
+130 interrupted.
 """
 
 #: Seconds between updates of `status --watch`.
@@ -155,6 +157,9 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
         print_json({name: facts.to_ansible() for name, facts in found.items()})
     else:
         views.show_preflight(loaded, found, stdout)
+
+
+cluster_commands.command()(plan.plan)
 
 
 @cluster_commands.command()

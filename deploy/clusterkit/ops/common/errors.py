@@ -53,3 +53,9 @@ class ComparisonError(ClusterkitError):
     """In `make compare`, a benchmark failed or returned different results than a plain Python loop."""
 
     exit_code = 15
+
+
+class ChangesPendingError(ClusterkitError):
+    """`make cluster-plan` succeeded, and found that a deployment would change the cluster."""
+
+    exit_code = 17

@@ -44,7 +44,10 @@ class _Phase:
 
 
 class Progress:
-    """A context manager that displays the progress of ``phases``, given in the order they run."""
+    """A context manager that displays the progress of ``phases``, given in the order they run.
+
+    ``changed`` is the label of a step that reports a change.
+    """
 
     def __init__(
         self,
@@ -52,7 +55,9 @@ class Progress:
         phases: Sequence[str],
         console: Console,
         clock: Callable[[], float] = time.monotonic,
+        changed: str = "changed",
     ) -> None:
+        self._changed = changed
         self._clock = clock
         self._lock = threading.RLock()
         self._waits = Waits()
@@ -130,7 +135,7 @@ class Progress:
                 self._current.changes += 1
             self._reset_idle_timer()
             if not self._live:
-                self._print(f"  {'changed' if changed else 'ok':7} {what}")
+                self._print(f"  {self._changed if changed else 'ok':7} {what}")
 
     def notify(self, *remarks: str) -> None:
         """Print notices that stay visible after the command finishes."""
@@ -214,7 +219,7 @@ class Progress:
             return self._spinner, Text(phase.name, style="bold"), took, _one_line(phase.doing, "cyan")
         if phase.failed:
             return Text("✘", style="red"), Text(phase.name), took, _one_line(phase.doing, "red")
-        summary = f"{phase.changes} changed" if phase.changes else "unchanged"
+        summary = f"{phase.changes} {self._changed}" if phase.changes else "unchanged"
         return Text("✔", style="green"), Text(phase.name), took, Text(summary, style="dim")
 
 

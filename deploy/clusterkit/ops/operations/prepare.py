@@ -66,7 +66,7 @@ def prepare(
         PreflightError, ReleaseError: a check failed, or the release is unavailable; nothing was changed.
     """
     with servers.prefetched(cluster):
-        hosts, built = _check_and_build(cluster, progress, release_id, app_only=app_only)
+        hosts, built = check_and_build(cluster, progress, release_id, app_only=app_only)
         progress.notify(*servers.provide(cluster, progress.doing))
     keys = Credentials.load(cluster)
     keys.write_operator_file(cluster)
@@ -91,9 +91,10 @@ def derive_queues(cluster: Cluster, ready: Prepared, progress: Progress) -> Clus
     return cluster
 
 
-def _check_and_build(
+def check_and_build(
     cluster: Cluster, progress: Progress, release_id: str, *, app_only: bool
 ) -> tuple[dict[str, HostFacts], release.Release]:
+    """Return the hosts' facts and the release. This is the part of `prepare` that writes only to caches."""
     current = Record.load(cluster).current
     expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
     checked, steps = threading.Event(), [""]

@@ -100,6 +100,16 @@ class PlaybookError(DeployError):
         self.plays = plays
 
 
+@dataclass(frozen=True)
+class Step:
+    """The result of a task on a host, with the name of the task's module."""
+
+    task: str
+    module: str
+    host: str
+    result: dict[str, Any]
+
+
 @dataclass
 class Outcome:
     """The results of a playbook run by task name and host, with its failures and task timings."""
@@ -109,6 +119,8 @@ class Outcome:
     ran: list[TaskRun] = field(default_factory=list)
     plays: int = 0
     """Number of plays that started before the first failure; each `serial` batch counts as one."""
+    steps: list[Step] = field(default_factory=list)
+    """Every successful task in order. ``results`` has only the last of several tasks with the same name."""
 
     def all(self) -> list[dict[str, Any]]:
         """Return every result of every task on every host."""
@@ -254,6 +266,15 @@ def preloaded(
             pending.cancel()
 
 
+def check(
+    cluster: Cluster, playbook: str, variables: dict[str, Any], progress: Progress | None = None
+) -> Outcome:
+    """Run ``playbook`` in Ansible's check mode, which changes nothing. Raise the same errors as `run`."""
+    pending: Future[str] = Future()
+    pending.set_result(json.dumps(variables))
+    return _run(cluster, playbook, pending, progress, options=("--check",))
+
+
 def _check_hosts(cluster: Cluster, playbook: str, variables: dict[str, Any]) -> None:
     shared.check(cluster)
     # Every command that changes hosts holds the lock. The preflight includes this check.
@@ -269,6 +290,7 @@ def _run(  # noqa: PLR0913 - options by name
     *,
     partial: bool = False,
     canceled: Callable[[], bool] | None = None,
+    options: tuple[str, ...] = (),
 ) -> Outcome:
     import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
 
@@ -288,7 +310,7 @@ def _run(  # noqa: PLR0913 - options by name
                 ident=run_id,
                 binary=sys.executable,
                 inventory=str(cluster.directory),
-                cmdline=shlex.join([*command, "--extra-vars", f"@{pipe}"]),
+                cmdline=shlex.join([*command, *options, "--extra-vars", f"@{pipe}"]),
                 envvars={**_environment(cluster), orphans.RUN: run_id},
                 event_handler=listener.handle,
                 cancel_callback=canceled,
@@ -405,6 +427,7 @@ class _Listener:
             self._outcome.plays += 1
         elif kind == "runner_on_ok":
             self._outcome.results.setdefault(data["task"], {})[host] = data["res"]
+            self._outcome.steps.append(Step(data["task"], data.get("task_action", ""), host, data["res"]))
             self._outcome.ran.append(TaskRun.of(data))
         elif kind in _FAILED and not data.get("ignore_errors"):
             result = data["res"]

@@ -32,16 +32,23 @@ class VariableChanges:
     before: Digests
     now: Digests
 
+    def _services(self) -> list[str]:
+        return [name for name in self.now if self.before.get(name, self.now[name]) != self.now[name]]
+
+    def actions(self) -> dict[str, str]:
+        """Return variable name -> add, change or remove, sorted by name."""
+        changes: dict[str, str] = {}
+        for service in self._services():
+            before, now = self.before[service], self.now[service]
+            changes |= dict.fromkeys(before.keys() - now.keys(), "remove")
+            changes |= dict.fromkeys(now.keys() - before.keys(), "add")
+            changes |= {name: "change" for name in before.keys() & now if before[name] != now[name]}
+        return dict(sorted(changes.items()))
+
     def remarks(self) -> list[str]:
         """Return one message, in a list, that names the changed variables and their services; [] if none."""
-        changes: dict[str, str] = {}
-        services = [name for name in self.now if self.before.get(name, self.now[name]) != self.now[name]]
-        for service in services:
-            before, now = self.before[service], self.now[service]
-            changes |= {name: f"{name} was removed" for name in before.keys() - now.keys()}
-            changes |= {name: f"{name} is new" for name in now.keys() - before.keys()}
-            changes |= {name: f"{name} changed" for name in before.keys() & now if before[name] != now[name]}
-        listed = ", ".join(changes[name] for name in sorted(changes))
+        words, services = {"add": "is new", "change": "changed", "remove": "was removed"}, self._services()
+        listed = ", ".join(f"{name} {words[action]}" for name, action in self.actions().items())
         return [f"the app's variables: {listed}; restarting: {', '.join(services)}"] if services else []
 
     def save(self) -> None:

@@ -11,6 +11,7 @@ import fcntl
 import os
 import stat
 import subprocess
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from pathlib import Path
@@ -33,6 +34,7 @@ ENCRYPTED: Final = b"$ANSIBLE_VAULT;"
 _READABLE_BY_OTHERS = 0o077
 _FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o700
+_read_only: ContextVar[bool] = ContextVar("read_only", default=False)
 
 
 @dataclass(frozen=True)
@@ -226,12 +228,24 @@ def locked(directory: Path) -> Iterator[None]:
         os.close(handle)
 
 
+@contextlib.contextmanager
+def read_only() -> Iterator[None]:
+    """Disable `write_private` during the block, so that generated passwords and keys stay in memory."""
+    token = _read_only.set(True)
+    try:
+        yield
+    finally:
+        _read_only.reset(token)
+
+
 def write_private(path: Path, content: bytes) -> None:
     """Replace ``path`` atomically with ``content``, with mode 0600.
 
     The caller must hold the directory's lock, because the temporary file has a fixed name. With a fixed name,
     the next write overwrites any temporary file that a killed process left behind.
     """
+    if _read_only.get():
+        return
     partial = path.with_name(f".{path.name}.part")
     try:
         with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, _FILE_MODE), "wb") as file:

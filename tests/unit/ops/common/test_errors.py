@@ -38,6 +38,7 @@ def test_ops_exit_codes_are_stable() -> None:
         ops.ClusterUnhealthyError: 7,
         ops.ReleaseError: 8,
         ops.ComparisonError: 15,
+        ops.ChangesPendingError: 17,
     } == {kind: kind.exit_code for kind in kinds() if kind.__module__ == ops.__name__}
 
 

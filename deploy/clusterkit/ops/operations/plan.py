@@ -1,0 +1,143 @@
+"""Predict what `cluster up` would change, by running its playbook in Ansible's check mode."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+from clusterkit.ops.build import release
+from clusterkit.ops.common.errors import DeployError, ReleaseError
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import addresses, routes
+from clusterkit.ops.operations import extra_vars, plan_changes, prepare
+from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.plan_changes import Change
+from clusterkit.ops.remote import playbook
+from clusterkit.ops.state import app_environment, variable_changes, vault
+from clusterkit.ops.state.releases import Record
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The release that `up` would deploy, its changes, and notes on what the plan could not determine."""
+
+    cluster: str
+    release: str
+    changes: list[Change]
+    notes: list[str]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the plan as a JSON-serializable dict."""
+        return asdict(self)
+
+
+def plan(cluster: Cluster, console: Console) -> Plan:
+    """Return what `up` would change. Take no lock, and write only to caches.
+
+    Raises:
+        PreflightError, ReleaseError, DeployError: `up` would fail too, or a host is unreachable.
+    """
+    environment = app_environment.load(cluster)
+    # Checking `rabbitmq_packages` would upload them to new brokers.
+    cluster = addresses.resolved(cluster).model_copy(update={"rabbitmq_packages": ""})
+    record = Record.load(cluster)
+    pinned = record.pinned(cluster)
+    notes = [pinned.why_pinned()] if pinned else []
+    phases = [prepare.PREFLIGHT, prepare.BUILD, *playbook.phases(cluster, "up")]
+    title = f"cluster {cluster.name}: plan"
+    with vault.read_only(), Progress(title, phases, console, changed="pending") as progress:
+        hosts, built = prepare.check_and_build(cluster, progress, pinned.id if pinned else "", app_only=False)
+        keys = Credentials.load(cluster)
+        variables = extra_vars.for_release(cluster, keys, environment, built, hosts)
+        if cluster.derivation:
+            manifest = _manifest(cluster, variables, progress, pinned=bool(pinned))
+            if manifest:
+                cluster = routes.derived(cluster, manifest, progress.notify)
+                variables = extra_vars.for_release(cluster, keys, environment, built, hosts)
+            else:
+                notes.append("the app's queues are unknown, so the deployment may add other queues")
+        outcome = playbook.check(cluster, "up", variables, progress)
+    if not _cached_manifest(outcome):
+        notes.append(
+            "the hosts have not imported the app with these settings; the deployment is refused if the import"
+            " fails, a task was removed or a task's queue is missing"
+        )
+    if record.current and not plan_changes.compared_definitions(outcome):
+        notes.append(
+            "the first broker is stopped or refused the login, so queues and users were not compared"
+        )
+    edited = variable_changes.compare(cluster, environment, keys.secrets).actions()
+    changes = [
+        *_release_changes(cluster, record, built.id, outcome),
+        *(Change(action, "variable", name) for name, action in edited.items()),
+        *plan_changes.of_hosts(cluster, hosts, outcome, variables["cluster_operators"]),
+    ]
+    if not record.current and not plan_changes.compared_definitions(outcome):
+        changes += [Change("add", "queue", name) for name in cluster.queues]
+    return Plan(cluster.name, built.id, plan_changes.merged(changes), notes)
+
+
+def _release_changes(
+    cluster: Cluster, record: Record, release_id: str, outcome: playbook.Outcome
+) -> Iterator[Change]:
+    current = record.current.id if record.current else ""
+    detail = f"replaces {current}" if current not in {"", release_id} else ""
+    for host, result in outcome.of(playbook.Task.INSTALL_RELEASE).items():
+        if current != release_id or not result["current"]:
+            yield Change("deploy", "release", release_id, (host,), detail)
+    if not record.pinned(cluster) and record.needs_hooks(release_id, cluster.hooks.steps()):
+        # Not the commands, which may contain a token.
+        names = ("before_release", "after_release")
+        yield from (Change("run", "hook", name) for name in names if getattr(cluster.hooks, name))
+
+
+def _cached_manifest(outcome: playbook.Outcome) -> dict[str, Any] | None:
+    results = outcome.of(playbook.Task.INSTALL_RELEASE).values()
+    return next((result["manifest"] for result in results if "manifest" in result), None)
+
+
+def _manifest(
+    cluster: Cluster, variables: dict[str, Any], progress: Progress, *, pinned: bool
+) -> dict[str, Any] | None:
+    """Return the app's manifest from a host that has it, else from an import on this machine, else None."""
+    variables = {**variables, "cluster_release_sent": True, "cluster_known_queues": []}
+    progress.doing("finding the app's queues")
+    found = _cached_manifest(playbook.check(cluster, "install", variables))
+    if found or pinned:  # a pinned release is not built from the app's source
+        return found
+    try:
+        return _import_here(cluster, variables, progress)
+    except (ReleaseError, DeployError) as error:  # the hosts may have a library that this machine lacks
+        progress.notify(f"cannot import the app on this machine: {error}")
+        return None
+
+
+def _import_here(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> dict[str, Any]:
+    """Install the release into a cache on this machine, as if on a worker host, and return its manifest."""
+    # Its state directory is inside the cluster's: an archive for this machine must not count as a host's.
+    here = cluster.model_copy(update={"name": f"{cluster.name}/plan", "service_backend": "supervisor"})
+    host, target = cluster.group("workers")[0], release.own_target()
+    archive = variables["cluster_release"]["archives"][host]
+    if not archive.endswith(f"-{target}.tar"):
+        archive = str(release.build(here, {target}, progress.doing).archives[target])
+    overrides = {
+        "ansible_connection": "local",
+        "ansible_become": False,
+        "ansible_python_interpreter": sys.executable,
+        "ansible_remote_tmp": str(here.state_dir / "tmp"),
+        "cluster_install_hosts": host,
+        "release_archive": archive,
+        "release_directory": str(here.state_dir / "releases"),
+        "release_helpers": False,
+        "release_keep": 1,
+        "release_user": "",
+    }
+    return playbook.run(here, "install", {**variables, **overrides}).manifest()

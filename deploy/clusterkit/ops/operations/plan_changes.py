@@ -1,0 +1,141 @@
+"""Describe the results of a check-mode run in the user's terms.
+
+The Ansible modules decide what changes. This module only names their findings, and never reads file contents.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from clusterkit.ops.config.host_requirements import HostFacts
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.remote.playbook import Outcome, Step
+
+#: The kinds of change, in the order of the output.
+KINDS: Final = (
+    *("host", "release", "hook", "variable", "broker", "result store", "worker node", "service", "queue"),
+    *("broker user", "broker setting", "certificate", "firewall", "package", "file", "step"),
+)
+_SERVERS: Final = {"rabbitmq": "broker", "valkey": "result store"}
+#: A line of `changes` of the module `rabbitmq_definitions`.
+_DEFINITION: Final = re.compile(r"(.+?)(?: in /)? (is missing|is not in the definitions|has a different .+)")
+#: The service manager's own files, and those of the firewall's units.
+_MANAGER_FILE: Final = re.compile(r"/etc/(systemd|clusterkit)|supervisor/")
+
+
+@dataclass(frozen=True)
+class Change:
+    """One change, such as `replace`, `worker node`, `cpu`. ``hosts`` is empty for a cluster-wide change."""
+
+    action: str
+    kind: str
+    name: str
+    hosts: tuple[str, ...] = ()
+    detail: str = ""
+
+
+def merged(changes: Iterable[Change]) -> list[Change]:
+    """Return ``changes`` sorted by kind and name, with one entry for the same change on several hosts."""
+    hosts: dict[Change, set[str]] = {}
+    for change in changes:
+        hosts.setdefault(replace(change, hosts=()), set()).update(change.hosts)
+    found = (replace(change, hosts=tuple(sorted(names))) for change, names in hosts.items())
+    return sorted(found, key=lambda one: (KINDS.index(one.kind), one.name, one.action))
+
+
+def compared_definitions(outcome: Outcome) -> bool:
+    """Return whether a broker was running, so that its queues and users could be compared."""
+    return any(step.module == "rabbitmq_definitions" for step in outcome.steps)
+
+
+def of_hosts(
+    cluster: Cluster, hosts: Mapping[str, HostFacts], outcome: Outcome, operators: Sequence[str]
+) -> Iterator[Change]:
+    """Yield the changes in ``outcome``, except the release's. ``operators`` are the networks to admit."""
+    for host, facts in hosts.items():
+        yield from (Change("add", "package", name, (host,)) for name, at in facts.programs.items() if not at)
+    marker = str(cluster.home / "cluster")
+    new = {step.host for step in outcome.steps if marker in step.result.get("changed_paths", ())}
+    new -= {host for host, facts in hosts.items() if facts.running}
+    yield from (Change("add", "host", host, detail=", ".join(cluster.hosts[host].groups)) for host in new)
+    for step in outcome.steps:
+        if step.module == "services":
+            yield from _services(cluster, step)
+        elif step.result.get("changed") and not (step.host in new and "changed_paths" in step.result):
+            yield from _other(cluster, step, operators)
+
+
+def _other(cluster: Cluster, step: Step, operators: Sequence[str]) -> Iterator[Change]:
+    paths = step.result.get("changed_paths", [])
+    if step.module == "rabbitmq_definitions":
+        yield from definitions(cluster, step.result["changes"])
+    elif step.module == "rabbitmq_queues":
+        # Leaders move in normal operation, so rebalancing them is no difference from the inventory.
+        lines = (line for line in step.result["changes"] if not line.startswith("leaders "))
+        yield from (Change("change", "broker setting", line) for line in lines)
+    elif step.module == "host_network" and step.result["loaded"]:
+        yield Change(
+            "change", "firewall", "rules", (step.host,), f"operators: {', '.join(operators) or 'none'}"
+        )
+        yield from (one for one in _files(cluster, step) if not _MANAGER_FILE.match(one.name))
+    elif paths:
+        yield from _files(cluster, step)
+    elif step.module != "release_install":
+        yield Change("run", "step", step.task, (step.host,))
+
+
+def _services(cluster: Cluster, step: Step) -> Iterator[Change]:
+    result = step.result
+    summary: dict[str, str] = result["summary"]
+    for name, action in summary.items():
+        kind = "worker node" if name.startswith("worker-") else _SERVERS.get(name, "service")
+        yield Change(action, kind, name.removeprefix("worker-"), (step.host,))
+    if summary and result["new"]:
+        return
+    # The next deployment after a handover deletes the definitions of the old worker nodes.
+    explained = bool(summary or result["removed"] or result["retired"])
+    for change in _files(cluster, step):
+        is_new_node = change.action == "resize" and summary.get(f"worker-{change.name}") == "add"
+        if not is_new_node and not (explained and _MANAGER_FILE.match(change.name)):
+            yield change
+    if result["changed"] and not explained and not result["changed_paths"]:
+        yield Change("run", "step", step.task, (step.host,), "enables a unit or creates a user")
+
+
+def _files(cluster: Cluster, step: Step) -> Iterator[Change]:
+    for path in step.result["changed_paths"]:
+        name = path.removeprefix(f"{cluster.home}/")
+        if size := re.fullmatch(r"worker/sizes/(.+)\.json", name):
+            yield Change("resize", "worker node", size[1], (step.host,))
+        elif service := re.fullmatch(r"(\w+)/tls/\w+\.pem", name):
+            yield Change("change", "certificate", service[1], (step.host,))
+        else:
+            yield Change("change", "file", name, (step.host,))
+
+
+def definitions(cluster: Cluster, lines: Iterable[str]) -> Iterator[Change]:
+    """Yield the changes for the ``lines`` that the module `rabbitmq_definitions` reports."""
+    found = [_definition(cluster, line) for line in lines]
+    added = {(one.kind, one.name) for one in found if one.action == "add"}
+    yield from (one for one in found if one.action == "add" or (one.kind, one.name) not in added)
+
+
+def _definition(cluster: Cluster, line: str) -> Change:
+    parts = _DEFINITION.fullmatch(line)
+    subject, how = parts.groups() if parts else (line, "")
+    action = {"is missing": "add", "is not in the definitions": "remove"}.get(how, "change")
+    match subject.split():
+        case ["queue", name]:
+            return Change(action, "queue", name)
+        case ["user", name]:
+            return Change(action, "broker user", name)
+        case ["permission", name] | ["topic", "permission", name]:
+            return Change("change", "broker user", name, detail="permissions")
+        case ["policy" as part, name] | ["binding" as part, _, "->", name, *_] if name in cluster.queues:
+            return Change("change", "queue", name, detail=part)
+    return Change(action, "broker setting", subject)
