@@ -105,7 +105,10 @@ def restore(
 
     content = backups.read(file, _vault(password_file, new=False))
     directory = _directory(cluster, content.cluster)
-    described = load(str(directory), secrets=False) if keep_inventory else backups.load_cluster(content, ROOT)
+    if keep_inventory:
+        described = load(str(directory), secrets=False)
+    else:
+        described = backups.load_cluster(content, ROOT, directory)
     found = backups.conflicts(content, directory, described.state_dir, keep_inventory=keep_inventory)
     if found and not force:
         raise BadInputError(

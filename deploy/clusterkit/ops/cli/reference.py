@@ -157,7 +157,8 @@ An unknown key is an error.
 
 A worker node (or node) is one Celery worker, and a slot is its capacity for one running task. A release is
 one built version of your app. The result store is the Valkey or Redis result backend. The control machine is
-where you run `make`, and the checkout is its copy of the clusterkit repository. "Requires systemd" means that
+where you run clusterkit, and the project root is the folder with `deploy/clusters/`.
+"Requires systemd" means that
 a key works only with `service_backend: systemd`, and likewise for "Requires supervisor". An empty default
 means that the key is unset, or that its description gives the default.
 """

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import deprecated, host_groups, omitted, rules
+from clusterkit.ops.inventory import deprecated, host_groups, omitted, paths, rules
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
@@ -48,12 +48,13 @@ _INVENTORY_FOLDERS = ("group_vars", "host_vars")
 _KNOWN_ENTRIES = (HOSTS_FILE, SCALED_FILE, SECRETS_FILE, VAULT_FILE, *_INVENTORY_FOLDERS)
 
 
-def load(cluster: str | Path, root: Path) -> Cluster:
+def load(cluster: str | Path, root: Path, original: Path | None = None) -> Cluster:
     """Load and validate an inventory of the project ``root``.
 
     ``cluster`` is a directory name in `deploy/clusters/` or the path of an inventory directory. Settings come
     from group_vars/all.yml, or from the files in group_vars/all/ in name order. As in Ansible, a later file
-    replaces a whole top-level key.
+    replaces a whole top-level key. For a temporary copy of an inventory, ``original`` is the directory that
+    its relative paths start from.
 
     Raises:
         NoClusterError: The inventory does not exist.
@@ -61,7 +62,7 @@ def load(cluster: str | Path, root: Path) -> Cluster:
     """
     root = root.resolve()
     directory = _find(cluster, root)
-    return _Loader(directory, root).load()
+    return _Loader(directory, root, original or directory).load()
 
 
 def clusters(root: Path) -> list[str]:
@@ -95,8 +96,9 @@ def _find(cluster: str | Path, root: Path) -> Path:
 
 
 class _Loader:
-    def __init__(self, directory: Path, root: Path) -> None:
+    def __init__(self, directory: Path, root: Path, original: Path) -> None:
         self.directory = directory
+        self.original = original
         self.root = root
         self.problems: list[Problem] = []
         self.warnings: list[Problem] = []
@@ -205,7 +207,8 @@ class _Loader:
             group: tuple(host for host in hosts if host not in groups.scaled)
             for group, hosts in groups.members.items()
         }
-        written = rules.RawSettings(self.raw, members, tuple(groups.hosts), self.root)
+        paths.rebase(self.raw, self.original, self.root)
+        written = rules.RawSettings(self.raw, members, tuple(groups.hosts), self.root, self.original)
         self._add(deprecated.conflicts(written))
         for path, message in deprecated.migrate(written):
             self._warn(self._position(path), path, message)

@@ -45,12 +45,13 @@ _PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "max_wait
 
 @dataclass(frozen=True)
 class RawSettings:
-    """The unvalidated inventory settings from YAML. Also holds the hosts and the repository root."""
+    """The unvalidated inventory settings from YAML. Also holds the hosts and the bases of paths."""
 
     raw: dict[str, Any]
     members: dict[str, tuple[str, ...]]
     hosts: tuple[str, ...]
     root: Path
+    directory: Path
 
     def get(self, key: str, kind: type) -> Any:
         """Return the setting ``key`` or its default. Return None if the value is not of the type ``kind``."""
@@ -343,6 +344,8 @@ def _app_source_exists(written: RawSettings) -> Iterator[Finding]:
         return
     location = Path(app_source(source, written.root).location)
     if not location.exists():
+        if source.startswith("../../"):  # probably meant to lead out of the inventory
+            location = Path(app_source(source, written.directory).location)
         yield ("app_source",), f"{source!r} not found: {location} does not exist{version_hint(found)}"
     elif location.is_file() and location.suffix != ".whl":
         yield ("app_source",), f"{source!r} must be a project directory or a wheel (.whl)"

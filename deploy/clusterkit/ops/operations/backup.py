@@ -205,8 +205,8 @@ def _are_secrets(content: bytes) -> bool:
         return False
 
 
-def load_cluster(backup: Backup, root: Path) -> Cluster:
-    """Load and validate the inventory in ``backup``.
+def load_cluster(backup: Backup, root: Path, directory: Path | None = None) -> Cluster:
+    """Load and validate the inventory in ``backup``, with paths relative to its future ``directory``.
 
     Raises:
         InventoryError: the inventory is invalid, or this version of clusterkit does not support it.
@@ -220,7 +220,7 @@ def load_cluster(backup: Backup, root: Path) -> Cluster:
         shutil.rmtree(scratch, ignore_errors=True)
         scratch.mkdir(mode=0o700)
         _write_inventory(backup, scratch / backup.cluster)
-        return loader.load(scratch / backup.cluster, root)
+        return loader.load(scratch / backup.cluster, root, directory)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
         os.close(lock)

@@ -53,10 +53,11 @@ class Settings(Model):
     `mycompany.worker:app`."""
 
     app_source: AppLocation = "."
-    """Location of the app: a path (relative to the checkout), a wheel file, a git URL
+    """Location of the app: a path, a wheel file, a git URL
     (`git+https://server/project@tag#subdirectory=worker`), or a requirement with a version
     (`apache-superset==6.1.0`). Append extras as for pip: `../mycompany[worker]`. A list may have several
-    requirements, and one path, wheel or git URL."""
+    requirements, and one path, wheel or git URL. A path is
+    relative to the inventory directory, or else to the project root."""
 
     dependency_overrides: Requirements = ()
     """Requirements, such as `redis==5.2.1`, that replace every other requirement for the same package,
@@ -94,7 +95,7 @@ class Settings(Model):
 
     home: Path = Field(default=SYSTEM_HOME, strict=False)
     """Directory for all of the cluster's files. With systemd, it is always `/opt/clusterkit`. With
-    supervisor, you can set a path relative to the checkout; the default is `.cluster/<cluster name>`."""
+    supervisor, you can set a path relative to the project root; the default is `.cluster/<cluster name>`."""
 
     bind_address: IpAddress = "127.0.0.1"
     """IP address that the services listen on. Requires supervisor; with systemd, each host listens on its own
@@ -182,8 +183,8 @@ class Settings(Model):
     """Receivers of alerts; requires `prometheus: true`. If unset, alerts appear only in Prometheus."""
 
     rabbitmq_packages: str = ""
-    """Source of a newer RabbitMQ than the distribution provides: a directory of `.deb` files (relative to the
-    checkout), or an apt source (a `deb` line or the contents of a `.sources` file). Requires systemd."""
+    """Source of a newer RabbitMQ than the distribution provides: a directory of `.deb` files (a path as in
+    `app_source`), or an apt source (a `deb` line or the contents of a `.sources` file). Requires systemd."""
 
     allow_untested: bool = False
     """Allow a RabbitMQ version newer than any that clusterkit was tested with."""

@@ -1,0 +1,42 @@
+"""Resolve the paths in an inventory, which are relative to the inventory directory or to the project root.
+
+The model has them relative to the project root, so that the release history is valid in every clone.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from clusterkit.ops.inventory import project_root
+from clusterkit.ops.inventory.model.app import app_source, joined, locations
+from clusterkit.ops.inventory.model.settings import is_apt_source
+
+#: A folder with one of these files is a Python project.
+PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "requirements.txt")
+
+
+def rebase(raw: dict[str, Any], inventory: Path, root: Path) -> None:
+    """Make the paths in the settings ``raw`` relative to ``root``. Leave invalid values for validation."""
+    source = joined(raw.get("app_source"))
+    found = locations(source) if isinstance(source, str) else []
+    if len(found) == 1 and found[0] and ":" not in found[0]:
+        parsed = app_source(source, root)
+        written = found[0].removesuffix(parsed.extras)
+        if (path := _from_root(written, inventory, root, PROJECT_FILES)) != written:
+            raw["app_source"] = [*parsed.requirements, path + parsed.extras]
+    packages = raw.get("rabbitmq_packages")
+    if packages and isinstance(packages, str) and not is_apt_source(packages):
+        raw["rabbitmq_packages"] = _from_root(packages, inventory, root, ("*.deb",))
+
+
+def _from_root(written: str, inventory: Path, root: Path, contents: tuple[str, ...]) -> str:
+    """Return ``written`` relative to ``root``. If both readings exist, prefer a folder with ``contents``."""
+    near, far = ((base / Path(written).expanduser()).resolve() for base in (inventory, root))
+    if near in {far, inventory} or not near.exists():
+        return written
+    # Up to version 0.3, every path was relative to clusterkit's checkout. Those paths keep their meaning.
+    places = (far, near) if project_root.is_kit(root) else (near, far)
+    best = max(places, key=lambda place: (any(any(place.glob(one)) for one in contents), place.exists()))
+    return written if best == far else os.path.relpath(near, root)
