@@ -65,7 +65,7 @@ def backup(
                 "bytes": path.stat().st_size,
                 "schedule": len(made.schedule),
                 "queues": len(made.definitions["queues"]),
-                "files": [*made.inventory, *made.state],
+                "files": [*made.inventory, *made.shared, *made.state],
             }
         )
         return

@@ -15,10 +15,13 @@ from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory import deprecated, host_groups, omitted, paths, rules
+from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
+from clusterkit.ops.inventory.model.fields import KIT_VERSION, SHARED_FILE
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
 from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, format_path, read
+from clusterkit.runtime import __version__
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import NoClusterError
 
@@ -111,7 +114,9 @@ class _Loader:
         self._check_directory()
         groups = self._read_hosts()
         self._read_other_variables()
-        settings = self._read_settings(groups) if self._read_all_variables() else None
+        readable = self._read_all_variables() and self._read_shared()
+        self._check_version()
+        settings = self._read_settings(groups) if readable else None
         if self.problems or settings is None:
             raise self._error()
         return self._cluster(settings, groups)
@@ -188,6 +193,58 @@ class _Loader:
             self.positions = {path: place for path, place in self.positions.items() if path[:1] != (key,)}
             self.raw[key] = value
         self.positions |= document.positions
+
+    def _read_shared(self) -> bool:
+        """Add the settings of the file that `extends` names; return whether that file could be read."""
+        name = self.raw.get("extends", "")
+        if name == "":
+            return True
+        if not isinstance(name, str) or not SHARED_FILE.fullmatch(name):
+            self._add([(("extends",), "must name a YAML file beside the inventory, such as ../shared.yml")])
+            return False
+        document = read(self.directory.parent / Path(name).name)
+        self.problems += document.problems
+        if document.problems:
+            return False
+        if document.encrypted or not isinstance(document.data, dict | None):
+            self._report(document.file, "must be an unencrypted mapping: `key: value` lines")
+            return False
+        self._inherit(document)
+        return True
+
+    def _inherit(self, shared: Document) -> None:
+        # By name, so that a cluster can replace a shared plain variable with a secret, or the reverse.
+        own = {name for key in APP_VARIABLES if isinstance(self.raw.get(key), dict) for name in self.raw[key]}
+        for key, value in (shared.data or {}).items():
+            if key == "extends" or key.startswith("ansible_"):
+                message = "has no effect in a shared file: move it to each cluster's group_vars/all.yml"
+                self.problems.append(Problem(shared.positions[(key,)], (key,), message))
+                continue
+            mine = self.raw.get(key)
+            if key in APP_VARIABLES and isinstance(value, dict) and isinstance(mine, dict | None):
+                self.raw[key] = {name: one for name, one in value.items() if name not in own} | (mine or {})
+            elif key in self.raw:
+                continue
+            else:
+                self.raw[key] = value
+            places = {path: place for path, place in shared.positions.items() if path[:1] == (key,)}
+            self.positions = places | self.positions
+
+    def _check_version(self) -> None:
+        """Report an outdated clusterkit alone: the other problems may be keys that it does not know yet."""
+        key = "min_clusterkit_version"
+        wanted = self.raw.get(key)
+        if not isinstance(wanted, str) or not KIT_VERSION.fullmatch(wanted):
+            return
+        from packaging.version import Version  # noqa: PLC0415 - many inventories do not need it
+
+        if Version(wanted) > Version(__version__):
+            message = f"needs clusterkit {wanted} or later, but this is {__version__}"
+            raise InventoryError(
+                f"clusterkit is too old for the cluster {self.directory.name!r}:",
+                [self._line(Problem(self._position((key,)), (key,), message))],
+                next_step="upgrade clusterkit (docs/howto/upgrade.md); nothing was changed",
+            )
 
     def _read_other_variables(self) -> None:
         for folder in _INVENTORY_FOLDERS:

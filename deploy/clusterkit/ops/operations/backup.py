@@ -68,6 +68,8 @@ class Backup:
     schedule: tuple[ScheduleEntry, ...]
     modes: dict[str, int] = field(default_factory=dict)
     """Permissions of the inventory files. Empty in backups from older versions."""
+    shared: Files = field(default_factory=dict, repr=False)
+    """The file that the inventory's `extends` names, if any. It belongs beside the inventory directory."""
 
     def to_bytes(self) -> bytes:
         """Serialize the backup to JSON, unencrypted."""
@@ -81,6 +83,7 @@ class Backup:
                 "definitions": self.definitions,
                 "schedule": [asdict(entry) for entry in self.schedule],
                 "modes": self.modes,
+                "shared": _encode(self.shared),
             }
         ).encode()
 
@@ -102,6 +105,7 @@ class Backup:
                 definitions=content["definitions"],
                 schedule=tuple(ScheduleEntry(**entry) for entry in content["schedule"]),
                 modes={name: int(mode) for name, mode in content.get("modes", {}).items()},
+                shared=_decode(content.get("shared", {})),
             )
         except (ValueError, KeyError, TypeError) as error:
             raise BadInputError(
@@ -159,6 +163,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             found,
             entries,
             {name: (cluster.directory / name).stat().st_mode & _PERMISSIONS for name in files},
+            {shared.name: shared.read_bytes()} if (shared := cluster.shared_file) else {},
         )
         progress.start("Encrypt")
         encrypted = vault.encrypt(backup.to_bytes())
@@ -233,6 +238,9 @@ def conflicts(
     found = []
     if not keep_inventory and directory.exists() and _inventory_files(directory) != backup.inventory:
         found.append(directory)
+    if not keep_inventory:
+        shared = {directory.parent / name: content for name, content in backup.shared.items()}
+        found += [path for path, content in shared.items() if path.exists() and path.read_bytes() != content]
     if not _is_same_cluster(backup, state_dir):
         found += [state_dir / name for name in (_SECRETS, _PKI) if (state_dir / name).exists()]
     return found
@@ -338,6 +346,9 @@ def _write_inventory(backup: Backup, directory: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_private(path, content)
         path.chmod(backup.modes.get(name, _PRIVATE))
+    for name, content in backup.shared.items():
+        if not (directory.parent / name).exists():
+            write_private(directory.parent / name, content)
 
 
 @contextlib.contextmanager

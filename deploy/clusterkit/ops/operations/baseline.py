@@ -234,7 +234,8 @@ def _path(cluster: Cluster) -> Path:
 def input_digest(cluster: Cluster, variables: dict[str, Any]) -> str:
     """Return a digest of a deployment's inputs: the playbooks, their variables and the inventory."""
     trees = [release.tree_digest(place) for place in (cluster.directory, resources.KIT / "ansible")]
-    return _digest([variables, *trees])
+    extended = [cluster.shared_file.read_text(encoding="utf-8")] if cluster.shared_file else []
+    return _digest([variables, *trees, *extended])
 
 
 def _digest(value: object) -> str:

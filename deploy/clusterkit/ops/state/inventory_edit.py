@@ -41,6 +41,11 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
                 f"{file}: {key} of worker node {node!r} cannot be changed by this command: {error}",
                 next_step=f"set `{key}: {value}` in that file, then run `{cluster.make('cluster-up')}`",
             ) from error
+    if (shared := cluster.shared_file) and _entry(shared.read_text(encoding="utf-8"), node):
+        raise InventoryError(
+            f"{shared}: worker node {node!r} is shared, so changing it would also change other clusters",
+            next_step=f"copy `worker_nodes` to {_files(cluster)[-1]} and run the command again",
+        )
     raise InventoryError(
         f"{cluster.directory}: worker node {node!r} was not found in group_vars/all",
         next_step=f"add `{{name: {node}, {key}: {value}}}` to `worker_nodes`, then run"

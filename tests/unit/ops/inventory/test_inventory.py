@@ -364,7 +364,7 @@ MISTAKES = {
             " beat_scheduler, result_expires, outbox, log_level, log_format,"
             " traces, logs, client_networks, operator_networks,"
             " firewall, prometheus, alerts, rabbitmq_packages, allow_untested,"
-            " drills, celery_settings"
+            " drills, celery_settings, extends, min_clusterkit_version"
         ),
     ),
     "an unknown profile": (

@@ -108,6 +108,11 @@ class Cluster(Settings):
         return self.root / ".cluster" / self.name
 
     @property
+    def shared_file(self) -> Path | None:
+        """The file that `extends` names, if any."""
+        return self.directory.parent / Path(self.extends).name if self.extends else None
+
+    @property
     def typed(self) -> str:
         """The value that a user types after `CLUSTER=`: the cluster's name or its inventory path."""
         in_checkout = self.directory.parent == self.root / "deploy" / "clusters"

@@ -25,6 +25,9 @@ _APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*(:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*
 _SIGNAL = re.compile(r"/v1/(traces|logs)$")
 #: `django`, `django:DATABASE_ALIAS` or `module:engine`.
 _OUTBOX = re.compile(r"django|[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
+#: A file beside the inventories. A restore writes it, so it must not be just anywhere.
+SHARED_FILE = re.compile(r"\.\./\w[\w.-]*\.ya?ml")
+KIT_VERSION = re.compile(r"\d+(\.\d+){1,2}")
 _SIZE = re.compile(r"[1-9]\d*[KMG]")
 _PERCENT = re.compile(r"[1-9]\d*%")
 _MAIL_SERVER = re.compile(r"[\w.-]+:\d{1,5}")
@@ -72,6 +75,12 @@ def _python(value: Any) -> str:
     if str(value) not in {"", *PYTHONS}:  # YAML reads an unquoted 3.13 as a number
         raise ValueError(f"unsupported Python version {value!r}: use one of {', '.join(PYTHONS)}")
     return str(value)
+
+
+def _kit_version(value: Any) -> str:
+    if not isinstance(value, str) or (value and not KIT_VERSION.fullmatch(value)):
+        raise ValueError(f'must be a version in quotes, such as "0.3.0", not {describe_value(value)}')
+    return value
 
 
 def _outbox(value: str) -> str:
@@ -144,6 +153,7 @@ Directories = Annotated[
 ]
 AppName = Annotated[str, AfterValidator(_app_name)]
 PythonVersion = Annotated[str, BeforeValidator(_python)]
+KitVersion = Annotated[str, BeforeValidator(_kit_version)]
 Outbox = Annotated[str, AfterValidator(_outbox)]
 CollectorUrl = Annotated[str, AfterValidator(_collector)]
 IpAddress = Annotated[str, AfterValidator(_ip_address)]

@@ -21,6 +21,7 @@ from clusterkit.ops.inventory.model.fields import (
     CollectorUrl,
     Directories,
     IpAddress,
+    KitVersion,
     Networks,
     Outbox,
     Packages,
@@ -196,6 +197,13 @@ class Settings(Model):
     celery_settings: CelerySettings = "no-loss"
     """`no-loss` applies clusterkit's settings. `stock` is for comparison only and loses tasks: it uses
     Celery's defaults, classic queues and no dead-lettering. `stock` requires `drills: true`."""
+
+    extends: str = ""
+    """A file beside the inventory directories with settings for several clusters, such as `../shared.yml`.
+    The cluster's own keys replace the shared ones, except that `environment` and `secrets` are merged."""
+
+    min_clusterkit_version: KitVersion = ""
+    """The oldest version of clusterkit that may use this inventory, such as `"0.3.0"`."""
 
     @model_validator(mode="before")
     @classmethod
