@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../../docs/reference/hosts.schema.json
 # An example to copy: seven hosts, no single point of failure. The lab deploys the same (make lab-up HOSTS=7).
 all:
   vars:

@@ -12,7 +12,7 @@ from clusterkit.ops.cli import make, patch_table
 from clusterkit.ops.common import errors as ops_errors
 from clusterkit.ops.config import network, result_acl, topology
 from clusterkit.ops.doctor.doctor import RULES
-from clusterkit.ops.inventory import loader
+from clusterkit.ops.inventory import loader, schema
 from clusterkit.ops.inventory.app_variables import SecretSource
 from clusterkit.ops.inventory.autoscale import Autoscale
 from clusterkit.ops.inventory.hooks import Hooks
@@ -53,6 +53,7 @@ def documents() -> dict[Path, str]:
         FOLDER / "permissions.md": _permissions(),
         FOLDER / "ports.md": network.document(),
         FOLDER / "targets.txt": _targets(),
+        **schema.documents(FOLDER),
     }
 
 
@@ -153,7 +154,8 @@ _INVENTORY = """\
 
 A cluster is an Ansible inventory directory, `deploy/clusters/<name>/`. Its `hosts.yml` defines the groups
 `brokers`, `results`, `workers`, `schedulers` and `monitors`. Its `group_vars/all.yml` takes the keys below.
-An unknown key is an error.
+An unknown key is an error. Editors can use the JSON Schemas of the [settings](settings.schema.json) and the
+[hosts](hosts.schema.json).
 
 A worker node (or node) is one Celery worker, and a slot is its capacity for one running task. A release is
 one built version of your app. The result store is the Valkey or Redis result backend. The control machine is

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../../../docs/reference/settings.schema.json
 # All keys: docs/reference/inventory.md.
 
 # The app to run. For your own, set celery_app as for celery -A, and app_source to a path, a wheel or a git URL.

@@ -1,0 +1,71 @@
+"""JSON Schemas of an inventory's files, for editors. Rules that involve several keys are left to the loader."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+from pydantic.json_schema import GenerateJsonSchema
+
+from clusterkit.ops.inventory.host_groups import ADDRESS_VARIABLE
+from clusterkit.ops.inventory.model import GROUPS, Settings
+from clusterkit.ops.inventory.model.fields import PYTHONS
+from clusterkit.ops.inventory.strict import none_as_empty
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+#: The newest draft that all common editors support.
+_DRAFT: Final = "http://json-schema.org/draft-07/schema#"
+_ANSIBLE: Final[dict[str, Any]] = {"patternProperties": {"^ansible_": {}}}
+
+
+def documents(folder: Path) -> dict[Path, str]:
+    """Return the JSON text of the schemas of `group_vars/all.yml` and `hosts.yml`, by path in ``folder``."""
+    return {
+        folder / f"{name}.schema.json": json.dumps({"$schema": _DRAFT, **schema}, indent=2) + "\n"
+        for name, schema in (("settings", _settings()), ("hosts", _hosts()))
+    }
+
+
+class _Generator(GenerateJsonSchema):
+    def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002 - a title would repeat the key
+        return False
+
+    def function_before_schema(self, schema: Any) -> dict[str, Any]:
+        inner = super().function_before_schema(schema)
+        may_be_empty = schema["function"]["function"] is none_as_empty
+        return {"anyOf": [inner, {"type": "null"}]} if may_be_empty else inner
+
+
+def _settings() -> dict[str, Any]:
+    schema = Settings.model_json_schema(ref_template="#/definitions/{model}", schema_generator=_Generator)
+    schema["definitions"] = schema.pop("$defs")
+    # Any top-level key may be in another file, and every port has a computed default.
+    del schema["required"], schema["definitions"]["Ports"]["required"]
+    keys = schema["properties"]
+    keys["app_source"] |= {"type": ["string", "array"], "items": {"type": "string"}}
+    keys["python"] |= {"type": ["string", "number"], "enum": [*PYTHONS, *map(float, PYTHONS), ""]}
+    return schema | _ANSIBLE
+
+
+def _mapping(**properties: Any) -> dict[str, Any]:
+    return {"type": ["object", "null"], "properties": properties, "additionalProperties": False}
+
+
+def _hosts() -> dict[str, Any]:
+    def text(description: str) -> dict[str, str]:
+        return {"type": "string", "description": description}
+
+    login = {
+        "ansible_host": text("Address for SSH."),
+        "ansible_user": text("User for SSH: root, or a user with passwordless sudo."),
+    }
+    address = {ADDRESS_VARIABLE: text("Address for other hosts and clients. Default: `ansible_host`.")}
+    groups = _mapping(**{name: {"$ref": "#/definitions/Group"} for name in ("all", *GROUPS)})
+    group = _mapping(
+        hosts={"type": ["object", "null"], "additionalProperties": _mapping(**login, **address) | _ANSIBLE},
+        children=groups,
+        vars=_mapping(**login) | _ANSIBLE,
+    )
+    return {"description": "The groups and hosts of `hosts.yml`.", **groups, "definitions": {"Group": group}}
