@@ -21,7 +21,7 @@ COMMANDS := \
   dlq-list dlq-show dlq-replay dlq-drop queue-dump queue-load queue-remove secrets-list \
   producer-list producer-export producer-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
-  drill dev submit flower compare bundle
+  init schema drill dev submit flower compare bundle
 .PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format docs reference requirements
 
 targets:

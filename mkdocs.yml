@@ -51,6 +51,7 @@ nav:
   - Tutorial: quickstart.md
   - How-to:
       - Write and submit tasks:
+          - howto/init.md
           - howto/bring-your-own-app.md
           - howto/python.md
           - howto/dev.md

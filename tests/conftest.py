@@ -22,6 +22,7 @@ from xdist.scheduler import LoadScopeScheduling
 ALONE = {
     "integration/test_benchmarks.py",
     "integration/test_compare.py",
+    "integration/test_init.py",
     "integration/test_known_apps.py",
     "integration/test_quickstart.py",
     "integration/test_routing.py",

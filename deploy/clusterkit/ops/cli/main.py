@@ -28,6 +28,7 @@ from clusterkit.ops.cli import (
     dlq,
     drain,
     drills,
+    init,
     lab,
     metrics,
     options,
@@ -133,6 +134,8 @@ app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
 app.add_typer(lab.commands, name="lab")
 app.add_typer(compose.compose_commands, name="compose")
+app.command()(init.init)
+app.command()(init.schema)
 broker_commands.command()(broker.restart)
 broker_commands.command()(broker.upgrade)
 

@@ -12,6 +12,8 @@ from clusterkit.runtime.errors import BadInputError
 
 #: The folder of the inventories, relative to the project root.
 CLUSTERS: Final = Path("deploy", "clusters")
+#: The settings that `clusterkit init` writes for all of a project's clusters.
+SHARED_SETTINGS: Final = CLUSTERS / "shared.yml"
 
 
 def find() -> Path:

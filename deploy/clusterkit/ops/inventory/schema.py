@@ -1,4 +1,4 @@
-"""JSON Schemas of an inventory's files, for editors. Rules that involve several keys are left to the loader."""
+"""JSON Schemas of an inventory's files, for editors. Only the loader checks how keys relate to each other."""
 
 from __future__ import annotations
 

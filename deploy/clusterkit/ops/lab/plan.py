@@ -45,12 +45,13 @@ all:
 _SETTINGS_FILE: Final = """\
 # Settings of the lab `{lab}`. Created by the first `make lab-up`; your edits are kept until
 # `make lab-down LAB={lab}` deletes the file. All keys: docs/reference/inventory.md.
-celery_app: tasks.app:app
-app_source: .
+{app}
 service_backend: systemd
 # Allow `make drill` to kill, stop and disconnect services.
 drills: true
-
+"""
+_EXAMPLE_APP: Final = "celery_app: tasks.app:app\napp_source: ."
+_EXAMPLE_NODES: Final = """
 queues:
   default: {{}}
   cpu: {{}}
@@ -180,6 +181,11 @@ def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
     )
 
 
-def settings_file(lab: str) -> str:
-    """Return the initial text of group_vars/all.yml for the lab's Ansible inventory."""
-    return _SETTINGS_FILE.format(lab=lab)
+def settings_file(lab: str, shared: str = "") -> str:
+    """Return the initial text of group_vars/all.yml for the lab's Ansible inventory.
+
+    The lab runs the app of the settings file ``shared``, if one is named, else the example app.
+    """
+    if shared:
+        return _SETTINGS_FILE.format(lab=lab, app=f"extends: ../{shared}")
+    return (_SETTINGS_FILE + _EXAMPLE_NODES).format(lab=lab, app=_EXAMPLE_APP)

@@ -1,0 +1,87 @@
+"""The commands ``clusterkit init`` and ``clusterkit schema``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from shlex import quote
+from typing import Annotated
+
+import typer
+from rich.markup import escape
+
+from clusterkit.ops.cli import options
+from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.options import Json  # noqa: TC001 - typer reads the annotation
+from clusterkit.ops.common import resources
+from clusterkit.ops.inventory.project_root import CLUSTERS
+from clusterkit.runtime.errors import BadInputError
+
+
+def init(
+    directory: Annotated[
+        Path, typer.Argument(exists=True, file_okay=False, help="The app's repository.")
+    ] = Path(),
+    app: Annotated[
+        str, typer.Option("--app", "-A", help="The app, as for celery -A. Default: search the code.")
+    ] = "",
+    github: Annotated[bool, typer.Option("--github", help="Also write a GitHub Actions workflow.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Add the clusters local and production to an app's repository.
+
+    Finds the Celery app, its queues and its Python version without running any code. Never overwrites a file.
+
+    \b
+    Examples:
+      clusterkit init
+      clusterkit init ../shop --app shop.worker:app
+      clusterkit init --github
+    """
+    from clusterkit.ops.init import scaffold
+
+    root = directory.resolve()
+    done = scaffold.init(root, app, github=github)
+    files = {os.path.relpath(path, root): action for path, action in done.files.items()}
+    found: dict[str, str | list[str]] = {}
+    if one := done.found:
+        found = {"app": one.app, "queues": sorted(one.queues + one.sent_to), "python": one.python_note}
+    for warning in done.warnings:
+        stderr.print(f"[yellow]warning[/] {escape(warning)}", highlight=False, soft_wrap=True)
+    if as_json:
+        print_json({**found, "files": files, "warnings": done.warnings})
+        return
+    for label, value in found.items():
+        text = value if isinstance(value, str) else ", ".join(value) or "only the default queue"
+        print_line(f"{label:10}{text}", markup=False)
+    for name, action in files.items():
+        print_line(f"{action:10}{name}", markup=False)
+    # Not a make target: the app's repository does not have clusterkit's Makefile.
+    program = (
+        "clusterkit" if resources.INSTALLED else quote(str(Path(sys.executable).with_name("clusterkit")))
+    )
+    change = "" if root == Path.cwd() else f"cd {quote(str(directory))} && "
+    print_line(f"{'next':10}{change}{program} cluster up", markup=False)
+
+
+def schema() -> None:
+    """Update the inventories' JSON Schemas, which editors use.
+
+    Replaces the two schema files in deploy/clusters/. Run this command after upgrading clusterkit.
+
+    \b
+    Examples:
+      clusterkit schema
+    """
+    from clusterkit.ops.inventory.schema import documents
+
+    for path, text in documents(options.ROOT / CLUSTERS).items():
+        try:
+            path.write_text(text, encoding="utf-8")
+        except OSError as error:
+            raise BadInputError(
+                f"cannot write {path}: {error.strerror}",
+                next_step=f"run the command in a project that has {CLUSTERS}",
+            ) from None
+        print_line(path, markup=False)

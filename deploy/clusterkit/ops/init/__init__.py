@@ -1,0 +1,1 @@
+"""`clusterkit init`: inspect an app's repository and write its inventories."""

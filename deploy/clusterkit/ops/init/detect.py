@@ -1,0 +1,235 @@
+"""Find a repository's Celery app, queues and Python version.
+
+The code is parsed, not imported: its dependencies are not installed, and an import may need secrets.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import warnings
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from pydantic import TypeAdapter, ValidationError
+
+from clusterkit.ops.build import plain_folder, project, python_version
+from clusterkit.ops.inventory.model.fields import PYTHONS, AppName, queue_name
+from clusterkit.ops.inventory.paths import PROJECT_FILES
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+_NOT_THE_APP: Final = re.compile(r"\..*|tests?|docs?|examples?|migrations|(test_.*|tests|conftest)\.py")
+#: Files without these words are not parsed, which saves most of the time in a large repository.
+_RELEVANT: Final = re.compile(rb"celery|queue", re.IGNORECASE)
+_QUEUE_SETTING: Final = re.compile(
+    r"(celery_|task_)+(default_queue|queues|routes)|.*beat_schedule", re.IGNORECASE
+)
+_SENDERS: Final = {"apply_async", "apply_async_on_commit", "send_task", "signature", "set", "retry"}
+#: Files that name a Python version, and that a release does not read.
+_PYTHON_FILES: Final = {
+    ".tool-versions": r"^python +(3\.\d+)",
+    "runtime.txt": r"^python-(3\.\d+)",
+    "Pipfile": r"^python_version *= *.(3\.\d+)",
+    "Dockerfile": r"^FROM .*\bpython:(3\.\d+)",
+}
+
+Modules = dict[Path, ast.Module]
+
+
+@dataclass(frozen=True)
+class Detected:
+    """What was found in a repository."""
+
+    app: str
+    """The value for `celery_app`."""
+    folder: Path
+    """The app's project, which has its requirements."""
+    queues: tuple[str, ...]
+    """Queues in settings and task options. A deployment finds these too."""
+    sent_to: tuple[str, ...]
+    """Queues that only calls such as ``apply_async(queue=...)`` name. A deployment cannot find these."""
+    python: str
+    """The value for `python`, or "" if each release should decide."""
+    python_note: str
+    """The Python version and where it was found, for the user."""
+
+
+def detect(root: Path, app: str = "") -> Detected:
+    """Inspect the repository ``root``. ``app`` is the Celery app's name, if the user has given it.
+
+    Raises:
+        BadInputError: ``app`` is invalid, or it is empty and there is not exactly one app.
+        ReleaseError: a `pyproject.toml` is invalid.
+    """
+    files = sorted(
+        path
+        for path in project.files(root, plain_folder.ignored(root))
+        if path.suffix == ".py" and not any(map(_NOT_THE_APP.fullmatch, path.relative_to(root).parts))
+    )
+    modules = {path: tree for path in files if (tree := _parse(path))}
+    app, folder = _named_app(app, files, root) if app else _only_app(modules, root)
+    nodes = [node for path, tree in modules.items() if path.is_relative_to(folder) for node in ast.walk(tree)]
+    queues = _valid(queue for node in nodes for queue in _configured_queues(node))
+    sent_to = _valid(queue for node in nodes for queue in _option(node, _SENDERS) if queue not in queues)
+    return Detected(app, folder, queues, sent_to, *_python(folder, root))
+
+
+def _parse(path: Path) -> ast.Module | None:
+    try:
+        code = path.read_bytes()
+        with warnings.catch_warnings(action="ignore"):
+            return ast.parse(code) if _RELEVANT.search(code) else None
+    except (OSError, SyntaxError, ValueError):  # such as a template, or the syntax of a newer Python
+        return None
+
+
+def _named_app(app: str, files: list[Path], root: Path) -> tuple[str, Path]:
+    try:
+        TypeAdapter(AppName).validate_python(app)
+    except ValidationError as error:
+        raise BadInputError(str(error.errors()[0]["ctx"]["error"])) from None
+    module = app.partition(":")[0].replace(".", "/")
+    found = [path for path in files if path.match(f"{module}.py") or path.match(f"{module}/__init__.py")]
+    return app, _project_of(min(found, key=lambda path: len(path.parts)), root) if found else root
+
+
+def _only_app(modules: Modules, root: Path) -> tuple[str, Path]:
+    nodes = [node for tree in modules.values() for node in ast.walk(tree)]
+    makers = _makers(nodes)
+    imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and not node.level]
+    imported = {(node.module or "").partition(".")[0] for node in imports}
+    found = {}
+    for path, tree in modules.items():
+        for variable in _app_variables(tree, makers):
+            folder = _project_of(path, root)
+            found[path] = (f"{_module_name(path, folder, imported)}:{variable}", folder)
+    if len(found) == 1:
+        return next(iter(found.values()))
+    names = ", ".join(f"{name} ({path.relative_to(root)})" for path, (name, _) in found.items())
+    raise BadInputError(
+        f"found several Celery apps: {names}" if found else f"found no Celery app in {root}",
+        next_step="pass the name that you use with celery -A, as in --app mycompany.worker:app",
+    )
+
+
+def _name(node: ast.AST | None) -> str:
+    """Return the last part of a dotted name, or the value of a string or a string subscript, else ""."""
+    match node:
+        case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(value=str(name)):
+            return name
+        case ast.Subscript():
+            return _name(node.slice)
+    return ""
+
+
+def _makers(nodes: list[ast.AST]) -> set[str]:
+    """Return the names of `Celery`, its subclasses, and the functions that return an instance."""
+    makers = {"Celery"}
+    makers |= {
+        one.asname for one in nodes if isinstance(one, ast.alias) and one.name == "Celery" and one.asname
+    }
+    makers |= {
+        one.name for one in nodes if isinstance(one, ast.ClassDef) and makers & {*map(_name, one.bases)}
+    }
+    for function in nodes:
+        if isinstance(function, ast.FunctionDef):
+            apps = set(_app_variables(function, makers))
+            results = [one.value for one in ast.walk(function) if isinstance(one, ast.Return)]
+            if any(_name(result) in apps or _is_app(result, makers) for result in results):
+                makers.add(function.name)
+    return makers
+
+
+def _is_app(value: ast.AST | None, makers: set[str]) -> bool:
+    if isinstance(value, ast.Subscript):  # the pattern in Flask's documentation
+        return (_name(value.value), _name(value)) == ("extensions", "celery")
+    return isinstance(value, ast.Call) and _name(value.func) in makers
+
+
+def _app_variables(scope: ast.AST, makers: set[str]) -> Iterator[str]:
+    for node in ast.iter_child_nodes(scope):
+        match node:
+            case ast.Assign(targets=[ast.Name(id=name), *_]) | ast.AnnAssign(target=ast.Name(id=name)):
+                if _is_app(node.value, makers):
+                    yield name
+            case ast.If() | ast.Try() | ast.With():
+                yield from _app_variables(node, makers)
+
+
+def _project_of(file: Path, root: Path) -> Path:
+    # A package may have a module named setup.py.
+    folders = (one for one in file.parents if one.is_relative_to(root) and not (one / "__init__.py").exists())
+    return next((one for one in folders if any((one / name).exists() for name in PROJECT_FILES)), root)
+
+
+def _module_name(file: Path, folder: Path, imported: set[str]) -> str:
+    """Return the import path of ``file``. Its first folder may be an import root, such as `src`."""
+    first, *rest = file.relative_to(folder).with_suffix("").parts
+    is_package = first in imported or (folder / first / "__init__.py").exists()
+    is_root = (folder / first / "manage.py").exists() or not is_package
+    return ".".join(rest if rest and is_root else [first, *rest]).removesuffix(".__init__")
+
+
+def _pairs(node: ast.AST) -> list[tuple[str, ast.expr]]:
+    """Return the names and values of an assignment, a dictionary or a call's keyword arguments."""
+    match node:
+        case ast.Assign():
+            return [(_name(target), node.value) for target in node.targets]
+        case ast.AnnAssign(value=ast.expr() as value):
+            return [(_name(node.target), value)]
+        case ast.Dict():
+            return list(zip(map(_name, node.keys), node.values, strict=True))
+        case ast.Call():
+            return [(keyword.arg or "", keyword.value) for keyword in node.keywords]
+    return []
+
+
+def _strings(nodes: Iterable[ast.AST]) -> list[str]:
+    return [_name(node) for node in nodes if isinstance(node, ast.Constant)]
+
+
+def _option(node: ast.AST, functions: set[str]) -> list[str]:
+    """Return the literal ``queue=`` argument, if ``node`` calls one of ``functions``."""
+    if isinstance(node, ast.Call) and _name(node.func) in functions:
+        return _strings(value for key, value in _pairs(node) if key == "queue")
+    return []
+
+
+def _configured_queues(node: ast.AST) -> Iterator[str]:
+    yield from _option(node, {"task", "shared_task"})
+    for setting, value in _pairs(node):
+        if not _QUEUE_SETTING.fullmatch(setting):
+            continue
+        if setting.lower().endswith("default_queue"):
+            yield from _strings([value])
+        for inner in ast.walk(value):
+            yield from _strings(one for key, one in _pairs(inner) if key == "queue")
+            if isinstance(inner, ast.Call) and _name(inner.func) == "Queue":
+                yield from _strings(inner.args[:1])
+
+
+def _valid(queues: Iterable[str]) -> tuple[str, ...]:
+    names = set()
+    for queue in queues:
+        with suppress(ValueError):
+            names.add(queue_name(queue))
+    return tuple(sorted(names))
+
+
+def _python(folder: Path, root: Path) -> tuple[str, str]:
+    if specifier := python_version.of_version_file(folder):
+        return "", f"{specifier.strip('=.*')}, from .python-version"
+    for name, pattern in _PYTHON_FILES.items():
+        for file in filter(Path.is_file, (folder / name, root / name)):
+            if found := re.search(pattern, file.read_text(errors="replace"), re.MULTILINE):
+                if found[1] in PYTHONS:
+                    return found[1], f"{found[1]}, from {name}"
+                return "", f"each host's own, because {found[1]} from {name} is not supported"
+    if required := plain_folder.pyproject(folder).get("project", {}).get("requires-python"):
+        return "", f"{required}, from pyproject.toml"
+    return "", "each host's own"

@@ -1,0 +1,187 @@
+"""Write the inventories, their schemas, the `.gitignore` lines and the workflow into an app's repository."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import tomllib
+import zlib
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final
+
+import jinja2
+import yaml
+
+from clusterkit.ops.build import app_wheel, plain_folder
+from clusterkit.ops.build.tools import run
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.init.detect import Detected, detect
+from clusterkit.ops.inventory import loader, project_root, schema
+from clusterkit.ops.inventory.model import PORT_OFFSETS
+from clusterkit.ops.inventory.project_root import CLUSTERS, SHARED_SETTINGS
+from clusterkit.runtime import __version__
+from clusterkit.runtime._config.cluster_file import STATE_DIRECTORY
+from clusterkit.runtime.errors import BadInputError
+
+_IGNORED: Final = (
+    f"{STATE_DIRECTORY}/",
+    f"{CLUSTERS}/*/{loader.SECRETS_FILE}",
+    f"{CLUSTERS}/*/{loader.SCALED_FILE}",
+)
+#: Above clusterkit's own clusters, and below Linux's ephemeral ports (32768). No two `PORT_OFFSETS` differ by
+#: a multiple of 50, so no two of these bases share a port.
+PORT_BASES: Final = range(27_000, 32_000, 50)
+
+
+@dataclass
+class Initialized:
+    """The result of `init`."""
+
+    found: Detected | None
+    """None if the project already had inventories."""
+    files: dict[Path, str] = field(default_factory=dict)
+    """What happened to each file: `created`, `appended` or `kept`."""
+    warnings: list[str] = field(default_factory=list)
+
+
+def init(root: Path, app: str = "", *, github: bool = False) -> Initialized:
+    """Add the missing files to the project ``root``. Write inventories only if the project has none.
+
+    Raises:
+        BadInputError: the Celery app was not found, or a file cannot be read or written.
+        ReleaseError: the app's `pyproject.toml` is invalid.
+    """
+    if project_root.is_kit(root):
+        raise BadInputError(
+            f"{root} is clusterkit's own repository", next_step="make init DIRECTORY=path/to/your/app"
+        )
+    try:
+        done = Initialized(None if loader.clusters(root) else detect(root, app))
+        new = _inventories(root, done.found) if done.found else {}
+        new |= schema.documents(root / CLUSTERS) | (_workflow(root) if github else {})
+        additions = {root / ".gitignore": _ignore_lines(root / ".gitignore")}
+        if done.found:
+            additions |= _packaging(root, done.found, done.warnings)
+        else:
+            done.warnings.append(f"{CLUSTERS} already has inventories, which were left unchanged")
+        done.files |= {path: _create(path, text) for path, text in new.items()}
+        done.files |= {path: _append(path, text) for path, text in additions.items()}
+    except OSError as error:
+        raise BadInputError(
+            f"cannot use {error.filename}: {error.strerror}",
+            next_step="fix that path and run the command again",
+        ) from None
+    return done
+
+
+def _create(path: Path, text: str) -> str:
+    if os.path.lexists(path):
+        return "kept"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text, encoding="utf-8")
+    return "created"
+
+
+def _append(path: Path, text: str) -> str:
+    if not (text and path.exists()):
+        return _create(path, text)
+    with path.open("a", encoding="utf-8") as file:
+        file.write(f"\n{text}")
+    return "appended"
+
+
+def _render(template: str, **values: Any) -> str:
+    environment = jinja2.Environment(  # noqa: S701 - YAML, not HTML
+        loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        keep_trailing_newline=True,
+    )
+    environment.filters["yaml"] = lambda value: yaml.safe_dump(
+        value, default_flow_style=True, width=10_000
+    ).splitlines()[0]
+    return environment.get_template(f"{template}.yml.j2").render(values)
+
+
+def _inventories(root: Path, found: Detected) -> dict[Path, str]:
+    source = os.path.relpath(found.folder, root / CLUSTERS / "local")
+    files = {root / SHARED_SETTINGS: _render("shared", found=found, source=source, version=__version__)}
+    for name in ("local", "production"):
+        folder = root / CLUSTERS / name
+        files[folder / "group_vars" / "all.yml"] = _render(name, found=found, port_base=_port_base(root))
+        files[folder / loader.HOSTS_FILE] = _render(f"{name}-hosts")
+    return files
+
+
+def _port_base(root: Path) -> int:
+    """Derive a `port_base` from the project's path, skipping those of running clusters."""
+    start = zlib.crc32(bytes(root)) % len(PORT_BASES)
+    for base in chain(PORT_BASES[start:], PORT_BASES[:start]):
+        with suppress(OSError):
+            for offset in PORT_OFFSETS.values():
+                socket.create_server(("127.0.0.1", base + offset)).close()
+            return base
+    return PORT_BASES[start]
+
+
+def _ignore_lines(file: Path) -> str:
+    present = file.read_text(errors="replace").splitlines() if file.exists() else []
+    missing = [line for line in _IGNORED if line not in present]
+    return "\n".join(["# clusterkit: local state and unencrypted secrets", *missing, ""]) if missing else ""
+
+
+def _workflow(root: Path) -> dict[Path, str]:
+    git = app_wheel.find_upwards(root, [".git"])
+    top, branch = git.parent if git else root, "main"
+    # Not the current branch, which may be a feature branch that must not be deployed.
+    with suppress(ReleaseError):
+        head = run(["git", "symbolic-ref", "--short", "refs/remotes/origin/HEAD"], "", top)
+        branch = head.strip().removeprefix("origin/")
+    text = _render("workflow", branch=branch, folder=str(root.relative_to(top)))
+    return {top / ".github" / "workflows" / "clusterkit.yml": text}
+
+
+def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, str]:
+    """Return the lines that `pyproject.toml` needs, if any. Add what the user must do to ``warnings``."""
+    if not plain_folder.is_package(found.folder):
+        try:
+            plain_folder.requirements(found.folder)
+        except ReleaseError as error:
+            warnings.append(f"{error}: {error.next_step}")
+    if found.folder != root or not _discovers_packages(root):
+        return {}
+    file, name = root / "pyproject.toml", found.app.partition(":")[0].partition(".")[0]
+    setting = (
+        f"[tool.setuptools.packages.find]\ninclude = {json.dumps([name, f'{name}.*'])}"
+        if (root / name).is_dir()
+        else f"[tool.setuptools]\npy-modules = {json.dumps([name])}"
+    )
+    # The setting would turn a plain folder into a package, and a table cannot be defined twice.
+    if plain_folder.is_package(root):
+        with suppress(tomllib.TOMLDecodeError):
+            tomllib.loads(f"{file.read_text(encoding='utf-8')}\n{setting}")
+            return {file: f"# Otherwise setuptools would take deploy/ for a package.\n{setting}\n"}
+    warnings.append(
+        f"`pip install .` would take deploy/ for a package. If you use it, add to {file}:\n{setting}"
+    )
+    return {}
+
+
+def _discovers_packages(root: Path) -> bool:
+    """Return whether setuptools treats each top-level folder as a package, and fails if it finds several."""
+    settings = plain_folder.pyproject(root)
+    return (
+        "project" in settings
+        and settings.get("build-system", {}).get("build-backend", "setuptools").startswith("setuptools")
+        and not {"packages", "py-modules", "package-dir"} & {*settings.get("tool", {}).get("setuptools", {})}
+        and not (root / "src").is_dir()
+        and not any(
+            word in file.read_text(errors="replace")
+            for file in filter(Path.is_file, (root / "setup.py", root / "setup.cfg"))
+            for word in ("packages", "py_modules")
+        )
+    )

@@ -1,0 +1,78 @@
+"""Finding the Celery app, its queues and its Python version in common project layouts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from harness import ROOT
+
+from clusterkit.ops.init.detect import detect
+from clusterkit.runtime.errors import BadInputError
+from tests.unit.ops.build.test_app_wheel import write
+
+APP = "from celery import Celery\napp = Celery()\n"
+FACTORY = "def create():\n    made = Celery()\n    return made\n"
+LAYOUTS = {
+    "src": ({"src/shop/__init__.py": APP}, "shop:app"),
+    "namespace package": ({"app/core/jobs.py": f"from app.core import x\n{APP}"}, "app.core.jobs:app"),
+    "nested Django": (
+        {"shop/manage.py": "", "shop/shop/celery.py": f"from shop import x\n{APP}"},
+        "shop.celery:app",
+    ),
+    "factory": ({"a.py": FACTORY, "b.py": "celery: Celery = a.create()"}, "b:celery"),
+    "subclass": ({"a.py": "class Own(celery.Celery): ...\nif x:\n    own = Own()"}, "a:own"),
+    "Flask": ({"a.py": FACTORY, "b.py": "web = create_app()\njobs = web.extensions['celery']"}, "b:jobs"),
+    "noise": (
+        {"a.py": APP, "tests/b.py": APP, "env/pyvenv.cfg": "", "env/c.py": APP, "d.py": "celery ("},
+        "a:app",
+    ),
+}
+QUEUES = """
+app.conf.task_default_queue = "main"
+app.conf.update(task_queues=[Queue("videos")])
+CELERY_TASK_ROUTES = {"shop.mail": {"queue": "mail"}}
+unrelated = {"queue": "jobs"}, Queue("local"), channel.queue_declare(queue="events")
+
+@app.task(queue="reports")
+def report():
+    report.apply_async(queue="urgent")
+    report.apply_async(queue="mail")
+    report.apply_async(queue=variable)
+"""
+
+
+@pytest.mark.parametrize(("files", "app"), LAYOUTS.values(), ids=LAYOUTS)
+def test_finds_the_app(tmp_path: Path, files: dict[str, str], app: str) -> None:
+    write(tmp_path, **files)
+    assert detect(tmp_path).app == app
+
+
+def test_lists_the_apps_of_a_monorepo_and_finds_the_project_of_the_chosen_one() -> None:
+    apps = ROOT / "tests/apps"
+    with pytest.raises(BadInputError, match=r"several.* prices.tasks:app .* media:app .* store.celery:app"):
+        detect(apps)
+    found = detect(apps, "media")
+    assert (found.folder, found.queues) == (apps / "media", ("Media.videos", "mail"))
+
+
+def test_separates_configured_queues_from_those_in_calls(tmp_path: Path) -> None:
+    write(tmp_path, **{"shop.py": APP + QUEUES})
+    found = detect(tmp_path)
+    assert (found.queues, found.sent_to) == (("mail", "main", "reports", "videos"), ("urgent",))
+
+
+@pytest.mark.parametrize(
+    ("files", "python", "note"),
+    [
+        ({".python-version": "3.13.1", "runtime.txt": "python-3.12.0"}, "", "3.13, from .python-version"),
+        ({"Dockerfile": "FROM python:3.12-slim"}, "3.12", "3.12, from Dockerfile"),
+        ({"runtime.txt": "python-3.8.1"}, "", "3.8 from runtime.txt is not supported"),
+        ({"pyproject.toml": "[project]\nrequires-python = '>=3.12'"}, "", ">=3.12, from pyproject.toml"),
+    ],
+)
+def test_finds_the_python_version(tmp_path: Path, files: dict[str, str], python: str, note: str) -> None:
+    write(tmp_path, **files, **{"shop.py": APP})
+    found = detect(tmp_path)
+    assert found.python == python
+    assert found.python_note.endswith(note)
