@@ -133,7 +133,7 @@ current:
   type: bool
   returned: success
 helpers_running:
-  description: Whether a process already runs from the release's environment for Flower and the exporter.
+  description: Whether Flower already runs from the release's environment for Flower and the exporter.
   type: bool
   returned: success
 helpers:
@@ -308,12 +308,13 @@ class Release:
         return self._path.resolve() == (self._releases / "current").resolve()
 
     def helpers_running(self) -> bool:
-        """Return whether a process runs from the release's environment for Flower and the exporter."""
+        """Return whether Flower runs from the release's environment for Flower and the exporter."""
         link = self._path / _HELPERS
         if not link.is_symlink():
             return False
         prefix = os.fsencode(f"{self._releases / _ENVIRONMENTS / link.readlink().name}/venv/")
-        return any(command.startswith(prefix) for command in _command_lines())
+        # The exporter does not count: it stays here after a rollback to a release that has no exporter.
+        return any(command.startswith(prefix) and b"\0flower\0" in command for command in _command_lines())
 
     def prune(self) -> None:
         """Remove old releases with their environments and interpreters, unless a process uses them."""

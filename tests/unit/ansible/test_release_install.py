@@ -156,7 +156,10 @@ def test_reports_whether_the_helpers_already_run_from_the_environment_of_a_relea
     host.helpers = {"flower": "old"}
     python = (host.install("one") / "environment").resolve() / "venv/bin/python"
     assert not host.run("one")["helpers_running"]
-    with subprocess.Popen([python, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE):
+    command = [str(python), "-c", "import sys; sys.stdin.read()"]
+    with subprocess.Popen([*command, "clusterkit.runtime.exporter"], stdin=subprocess.PIPE):
+        assert not host.run("one")["helpers_running"]
+    with subprocess.Popen([*command, "flower"], stdin=subprocess.PIPE):
         assert host.run("two")["helpers_running"]
         host.helpers = {"flower": "new"}
         assert not host.run("three")["helpers_running"]
