@@ -44,7 +44,8 @@ _SETTINGS: Final = {
 }
 #: SSH takes the first value of an option. A shared connection would hang after the host has lost power.
 _FIRST: Final = ("ControlPath=none", "BatchMode=yes", "Compression=no")
-_LAST: Final = ("StrictHostKeyChecking=yes", "ConnectTimeout=10", "ServerAliveInterval=15")
+#: A busy host gets almost the 30 s that Ansible gives it, but SSH reports why before `host_link.TIMEOUT`.
+_LAST: Final = ("StrictHostKeyChecking=yes", "ConnectTimeout=25", "ServerAliveInterval=15")
 
 
 def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
