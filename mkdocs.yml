@@ -81,6 +81,7 @@ nav:
           - howto/autoscale.md
           - howto/brokers.md
           - howto/backup.md
+          - howto/takeover.md
           - howto/move.md
           - howto/upgrade.md
       - Monitor and repair:

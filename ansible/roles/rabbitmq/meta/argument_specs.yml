@@ -250,6 +250,11 @@ argument_specs:
   open:
     short_description: Accept clients again and remove the copy of the data
     options: *options
+  rekey:
+    short_description: Start a stopped node with a new cookie, certificate and passwords
+    description: Run on all members, without O(rabbitmq_wait). Logins are refused until all users that are not in the definitions
+      have been deleted.
+    options: *options
   revive:
     short_description: Revive a node that an interrupted restart drained
     description: Run on all members before C(restart). Does nothing if the node is stopped or not drained.

@@ -22,6 +22,8 @@ __rabbitmq_listener: '{"{{ __rabbitmq_address }}", {{ rabbitmq_port }}}'
 # For a full-stop upgrade: the file that blocks clients, and the copy of the data.
 __rabbitmq_closed_file: "{{ __rabbitmq_directory }}/conf.d/closed.conf"
 __rabbitmq_copy: "{{ __rabbitmq_directory }}/data-before-upgrade"
+# For new secrets: the file that refuses all logins.
+__rabbitmq_no_logins_file: "{{ __rabbitmq_directory }}/conf.d/no_logins.conf"
 # Arguments shared by the rabbitmq_* modules.
 __rabbitmq_member_arguments:
   node: "{{ __rabbitmq_node }}"

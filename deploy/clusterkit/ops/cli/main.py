@@ -39,6 +39,7 @@ from clusterkit.ops.cli import (
     scale,
     secrets,
     share,
+    takeover,
     upgrade,
 )
 from clusterkit.ops.cli.console import confirm, print_json, print_line, report, stderr, stdout
@@ -368,6 +369,7 @@ cluster_commands.command()(drain.drain)
 cluster_commands.command()(drain.undrain)
 cluster_commands.command()(upgrade.upgrade)
 cluster_commands.command()(upgrade.move)
+cluster_commands.command()(takeover.takeover)
 cluster_commands.command()(backup.backup)
 cluster_commands.command()(backup.restore)
 cluster_commands.command()(diagnostics.audit)

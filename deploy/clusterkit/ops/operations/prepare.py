@@ -19,7 +19,7 @@ from clusterkit.ops.operations.broker_versions import Offer
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
-from clusterkit.ops.state import app_environment, broker_upgrade, snapshot, variable_changes
+from clusterkit.ops.state import app_environment, broker_upgrade, snapshot, takeover, variable_changes
 from clusterkit.ops.state.releases import Record
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -195,9 +195,16 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
         return check_hosts(cluster, progress)
 
 
-def check_hosts(cluster: Cluster, progress: Progress, *, app_only: bool = False) -> dict[str, HostFacts]:
-    """Run the preflight checks and return each host's facts. ``app_only`` checks only the app's hosts."""
+def check_hosts(
+    cluster: Cluster, progress: Progress, *, app_only: bool = False, taking_over: bool = False
+) -> dict[str, HostFacts]:
+    """Run the preflight checks and return each host's facts. ``app_only`` checks only the app's hosts.
+
+    ``taking_over`` accepts an unfinished takeover, and skips the check for alarms, which needs a password.
+    """
     broker_upgrade.refuse(cluster)
+    if not taking_over:
+        takeover.refuse(cluster)
     variables = {
         **session.base_variables(cluster),
         "cluster_preflight_hosts": ":".join(extra_vars.APP_GROUPS) if app_only else "all",
@@ -212,7 +219,8 @@ def check_hosts(cluster: Cluster, progress: Progress, *, app_only: bool = False)
     hosts = {name: HostFacts.of(result) for name, result in found.items()}
     operators.check(cluster, hosts)
     # Without this file, the cluster was deployed from another machine and we cannot log in to its broker.
-    if any(result["running"] for result in found.values()) and (cluster.state_dir / "operator.json").exists():
+    can_log_in = not taking_over and (cluster.state_dir / "operator.json").exists()
+    if can_log_in and any(result["running"] for result in found.values()):
         _refuse_alarms(cluster)
     if cluster.rabbitmq_packages:
         _check_offers(cluster, hosts, progress)

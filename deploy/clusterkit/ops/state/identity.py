@@ -9,17 +9,19 @@ Comparing cluster names is not enough, because another checkout or inventory can
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import re
+from contextvars import ContextVar
 from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import keystore, secrets
+from clusterkit.ops.state import keystore, secrets, takeover
 from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
@@ -32,6 +34,7 @@ _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERT
 
 #: The state directories and host names that this process has passed to `check_hosts`.
 _checked: set[tuple[Path, frozenset[str]]] = set()
+_any_ca: ContextVar[bool] = ContextVar("any_ca", default=False)
 
 
 def check_inventory(cluster: Cluster) -> None:
@@ -64,6 +67,16 @@ def claim(cluster: Cluster, *, state_only: bool = False) -> None:
         write_private(cluster.state_dir / INVENTORY_FILE, f"{path}\n".encode())
 
 
+@contextlib.contextmanager
+def any_ca() -> Iterator[None]:
+    """Accept hosts with any CA during the block. The preflight still checks the name of their cluster."""
+    token = _any_ca.set(True)
+    try:
+        yield
+    finally:
+        _any_ca.reset(token)
+
+
 def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
     """Check that no host has a CA certificate from a deployment by another checkout of the project.
 
@@ -72,11 +85,14 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
     Raises:
         PreflightError: lists the hosts that have another CA.
     """
+    if _any_ca.get():
+        return
     pki = cluster.state_dir / "pki"
     recorded = set(_read(pki / _CA_DIGESTS_FILE).split())
     known = recorded | _digests(_read(pki / "ca.pem"))
     found = {host: _digests(pem) for host, pem in sorted(host_cas.items())}
     if foreign := [host for host, digests in found.items() if digests and not digests & known]:
+        takeover.refuse(cluster)
         raise PreflightError(
             "no host was changed; these hosts were deployed from another checkout:",
             [f"{host}: the CA certificate {cluster.home}/ca.pem matches none in {pki}" for host in foreign],
@@ -98,7 +114,7 @@ def accepts(cluster: Cluster, host_ca: str) -> bool:
 
 def needs_host_check(cluster: Cluster) -> bool:
     """Return whether the cluster uses TLS and this process has not yet verified its hosts' CAs."""
-    return cluster.tls and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked
+    return cluster.tls and not _any_ca.get() and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked
 
 
 def _check_home(cluster: Cluster) -> None:

@@ -1,0 +1,14 @@
+---
+# Starts the brokers with new secrets, without the old ones. Runs between down.yml and up.yml.
+# Variables: those of servers.yml.
+- name: Broker secrets
+  hosts: brokers
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Start the nodes with the new secrets
+      ansible.builtin.include_role:
+        name: rabbitmq
+        tasks_from: rekey
+      vars:
+        rabbitmq_wait: false

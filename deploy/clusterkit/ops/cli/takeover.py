@@ -1,0 +1,40 @@
+"""``clusterkit cluster takeover``: replace the CA and all passwords."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+
+from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, load
+from clusterkit.ops.cli.waiting import locking
+from clusterkit.ops.state.takeover import GUIDE
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+
+
+@locking
+def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: Json = False) -> None:
+    """Replace the CA and all passwords, even if they are lost.
+
+    Needs only SSH and sudo on the hosts. The whole cluster restarts with its current release, and no task
+    is lost. Producers then need a new export. The command shows its plan and asks for confirmation. If the
+    command is interrupted, run it again to resume.
+
+    \b
+    Examples:
+      clusterkit cluster takeover --cluster production
+    """
+    from clusterkit.ops.operations import takeover as operation
+
+    loaded = load(cluster, secrets=False)
+    operation.check(loaded)
+    confirm_steps(operation.steps(loaded), "a takeover restarts the whole cluster", yes=yes)
+    done = operation.take_over(loaded, stderr)
+    if as_json:
+        print_json(asdict(done))
+        return
+    how = "the interrupted takeover is complete" if done.resumed else f"the restart took {done.pause:.0f} s"
+    print_line(f"[green]done[/]      release {done.release} runs with a new CA and new passwords; {how}")
+    for name in done.producers:
+        export = loaded.make("producer-export", NAME=name, OUT="...")
+        print_line(f"next      {export}, then copy the files and restart the producer")
+    print_line(f"next      {loaded.make('cluster-backup')}; for other clients, see {GUIDE}")

@@ -1,0 +1,149 @@
+"""Replace a cluster's CA and all of its passwords over SSH, without the old ones.
+
+All services stop and start again, so no connection outlives its password (docs/decisions/0026-takeover.md).
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import addresses
+from clusterkit.ops.operations import baseline, extra_vars, prepare
+from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.remote import certificates, playbook, problems, session
+from clusterkit.ops.state import app_environment, identity, keystore, pki, secrets, takeover, variable_changes
+from clusterkit.ops.state.lock import add_to_audit, cluster_lock
+from clusterkit.ops.state.releases import Record
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+
+_PLAYBOOKS: Final = ("send", "down", "takeover", "up")
+
+
+@dataclass(frozen=True)
+class TakeoverResult:
+    """The result of a takeover."""
+
+    release: str
+    resumed: bool
+    """Whether this run kept the secrets that an interrupted run had generated."""
+    pause: float
+    """Seconds from this run's first change to a service until all services had started."""
+    producers: tuple[str, ...]
+    """The inventory's producers, which need a new export."""
+
+
+def check(cluster: Cluster) -> None:
+    """Raise `PreflightError` if the cluster is not on hosts, or its new secrets could not be encrypted."""
+    certificates.require(cluster)
+    if keystore.is_shared(cluster):
+        try:
+            vault = keystore.password(cluster)
+        except PreflightError as error:
+            raise PreflightError(
+                "nothing was changed: choose a vault password for the new secrets; the old one is not needed",
+                next_step=error.next_step,
+            ) from None
+        vault.encrypt(b"test")  # reads the password's file, or runs its command
+
+
+def steps(cluster: Cluster) -> str:
+    """Describe the takeover for the confirmation prompt."""
+    longest = max(map(cluster.stop_timeout_of, cluster.worker_nodes), default=0)
+    return f"""\
+Replace the CA and all passwords of cluster {cluster.name} on {", ".join(cluster.hosts)}:
+  1. Stop the worker nodes. Running tasks get up to {longest} s to finish.
+  2. Stop all other services, which closes every connection. Queued tasks and results are kept.
+  3. Delete the broker users that are not in the inventory.
+  4. Deploy the inventory with the new secrets and the current release.
+No task runs during steps 2 to 4, which take minutes (6 on an overloaded three-host lab).
+Producers are refused from step 2 until you give them a new export.
+If the vault password was stolen, set a new one first: it encrypts the new secrets."""
+
+
+def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
+    """Restart the cluster with new secrets and its current release, or finish an interrupted takeover.
+
+    Raises:
+        PreflightError, ReleaseError: a host failed a check, or the current release is unavailable or cannot
+            be imported. No secret or service was changed.
+        DeployError, InterruptedByUserError: a step failed. Services may be stopped until a rerun succeeds.
+        ClusterUnhealthyError: the takeover is complete, but a worker node did not respond to its probes.
+    """
+    environment = app_environment.load(cluster)
+    cluster = addresses.resolved(cluster)
+    plays = dict.fromkeys(name for one in _PLAYBOOKS for name in playbook.phases(cluster, one))
+    phases = [prepare.PREFLIGHT, prepare.BUILD, *plays, session.PROBE]
+    with (
+        cluster_lock(cluster, state_only=True),
+        identity.any_ca(),
+        Progress(f"cluster {cluster.name}: takeover", phases, console) as progress,
+    ):
+        record = _releases(cluster)
+        hosts = prepare.check_hosts(cluster, progress, taking_over=True)
+        progress.start(prepare.BUILD)
+        built = prepare.running_release(cluster, set(extra_vars.targets(cluster, hosts).values()), progress)
+        # Import the app first: the lost secrets may include ones that it needs to start.
+        trial = extra_vars.for_release(cluster, _placeholders(cluster), environment, built, hosts)
+        sent = playbook.run(cluster, "send", {**trial, "cluster_release_sent": True}, progress)
+        tasks = prepare.task_names(cluster, sent, progress, new=False)
+
+        resumed = _can_resume(cluster)
+        if not resumed:
+            baseline.forget(cluster)
+            takeover.save(cluster)
+            keystore.reset(cluster)
+        keys = Credentials.load(cluster)
+        keys.write_cluster_files(cluster, tasks)
+        variables = extra_vars.for_release(cluster, keys, environment, built, hosts)
+        started = time.monotonic()
+        if not resumed:
+            # Separate runs: down.yml continues after a host fails, and that host would keep the old secrets.
+            playbook.run(cluster, "down", variables, progress)
+            playbook.run(cluster, "takeover", variables, progress)
+            takeover.save(cluster, variables["cluster_pki"]["ca"])
+        playbook.run(cluster, "up", {**variables, "cluster_cold_start": not resumed}, progress)
+        pause = round(time.monotonic() - started, 1)
+
+        add_to_audit(release=built.id)
+        variable_changes.compare(cluster, environment, keys.secrets).save()  # keyed with the Erlang cookie
+        record.discard_unfinished()
+        record.update_tasks(tasks)
+        takeover.finish(cluster)
+        session.verify(cluster, progress, lambda probes: problems.probe_advice(cluster, probes))
+    return TakeoverResult(built.id, resumed, pause, tuple(one.name for one in cluster.producers))
+
+
+def _releases(cluster: Cluster) -> Record:
+    record = Record.load(cluster)
+    if not record.current:
+        raise PreflightError(
+            f"nothing was changed: the hosts have no release history of cluster {cluster.name!r}",
+            next_step=f"for a new cluster, run {cluster.make('cluster-up')}; otherwise see {takeover.GUIDE}",
+        )
+    return record
+
+
+def _placeholders(cluster: Cluster) -> Credentials:
+    """Return throwaway credentials for importing the app, which sends no password to a host."""
+    with tempfile.TemporaryDirectory() as folder:
+        users = [one.user for one in cluster.producers]
+        return Credentials(secrets.ensure(Path(folder, "passwords"), producers=users), None)
+
+
+def _can_resume(cluster: Cluster) -> bool:
+    """Return whether this clone has the secrets with which an interrupted takeover started the brokers."""
+    ca = takeover.installed_ca(cluster)
+    try:
+        return bool(ca) and pki.stored(pki.location(cluster)).ca == ca
+    except PreflightError:  # another operator started it, or the vault password has changed again
+        return False

@@ -1,0 +1,93 @@
+"""What a takeover refuses, and when it resumes. tests/cluster/test_takeover.py runs it on hosts."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+from rich.console import Console
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.operations import prepare
+from clusterkit.ops.operations import takeover as operation
+from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.state import identity, keystore, pki, takeover
+from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.vault import PASSWORD_VARIABLE
+from tests.unit.ops.operations.test_playbook_variables import complaints, for_release
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from clusterkit.ops.inventory.model import Cluster
+    from tests.unit.ops.conftest import Inventory
+
+QUIET = Console(quiet=True)
+
+
+@pytest.fixture
+def cluster(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """A shared cluster that has secrets, but no release."""
+    monkeypatch.setenv(PASSWORD_VARIABLE, "the old password")
+    file = inventory.directory / "hosts.yml"
+    file.write_text(file.read_text().replace("{h1: }", "{h1: {ansible_host: 192.0.2.1}}", 1))
+    cluster = inventory.load()
+    with cluster_lock(cluster):
+        Credentials.load(cluster)
+    return cluster
+
+
+def test_needs_a_vault_password_but_not_the_old_one(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(PASSWORD_VARIABLE, "a new password")
+    operation.check(cluster)
+    monkeypatch.delenv(PASSWORD_VARIABLE)
+    with pytest.raises(PreflightError, match="choose a vault password"):
+        operation.check(cluster)
+
+
+def test_keeps_the_secrets_if_there_is_no_release_to_start(cluster: Cluster) -> None:
+    before = keystore.path_of(cluster).read_bytes()
+    with pytest.raises(PreflightError, match="no release history"):
+        operation.take_over(cluster, QUIET)
+    assert keystore.path_of(cluster).read_bytes() == before
+    takeover.refuse(cluster)
+
+
+def test_resumes_only_with_the_secrets_that_the_brokers_have(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with cluster_lock(cluster):
+        assert not operation._can_resume(cluster)
+        takeover.save(cluster)
+        assert not operation._can_resume(cluster)
+        takeover.save(cluster, pki.stored(pki.location(cluster)).ca)
+        assert operation._can_resume(cluster)
+        monkeypatch.setenv(PASSWORD_VARIABLE, "a new password")
+        assert not operation._can_resume(cluster)
+        keystore.reset(cluster)
+        Credentials.load(cluster)
+        assert not operation._can_resume(cluster)
+
+
+def test_only_a_takeover_accepts_hosts_with_another_ca(cluster: Cluster, tmp_path: Path) -> None:
+    hosts = {"h1": pki.ensure(tmp_path / "other", {}).ca}
+    with identity.any_ca():
+        identity.check_hosts(cluster, hosts)
+    with pytest.raises(PreflightError, match="another checkout"):
+        identity.check_hosts(cluster, hosts)
+    takeover.save(cluster)
+    with pytest.raises(PreflightError, match="is unfinished"):
+        identity.check_hosts(cluster, hosts)
+
+
+def test_refuses_deployments_while_unfinished(cluster: Cluster) -> None:
+    takeover.save(cluster)
+    with pytest.raises(PreflightError, match="is unfinished") as caught:
+        prepare.preflight(cluster, QUIET)
+    assert "make cluster-takeover" in caught.value.next_step
+
+
+def test_passes_all_role_variables(cluster: Cluster) -> None:
+    assert complaints(cluster, "takeover", for_release(cluster)) == []
