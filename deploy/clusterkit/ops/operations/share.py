@@ -137,24 +137,32 @@ def _copy_inventory(old: Path, new: Path) -> None:
 
 def _copy_state(old: Path, cluster: Cluster) -> None:
     new = cluster.state_dir
-    if (new / PASSWORDS_FILE).exists() or (new / SEALED_FILE).exists() or not (old / PASSWORDS_FILE).exists():
+    if not (old / PASSWORDS_FILE).exists():
         return
+    if (new / PASSWORDS_FILE).exists() or (new / SEALED_FILE).exists():
+        _check_same(old, cluster)
+        if keystore.is_shared(cluster):
+            return
     keystore.hide_cache(cluster.root)
     new.mkdir(mode=0o700, exist_ok=True)
-    skipped = {PASSWORDS_FILE, identity.INVENTORY_FILE, "lock", "ansible", "lab"}
+    skipped = {PASSWORDS_FILE, identity.INVENTORY_FILE, "lock", "ansible"}
     shutil.copytree(old, new, dirs_exist_ok=True, ignore=lambda top, _: skipped if top == str(old) else ())
     for log in old.parent.glob(f"{old.name}.audit.jsonl*"):
         shutil.copy2(log, new.parent)
-    # Last: a rerun takes the passwords as proof that everything was copied.
+    # Last: other commands take the passwords as proof that the state is complete.
     write_private(new / PASSWORDS_FILE, (old / PASSWORDS_FILE).read_bytes())
 
 
-def _delete_secrets(old: Path, cluster: Cluster) -> None:
+def _check_same(old: Path, cluster: Cluster) -> None:
     if secrets.ensure(old / PASSWORDS_FILE).erlang_cookie != secrets.of(cluster).erlang_cookie:
         raise PreflightError(
-            f"{old} was not moved: {keystore.path_of(cluster)} holds the secrets of another cluster",
+            f"{old} was not moved: {secrets.store(cluster).path} holds the secrets of another cluster",
             next_step="move the cluster to a repository that has no cluster of that name",
         )
+
+
+def _delete_secrets(old: Path, cluster: Cluster) -> None:
+    _check_same(old, cluster)
     # Programs may still read the producers' connection files and `ca.pem`, so those stay.
     shutil.rmtree(old / "pki", ignore_errors=True)
     for name in ("operator.json", "baseline.json", PASSWORDS_FILE):

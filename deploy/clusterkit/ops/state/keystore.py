@@ -367,6 +367,11 @@ def _read_vault(cluster: Cluster) -> dict[str, Any]:
             f"cluster {cluster.name!r} keeps its passwords in {path}, which is missing",
             next_step=f"git pull, or ask its creator to commit it; if it is lost, see {GUIDE}",
         )
+    if b"<<<<<<<" in stored:
+        raise PreflightError(
+            f"{path} has a merge conflict",
+            next_step=f"keep either version, then get the current one with {cluster.make('cluster-share')}",
+        )
     if not stored.startswith(vault.ENCRYPTED):
         raise PreflightError(
             f"{path} is not encrypted: do not commit it", next_step=f"ansible-vault encrypt {path}"
