@@ -73,7 +73,7 @@ class Status:
     clocks: dict[str, int] = field(default_factory=dict)
     """Host -> clock offset from the control machine in seconds, positive if the host is ahead."""
     backup: str = ""
-    """Time of the last backup made from this checkout, in ISO 8601; empty if there is none."""
+    """Time of the last backup, in ISO 8601; empty if there is none."""
     store_master: str = ""
     """Host or address of the result store's master; empty if it has no replicas or is unreachable."""
 
