@@ -55,6 +55,7 @@ nav:
           - howto/bring-your-own-app.md
           - howto/python.md
           - howto/dev.md
+          - howto/testing.md
           - howto/django.md
           - howto/fastapi.md
           - howto/app-settings.md

@@ -24,6 +24,7 @@ ALONE = {
     "integration/test_compare.py",
     "integration/test_init.py",
     "integration/test_known_apps.py",
+    "integration/test_pytest_plugin.py",
     "integration/test_quickstart.py",
     "integration/test_routing.py",
     "integration/test_upgrade.py",

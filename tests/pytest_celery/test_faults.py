@@ -23,8 +23,10 @@ def test_restarted_node_shuts_down_warmly_and_completes_all_tasks(celery_setup: 
     assert "worker: Warm shutdown" in celery_setup.worker.logs()
 
 
-@pytest.mark.parametrize("nodes", [2])
-def test_second_node_takes_over_the_tasks_of_a_killed_node(nodes: int, celery_setup: CeleryTestSetup) -> None:
+@pytest.mark.parametrize("clusterkit_nodes", [2])
+def test_second_node_takes_over_the_tasks_of_a_killed_node(
+    clusterkit_nodes: int, celery_setup: CeleryTestSetup
+) -> None:
     first, second = celery_setup.worker_cluster
     sent = numbered(celery_setup.app, 16, seconds=0.5)
     sent.results[0].get(timeout=WAIT_TIMEOUT)

@@ -9,7 +9,8 @@ from clusterkit.runtime import configure
 app = configure(Celery("mycompany"))
 ```
 
-The public API is this package and its modules `client`, `bulk`, `executor`, `errors`, `script` and `outbox`.
+The public API is this package and its modules `client`, `bulk`, `executor`, `errors`, `script`, `outbox`
+and `testing`.
 """
 
 from __future__ import annotations

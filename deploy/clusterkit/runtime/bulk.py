@@ -236,6 +236,8 @@ def submit_many(  # noqa: PLR0913
 
 
 def _is_development(app: Celery) -> bool:
+    if hasattr(app, "clusterkit_recorded"):  # by the `task_queue` fixture
+        return True
     return not isinstance(app.amqp, AMQP) and (
         app.conf.task_always_eager or app.connection_for_write().transport.driver_type != "amqp"
     )

@@ -64,7 +64,10 @@ def tool(wheel: Path) -> Path:
 
 
 def test_wheel_has_the_kits_files_and_no_leftovers(wheel: Path) -> None:
-    wanted = {name.removeprefix("deploy/"): name for name in tracked("deploy/clusterkit")}
+    wanted = {
+        name.removeprefix("deploy/"): name
+        for name in tracked("deploy/clusterkit", "deploy/pytest_clusterkit.py")
+    }
     data = tracked("LICENSE", "deploy/clusters/compare", "deploy/clusters/compose", *FOLDERS)
     wanted |= {f"clusterkit/_kit/{name}": name for name in data}
     with zipfile.ZipFile(wheel) as archive:

@@ -14,7 +14,17 @@ import clusterkit.runtime
 from clusterkit.runtime import errors, script
 
 ROOT = Path(__file__).parents[3]
-PUBLIC = ("", ".bulk", ".client", ".errors", ".executor", ".outbox", ".outbox.database", ".script")
+PUBLIC = (
+    "",
+    ".bulk",
+    ".client",
+    ".errors",
+    ".executor",
+    ".outbox",
+    ".outbox.database",
+    ".script",
+    ".testing",
+)
 #: What the documentation and the example scripts of version 0.2.0 used. Never remove a name.
 DOCUMENTED = {
     "": "configure client outbox",

@@ -28,6 +28,7 @@ from clusterkit.ops.cli import (
     dlq,
     drain,
     drills,
+    fixture,
     init,
     lab,
     metrics,
@@ -640,6 +641,7 @@ def flower(
 
 app.command()(drills.drill)
 app.command()(compare.compare)
+app.command(hidden=True)(fixture.fixture)
 
 
 @cache

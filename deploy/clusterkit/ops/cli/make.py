@@ -81,7 +81,7 @@ def targets() -> dict[str, Any]:
 def _commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     for name, inner in getattr(command, "commands", {}).items():
         yield from _commands(inner, (*words, name))
-    if not hasattr(command, "commands"):
+    if not (hasattr(command, "commands") or command.hidden):
         yield words, command
 
 

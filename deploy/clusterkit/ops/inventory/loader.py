@@ -6,6 +6,7 @@ clusterkit settings in other group_vars) are rejected, so that nothing is silent
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 from pathlib import Path
@@ -79,6 +80,13 @@ def scale_marks(state_dir: Path) -> dict[str, Any]:
     return dict(json.loads(path.read_bytes())) if path.exists() else {}
 
 
+def settings(cluster: Cluster) -> dict[str, Any]:
+    """Return the keys that the inventory of ``cluster`` sets or inherits, without defaults."""
+    reader = _Loader(cluster.directory, cluster.root, cluster.directory)
+    reader.load()
+    return {key: value for key, value in reader.explicit.items() if key != "extends"}
+
+
 def _find(cluster: str | Path, root: Path) -> Path:
     named = root / "deploy" / "clusters" / cluster
     if _CLUSTER_NAME.fullmatch(str(cluster)) and named.is_dir():
@@ -109,6 +117,7 @@ class _Loader:
         self.warnings: list[Problem] = []
         self.reported: set[KeyPath] = set()
         self.raw: dict[str, Any] = {}
+        self.explicit: dict[str, Any] = {}
         self.positions: dict[KeyPath, Position] = {}
         self.derivation: Derivation | None = None
 
@@ -274,6 +283,7 @@ class _Loader:
             if new := deprecated.NODE_KEYS.get(str(path[-1])):
                 self.positions.setdefault((*path[:-1], new), self._position(path))
         self._add(_templates(self.raw, ()))
+        self.explicit = copy.deepcopy(self.raw)
         self.derivation = omitted.fill(written, self.root / ".cluster" / self.directory.name)
         self._keep_scaled(written)
         try:

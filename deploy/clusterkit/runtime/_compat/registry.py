@@ -25,7 +25,7 @@ class Role(enum.Flag):
     CONSUMER = enum.auto()  # a worker with clusterkit's consumer; drills also run Celery's own
     GEVENT_WORKER = enum.auto()
     DEAD_LETTER_READER = enum.auto()
-    APP_LAUNCHER = enum.auto()  # a service's entry point, or a release hook
+    APP_LAUNCHER = enum.auto()  # a service's entry point, a release hook, or a pytest fixture
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,40 @@
+"""The hidden command ``clusterkit fixture``, which the pytest plugin runs."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+from typing import Literal
+
+import typer
+
+from clusterkit.ops.cli.console import stderr
+from clusterkit.ops.cli.options import ROOT, OwnClusterName
+from clusterkit.ops.inventory import loader
+from clusterkit.runtime import __version__
+from clusterkit.runtime.errors import BadInputError
+
+
+def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None:
+    """Provide a temporary cluster, or container images, to the pytest plugin.
+
+    Reads one line of JSON with `version` and `settings`, and replies with one line of JSON. A cluster is
+    destroyed at the next line or the end of standard input.
+    """
+    from clusterkit.ops.fixtures import containers, local
+
+    request = json.loads(sys.stdin.readline())
+    if request["version"] != __version__:
+        raise BadInputError(
+            f"the pytest plugin has version {request['version']}, but {sys.argv[0]} has {__version__}",
+            next_step="install the same version of the runtime and of the command",
+        )
+    source = loader.load(cluster, ROOT)
+    if kind == "images":
+        typer.echo(json.dumps(containers.prepare(source, request["settings"], stderr.out)))
+        return
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up when a CI job is cancelled
+    with local.running(source, request["settings"], stderr) as paths:
+        typer.echo(json.dumps(paths))
+        sys.stdin.readline()
