@@ -125,7 +125,7 @@ class Thief:
     def store(self, address: str, port: int, user: str) -> Any:
         options: Any = {"username": user, "password": self.secrets.results[user], "socket_timeout": 60}
         connection = redis.SSLConnection(host=address, port=port, ssl_cert_reqs="none", **options)
-        connection.connect()
+        connection.connect()  # type: ignore[no-untyped-call]
         return connection
 
     def attempts(self) -> dict[str, bool]:
@@ -299,7 +299,7 @@ def losing_nothing(lab: LabCluster, folder: Path, title: str) -> Iterator[None]:
 
 
 def kill_takeover(lab: LabCluster, when: Callable[[], object]) -> None:
-    command = [BIN / "clusterkit", "cluster", "takeover", "--cluster", lab.name, "--yes"]
+    command = [str(BIN / "clusterkit"), "cluster", "takeover", "--cluster", lab.name, "--yes"]
     with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT) as process:
         try:
             eventually(lambda: process.poll() is not None or when(), what="the step to interrupt", within=900)
