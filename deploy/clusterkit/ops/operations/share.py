@@ -83,7 +83,8 @@ def moved(name: str, source: Path, root: Path) -> Iterator[None]:
         BadInputError: ``source`` is ``root``, or the cluster runs on a single machine.
         NoClusterError: ``source`` never deployed the cluster.
         InventoryError: the inventory is invalid in its new place.
-        PreflightError: a command is running in ``source``, or the vault password is unusable.
+        PreflightError: a command is running in ``source``, the vault password is unusable, or ``root`` has
+            another version of the file that the inventory extends.
     """
     old = source / STATE_DIRECTORY / name
     if "/" in name or source.resolve() == root.resolve():
@@ -124,6 +125,7 @@ def _copy_inventory(old: Path, new: Path) -> None:
         return
     if not old.is_dir():
         raise NoClusterError(f"the inventory {old} does not exist", next_step=f"copy the inventory to {new}")
+    _copy_shared_file(old, new)
     partial = new.with_name(f".{new.name}.part")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
@@ -133,6 +135,22 @@ def _copy_inventory(old: Path, new: Path) -> None:
         with (partial / ".gitignore").open("ab") as file:
             file.write((old / ".gitignore").read_bytes())
     partial.rename(new)
+
+
+def _copy_shared_file(old: Path, new: Path) -> None:
+    source = loader.shared_file(old)
+    if not source or not source.is_file():
+        return
+    target = new.with_name(source.name)
+    if not target.exists():
+        target.parent.mkdir(parents=True, exist_ok=True)
+        write_private(target, source.read_bytes())
+        shutil.copymode(source, target)
+    elif target.read_bytes() != source.read_bytes():
+        raise PreflightError(
+            f"the inventory extends {source}, which differs from {target}; nothing was changed",
+            next_step=f"make the two files equal, or rename {source} and update `extends`",
+        )
 
 
 def _copy_state(old: Path, cluster: Cluster) -> None:

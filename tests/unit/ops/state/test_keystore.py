@@ -320,6 +320,23 @@ def test_moves_a_cluster_to_another_project_after_an_interruption(unshared: Clus
         subprocess.run(["git", "check-ignore", "--quiet", name], cwd=root, check=True)
 
 
+def test_a_move_copies_the_extended_file_unless_another_exists(unshared: Cluster) -> None:
+    with (unshared.directory / "group_vars" / "all.yml").open("a") as file:
+        file.write("\nextends: ../shared.yml\n")
+    source, root = unshared.directory.with_name("shared.yml"), unshared.root / "app"
+    source.write_text("environment: {STAGE: production}\n")
+    target = root / "deploy" / "clusters" / "shared.yml"
+    target.parent.mkdir(parents=True)
+    target.write_text("environment: {STAGE: other}\n")
+    with pytest.raises(PreflightError, match="differs"), share.moved("test", unshared.root, root):
+        pass
+    assert list(target.parent.iterdir()) == [target]
+    shutil.rmtree(root)
+    with share.moved("test", unshared.root, root):
+        migrate(loader.load("test", root))
+    assert target.read_text() == source.read_text()
+
+
 def test_a_repeated_move_takes_the_secrets_that_changed_meanwhile(unshared: Cluster) -> None:
     root = unshared.root / "app"
     with contextlib.suppress(KeyboardInterrupt), share.moved("test", unshared.root, root):
