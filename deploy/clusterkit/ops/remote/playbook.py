@@ -322,6 +322,8 @@ def _run(  # noqa: PLR0913 - options by name
                 quiet=True,
             )
             if runner.status == "canceled":  # ansible-runner caught Ctrl-C and stopped the playbook
+                if "--check" in options:
+                    raise InterruptedByUserError("interrupted; nothing was changed")
                 raise InterruptedByUserError(
                     f"interrupted in the middle of {playbook}",
                     next_step="run the command again to resume",
