@@ -642,7 +642,7 @@ def failure_message(error: PackagesError, missing: list[str], bundle: str) -> st
         text += (
             ". The bundle is incomplete: rebuild it with this version of the kit (make bundle CLUSTER=...)"
             if bundle
-            else ". If the host is offline, run make bundle, then make cluster-up BUNDLE=..."
+            else ". If the host is offline, run make bundle, then cluster-up BUNDLE=..."
         )
     return text
 
