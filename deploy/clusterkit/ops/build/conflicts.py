@@ -32,7 +32,7 @@ _NEEDS_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* (?:depends? on|requires?)
 _OTHER_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* ha(?:s|ve) no wheels with a matching Python")
 _MISSING: Final = re.compile(
     rf"{_NAME} was not found in|there (?:is no version|are no versions) of {_NAME}"
-    rf"|Because only {_NAME}\S* is available and (?:you require|\S+ depends on) \3[=<>!~\[]"
+    rf"|Because only {_NAME}(?![\w.-])\S* is available and (?:you require|\S+ depends on) \3[=<>!~\[]"
 )
 #: A requirement in a line of requirements.txt, a TOML list or Poetry's dependency table.
 _REQUIREMENT: Final = re.compile(r"""(?:^|["'])\s*([A-Za-z0-9][\w.-]*)(?:\[[^\]]*\])?["'\s]*[=<>!~(]""")
