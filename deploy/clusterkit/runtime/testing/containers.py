@@ -1,4 +1,4 @@
-"""Fixtures that make pytest-celery's `celery_setup` run your app in clusterkit's images.
+"""Fixtures with which pytest-celery's `celery_setup` runs your app in clusterkit's images.
 
 ```python
 # conftest.py
