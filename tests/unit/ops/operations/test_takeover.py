@@ -89,5 +89,11 @@ def test_refuses_deployments_while_unfinished(cluster: Cluster) -> None:
     assert "make cluster-takeover" in caught.value.next_step
 
 
+def test_refuses_to_run_in_a_ci_job(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GITHUB_ACTIONS", "true")
+    with pytest.raises(PreflightError, match="this CI job"):
+        operation.check(cluster)
+
+
 def test_passes_all_role_variables(cluster: Cluster) -> None:
     assert complaints(cluster, "takeover", for_release(cluster)) == []
