@@ -164,9 +164,6 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
         views.show_preflight(loaded, found, stdout)
 
 
-cluster_commands.command()(plan.plan)
-
-
 @cluster_commands.command()
 @locking
 def up(
@@ -267,6 +264,7 @@ def _print_status(found: Status, *, as_json: bool) -> None:
         views.show(found, stdout)
 
 
+cluster_commands.command()(plan.plan)
 cluster_commands.command()(diagnostics.doctor)
 cluster_commands.command()(metrics.metrics)
 cluster_commands.command()(diagnostics.top)
