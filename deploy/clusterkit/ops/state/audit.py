@@ -70,6 +70,8 @@ class AuditEntry:
     """The first line of the error message."""
     hooks: list[dict[str, Any]] = field(default_factory=list)
     """The hook commands that ran, each with its exit code and output, with secrets masked."""
+    id: str = ""
+    """Random, so that merging two logs keeps entries that are otherwise equal. Empty in older entries."""
 
     @classmethod
     def from_json(cls, text: str) -> Self | None:
@@ -202,7 +204,7 @@ def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
     """Log the lock's ``earlier`` holder as killed, unless the log already has its outcome."""
     if earlier:
         logged = (AuditEntry.from_json(line) for line in lines(cluster) if earlier.since in line)
-        if not any(one and (one.who, one.pid) == (earlier.who, earlier.pid) for one in logged):
+        if not any(one and (one.id, one.pid) == (earlier.id, earlier.pid) for one in logged):
             write(cluster, replace(earlier, outcome="killed"))
 
 

@@ -177,6 +177,7 @@ def _this_command() -> AuditEntry:
         who=audit.person(),
         pid=os.getpid(),
         command=audit.without_secrets(sys.argv[1:]),
+        id=os.urandom(8).hex(),
     )
 
 
