@@ -7,6 +7,7 @@ import subprocess
 import time
 from collections import Counter
 
+import pytest
 from celery import Celery
 from celery.result import AsyncResult
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
@@ -87,6 +88,7 @@ def test_refuses_broker_restart_while_another_broker_is_down_or_in_alarm(cluster
     assert {host for host in before if before[host] != after[host]} == {"h2"}
 
 
+@pytest.mark.long
 def test_partitioned_broker_rejoins_automatically(cluster: LabCluster) -> None:
     """RabbitMQ 4.0 stays partitioned forever after a disconnection too short for it to detect."""
     before = broker_pids(cluster)
@@ -104,6 +106,7 @@ def test_partitioned_broker_rejoins_automatically(cluster: LabCluster) -> None:
     assert {host for host in before if before[host] != after[host]} == {"h3"}
 
 
+@pytest.mark.long
 def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabCluster, app: Celery) -> None:
     host = cluster.model.group("workers")[-1]
     long = [app.send_task("tasks.probes.sleep", [10], queue="cpu") for _ in range(8)]

@@ -55,7 +55,8 @@ def test_priorities_are_strict(forky: LabCluster) -> None:
     assert [one and one.properties["priority"] for one in found] == [9, 8, 5, 2, 1]
 
 
-@pytest.mark.parametrize("fault", ["broker-killed", pytest.param("worker-killed", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["broker-killed", "worker-killed"])
 def test_drill_loses_no_task(forky: LabCluster, fault: str) -> None:
     forky.healthy()
     forky.drill(fault)

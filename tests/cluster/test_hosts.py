@@ -145,9 +145,9 @@ def test_delayed_task_is_not_held_up_by_a_later_high_priority_task(app: Celery) 
     assert first.date_done < urgent.date_done
 
 
-#: The hosts to stop. A normal run stops one broker and the monitor; the drills cover worker hosts.
+#: The hosts to stop. A normal run stops one broker; the drills cover worker hosts.
 LOST = [
-    pytest.param(host, marks=[] if host in {BROKERS[0], "h7"} else pytest.mark.long)
+    pytest.param(host, marks=[] if host == BROKERS[0] else pytest.mark.long)
     for host in (*BROKERS, *WORKERS, "h7")
 ]
 
@@ -190,6 +190,7 @@ def _active_scheduler(cluster: LabCluster, without: str = "") -> str:
     return max(acquired, key=lambda host: acquired[host], default="")
 
 
+@pytest.mark.long
 def test_certificates_are_replaced_without_a_restart(cluster: LabCluster, app: Celery) -> None:
     before = _processes(cluster)
     old = _serial(cluster, "h1", cluster.model.ports.amqp)

@@ -160,6 +160,7 @@ def test_container_stops_when_its_sidecar_exits(compose: Any) -> None:
     assert process.returncode == 5
 
 
+@pytest.mark.long
 def test_variant_changes_the_pool_and_restarts_only_that_node(compose: Any) -> None:
     before = start_times(compose)
     compose.up("--variant", "gevent")

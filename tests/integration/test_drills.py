@@ -93,6 +93,7 @@ def test_killed_broker_loses_no_task_sent_in_bulk(cluster: LocalCluster) -> None
     assert not ledger["lost"]
 
 
+@pytest.mark.long
 def test_callers_learn_of_dead_letters_although_the_notifier_is_killed(cluster: LocalCluster) -> None:
     before = cluster.waiting(DEAD_LETTERS)
     ledger = drill(cluster, "notifier-killed")["ledger"]
@@ -102,6 +103,7 @@ def test_callers_learn_of_dead_letters_although_the_notifier_is_killed(cluster: 
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == before, what="the dead letters are as before")
 
 
+@pytest.mark.long
 def test_malformed_messages_are_dead_lettered_and_the_invalid_field_is_logged(
     cluster: LocalCluster,
 ) -> None:

@@ -64,6 +64,7 @@ def test_plugin_loads_once_and_needs_nothing_until_it_is_used(tmp_path: Path) ->
     userproject.run(project, "test_unused.py", python=python)
 
 
+@pytest.mark.long
 def test_local_cluster_runs_tasks_and_is_removed(tmp_path: Path) -> None:
     project, python = userproject.create(tmp_path), install(tmp_path, *OLDEST)
     tests = ("test_cluster.py", "test_local_cluster.py", "-k", "not kills")

@@ -149,6 +149,7 @@ def settings(cluster: LocalCluster, source: Path) -> Iterator[dict[str, Any]]:
     cluster.settings(**settings)
 
 
+@pytest.mark.long
 def test_up_imports_an_installed_release_again_when_celery_app_changes(
     cluster: LocalCluster, settings: dict[str, Any]
 ) -> None:
@@ -171,6 +172,7 @@ def test_up_refuses_a_release_that_lacks_a_task(
     assert cluster.running() == before
 
 
+@pytest.mark.long
 def test_up_refuses_async_and_generator_tasks(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:
