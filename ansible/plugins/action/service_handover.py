@@ -15,7 +15,9 @@ from ansible.errors import AnsibleConnectionFailure
 from ansible.plugins.action import ActionBase
 
 # Seconds between checks of the services. Each check runs a module, which competes with them for CPU.
-_CHECK_INTERVAL = 8.0
+_CHECK_INTERVAL = 10.0
+# Seconds before the first check. By then most services are ready, or have exited if they cannot start.
+_FIRST_CHECK_DELAY = 4.0
 
 
 class ActionModule(ActionBase):
@@ -42,10 +44,12 @@ class ActionModule(ActionBase):
             stderr=subprocess.PIPE,
             text=True,
         ) as command:
+            pause = _FIRST_CHECK_DELAY
             while True:
                 try:
-                    output, errors = command.communicate(timeout=_CHECK_INTERVAL)
+                    output, errors = command.communicate(timeout=pause)
                 except subprocess.TimeoutExpired:
+                    pause = _CHECK_INTERVAL
                     if exited := self._exited(task_vars):
                         command.kill()
                         return (
