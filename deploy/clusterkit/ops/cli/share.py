@@ -26,7 +26,7 @@ def share(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Let colleagues and CI jobs operate the cluster.
+    """Share the cluster with colleagues and CI jobs.
 
     Moves the passwords and the CA to the encrypted file vault.yml in the inventory, and the release history
     and audit log to the hosts. No service is restarted. Run the command again to resume after an
