@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
@@ -13,6 +14,7 @@ from ansible.module_utils.clusterkit_services import (
     ServiceManagerError,
     backend_of,
     discard,
+    wait_until,
 )
 from ansible.module_utils.clusterkit_slots import NEW, RETIRED, base, named
 
@@ -117,6 +119,15 @@ def selected(installed: Mapping[str, Installed], options: Mapping[str, Any]) -> 
     return sorted(names, key=lambda name: (installed[name].priority, name))
 
 
+def _pid_in(path: str) -> int | None:
+    # The service's user owns the directory, and this module may run as root.
+    try:
+        with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            return int(file.read(16) or b"")
+    except (OSError, ValueError):
+        return None
+
+
 class Run:
     """Performs the action that the module's `state` option requests. There is one method per action."""
 
@@ -129,16 +140,27 @@ class Run:
         self.everything = not options["services"] and not options["set"]
         # Whether anything besides the affected services changed.
         self.changed = False
+        self.ready_files = options["ready_files"]
         self.log_starts = options["log_starts"]
         # Log output of the discarded services.
         self.logged: list[str] = []
 
     def started(self) -> list[str]:
-        """Wait until each selected service has run without exiting for its `start_seconds` setting."""
+        """Wait until each selected service reports that it is ready, or has stayed up for `start_seconds`."""
         if not self.check_mode:
             names = [name for name in self.names if self.installed[name].mark != RETIRED]
-            self.backend.start(names, set(), self.timeout)
+            self.backend.start([name for name in names if not self._becomes_ready(name)], set(), self.timeout)
         return []
+
+    def _becomes_ready(self, name: str) -> bool:
+        """Wait for the service's ready file, at most until the service has run for its `start_seconds`."""
+        path, seconds = self.ready_files.get(name), self.installed[name].start_seconds
+
+        def is_ready() -> bool:
+            state = self.backend.states([name])[name]
+            return bool(state.up_for(seconds) or (state.running and _pid_in(path) == state.pid))
+
+        return bool(path and wait_until(is_ready, seconds))
 
     def stopped(self) -> list[str]:
         """Stop the services."""

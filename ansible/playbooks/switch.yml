@@ -27,4 +27,6 @@
         public: false
       vars:
         service_set: scheduler
+        service_ready_files:
+          scheduler: "{{ scheduler_home }}/scheduler/state/ready"
       when: inventory_hostname in groups.schedulers

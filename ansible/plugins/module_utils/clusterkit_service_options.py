@@ -171,6 +171,10 @@ CONTROL: dict[str, dict[str, Any]] = {
         elements="str",
     ),
     "set": _default("", "Select the services of this set."),
+    "ready_files": _default(
+        {},
+        "Service name to file. V(started) stops waiting for a service once its file has its process ID.",
+    ),
     "log_starts": _default(
         {},
         "C(log_starts) from M(services). V(discarded) returns the log output since those positions.",

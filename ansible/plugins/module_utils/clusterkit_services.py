@@ -60,6 +60,10 @@ class State:
         """Whether the service still has a process, or will be restarted automatically."""
         return self.running or self.stopping or self.word == "BACKOFF"
 
+    def up_for(self, seconds: float) -> bool:
+        """Return whether the service has been running for at least `seconds`."""
+        return self.word == "RUNNING" and self.uptime >= seconds
+
 
 @dataclass(frozen=True)
 class Installed:
@@ -150,7 +154,7 @@ def attempts(service: Installed) -> int:
     return 1 if service.mark == NEW else _ATTEMPTS
 
 
-def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.1) -> bool:
+def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.05) -> bool:
     """Poll `condition` for up to `timeout` seconds and return whether it became true."""
     deadline = time.monotonic() + timeout
     while not condition():

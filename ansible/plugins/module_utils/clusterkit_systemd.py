@@ -67,10 +67,6 @@ class UnitState(State):
     # Whether a retry would fail the same way.
     fatal: bool = False
 
-    def up_for(self, seconds: float) -> bool:
-        """Return whether the unit has been running for at least `seconds`."""
-        return bool(self.word == "RUNNING" and self.uptime >= seconds)
-
 
 def _state(properties: Mapping[str, str]) -> UnitState:
     active = properties["ActiveState"]

@@ -22,6 +22,7 @@ __scheduler_beat:
     CLUSTERKIT_CONFIG: "{{ __scheduler_config }}"
     CLUSTERKIT_SERVICE: scheduler
     CLUSTERKIT_RELEASE: "{{ scheduler_release }}"
+    CLUSTERKIT_READY_FILE: "{{ __scheduler_state }}/ready"
     PYTHONUNBUFFERED: "1" # otherwise the start-up banner reaches the log only when beat exits
   secret_environment: "{{ {'CLUSTERKIT_ENVIRONMENT': scheduler_app_environment} if scheduler_app_environment else {} }}"
   stop_timeout: 15

@@ -87,6 +87,10 @@ argument_specs:
         description: The set to wait for; all of them when it is not set or empty.
         type: str
         required: false
+      service_ready_files:
+        description: Service name to the file where that service writes its process ID once it works, which ends the wait early.
+        type: dict
+        required: false
   stop:
     short_description: Stop services
     description: Stops a set, the named services, or everything. Stopping everything also terminates leftover processes, listed

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import os
 import sys
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
@@ -166,6 +168,27 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
     """Return the app's scheduler if the inventory says so, else django-celery-beat's or RedBeat's."""
     # As in a worker. Collecting the imported modules at exit would delay the next release's scheduler.
     gc.freeze()
+    scheduler = _create(app, **options)
+    if path := os.environ.get("CLUSTERKIT_READY_FILE"):
+        _report_first_tick(scheduler, Path(path))
+    return scheduler
+
+
+def _report_first_tick(scheduler: BeatScheduler, path: Path) -> None:
+    """Write this process's ID to `path` after the first successful tick. A release waits for that file."""
+    tick = scheduler.tick
+
+    def first_tick(*args: Any, **options: Any) -> Any:
+        seconds = tick(*args, **options)
+        del scheduler.tick
+        with contextlib.suppress(OSError):  # the release then waits for the service's `start_seconds`
+            path.write_text(str(os.getpid()), encoding="ascii")
+        return seconds
+
+    scheduler.tick = first_tick
+
+
+def _create(app: Celery, **options: Any) -> BeatScheduler:
     cluster = app.conf.get("clusterkit_cluster_file")
     if cluster and cluster.app_scheduler:
         return app_scheduler.create(app, **options)

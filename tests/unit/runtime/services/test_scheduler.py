@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import subprocess
 from collections import defaultdict
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from redbeat.schedulers import acquire_distributed_beat_lock
 from resultstore import program
 
 from clusterkit.runtime._setup import protect
-from clusterkit.runtime.services.scheduler import Scheduler
+from clusterkit.runtime.services.scheduler import Scheduler, scheduler_of
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 
@@ -282,3 +283,19 @@ def test_a_small_clock_correction_repeats_nothing_and_a_postponed_entry_stays_po
     run_with(scheduler, app, 3 * MINUTE)
     scheduler.close()
     assert {name: len(times) for name, times in app.ran.items()} == {"hourly": 1}
+
+
+def test_reports_readiness_only_after_a_successful_tick(
+    app: App, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app.time, ready = datetime(2026, 1, 1, tzinfo=UTC), tmp_path / "ready"
+    monkeypatch.setenv("CLUSTERKIT_READY_FILE", str(ready))
+    scheduler = scheduler_of(app, max_interval=300)
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    scheduler.lock.release()
+    with pytest.raises(redis.exceptions.LockError):
+        scheduler.tick()
+    assert not ready.exists()
+    scheduler.lock.acquire()
+    scheduler.tick()
+    assert ready.read_text() == str(os.getpid())
