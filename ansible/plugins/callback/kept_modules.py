@@ -59,7 +59,8 @@ def _unpacked(folder):
     return folder
 
 try:
-    import gc, sys
+    import atexit, gc, sys
+    atexit.register(gc.freeze)
     gc.set_threshold(200_000)  # as in bin/ansible-playbook
     sys.path.insert(0, _unpacked(FOLDER))
     __path__ = [sys.path[0] + "/ansible", *__path__]

@@ -18,7 +18,7 @@ from clusterkit.ops.config import addresses, routes, topology
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.app import checked_source
 from clusterkit.ops.operations import prepare
-from clusterkit.ops.remote import metrics, playbook, probes, session, status
+from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import app_environment, releases
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -188,6 +188,7 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         with prepare.hooks(cluster, ready, record, action.how, progress).around():
             record.start(entry)
             _withdraw_tasks(cluster, ready, changed, progress)
+            imports = session.import_in_background()
             try:
                 roll_out(_for_rollout(ready, order))
             except playbook.PlaybookError as error:
@@ -201,7 +202,10 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             ready.keys.write_cluster_files(cluster, tasks)
             ready.app_variables.save()
             record.complete()
+            imports.join()
             _health_check(cluster, progress)
+        from clusterkit.ops.remote import status  # noqa: PLC0415 - see `session`
+
         nodes = status.nodes(cluster, session.operator_app(cluster))
         return RolloutResult(ready.built.id, before.id if before else "", order, progress.seconds, nodes)
 
@@ -277,6 +281,8 @@ def _health_check(cluster: Cluster, progress: Progress) -> None:
     Raises:
         ClusterUnhealthyError: a worker node did not respond.
     """
+    from clusterkit.ops.remote import metrics, probes  # noqa: PLC0415 - see `session`
+
     progress.start(session.PROBE)
     with session.monitor(cluster) as broker:
         busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}

@@ -1,33 +1,37 @@
-"""Entry points to a running cluster: its Celery app, RabbitMQ's HTTP API, read-only playbooks and status."""
+"""Entry points to a running cluster: its Celery app, RabbitMQ's HTTP API, read-only playbooks and status.
+
+Celery and redis-py take half a second to import, which would delay the start of every deployment. Functions
+therefore import the modules that need those libraries on first use.
+"""
+
+# ruff: noqa: PLC0415
 
 from __future__ import annotations
 
 import contextlib
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from celery import Celery
-
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config import cluster_files, routes, urls
-from clusterkit.ops.remote import metrics, playbook, probes, problems, status
+from clusterkit.ops.remote import playbook, problems
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.remote.services import TIMEOUT, of_supervisor, of_systemd, timed_out
 from clusterkit.ops.state import secrets
-from clusterkit.runtime import client, configure
-from clusterkit.runtime._compat import apps
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._setup import join
-from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from celery import Celery
+
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.remote import probes, status
     from clusterkit.ops.remote.models import Hosts, ServiceStatus
     from clusterkit.ops.state.secrets import Role
 
@@ -72,6 +76,17 @@ def _hosts(cluster: Cluster, seconds: int) -> Hosts:
     return of_systemd(cluster, outcome)
 
 
+def import_in_background() -> threading.Thread:
+    """Start importing what a health check needs. Join the returned thread before the check."""
+
+    def load() -> None:
+        from clusterkit.ops.remote import metrics, probes, status  # noqa: F401
+
+    thread = threading.Thread(target=load)
+    thread.start()
+    return thread
+
+
 def operator_app(cluster: Cluster) -> Celery:
     """Return a Celery app without tasks, connected as `operator`, the user that may send control commands.
 
@@ -79,6 +94,8 @@ def operator_app(cluster: Cluster) -> Celery:
         NoClusterError: the cluster was never deployed.
         ClusterUnreachableError: the cluster does not answer.
     """
+    from clusterkit.runtime import client
+
     return client.connect(path=cluster.state_dir / "operator.json")
 
 
@@ -90,6 +107,13 @@ def status_of(cluster: Cluster, query_hosts: Callable[[], Hosts] | None = None) 
     Raises:
         NoClusterError: the cluster was never deployed.
     """
+    from celery import Celery
+
+    from clusterkit.ops.remote import status
+    from clusterkit.runtime._compat import apps
+    from clusterkit.runtime._setup import configure, join
+    from clusterkit.runtime._store.connection import store_client
+
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     app = join(configure(Celery("clusterkit")), file)
     apps.hold(app, clusterkit_publish_deadline=status.DEADLINE)  # a control command is published, too
@@ -122,6 +146,9 @@ def store_master(cluster: Cluster) -> str:
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
     """
+    from clusterkit.ops.remote import status
+    from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
+
     if not cluster.sentinel:
         return cluster.group("results")[0]
     file = ClusterFile.load(cluster.state_dir / "operator.json")
@@ -146,6 +173,8 @@ def degraded(manifest: dict[str, Any]) -> list[str]:
 
 def check(cluster: Cluster, deadline: float) -> probes.Probes:
     """Send test tasks through every queue to every worker node, and wait up to ``deadline`` seconds."""
+    from clusterkit.ops.remote import probes
+
     return probes.probe(operator_app(cluster), cluster, deadline=deadline)
 
 
@@ -157,6 +186,8 @@ def verify(cluster: Cluster, progress: Progress, advice: Callable[[probes.Probes
     Raises:
         ClusterUnhealthyError: a worker node did not answer.
     """
+    from clusterkit.ops.remote import metrics, probes
+
     progress.start(PROBE)
     app = operator_app(cluster)
     metrics.expect(cluster, app.backend.client)
