@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 _HOSTS, _VAULT = "Hosts", "Vault file"
 #: Inventory files that the clusterkit repository's `.gitignore` covers, and an app's may not.
 _UNCOMMITTED: Final = (loader.SECRETS_FILE, loader.SCALED_FILE, "group_vars/all/private.yml")
+#: From the `hosts.yml` that `init` writes. The address is reserved for documentation (RFC 5737).
+_EXAMPLE_HOST: Final = b"h1: {ansible_host: 192.0.2.1}"
 
 
 def share(cluster: Cluster, console: Console) -> bool:
@@ -84,7 +86,7 @@ def moved(name: str, source: Path, root: Path) -> Iterator[None]:
         NoClusterError: ``source`` never deployed the cluster.
         InventoryError: the inventory is invalid in its new place.
         PreflightError: a command is running in ``source``, the vault password is unusable, or ``root`` has
-            another version of the file that the inventory extends.
+            `init`'s example inventory or another version of the file that the inventory extends.
     """
     old = source / STATE_DIRECTORY / name
     if "/" in name or source.resolve() == root.resolve():
@@ -116,7 +118,17 @@ def moved(name: str, source: Path, root: Path) -> Iterator[None]:
             _delete_secrets(old, cluster)
 
 
+def _has_example_hosts(inventory: Path) -> bool:
+    hosts = inventory / loader.HOSTS_FILE
+    return hosts.is_file() and _EXAMPLE_HOST in hosts.read_bytes()
+
+
 def _copy_inventory(old: Path, new: Path) -> None:
+    if _has_example_hosts(new) and not _has_example_hosts(old):  # not replaced: its settings may be edited
+        raise PreflightError(
+            f"{new} still has the example hosts of `clusterkit init`; nothing was changed",
+            next_step=f"delete that folder and run the command again, which then copies {old}",
+        )
     if new.exists():
         if (old / loader.VAULT_FILE).exists() and not (new / loader.VAULT_FILE).exists():
             write_private(new / loader.VAULT_FILE, (old / loader.VAULT_FILE).read_bytes())

@@ -16,6 +16,7 @@ import yaml
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses
+from clusterkit.ops.init import scaffold
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import backup, share
 from clusterkit.ops.operations.credentials import Credentials
@@ -335,6 +336,21 @@ def test_a_move_copies_the_extended_file_unless_another_exists(unshared: Cluster
     with share.moved("test", unshared.root, root):
         migrate(loader.load("test", root))
     assert target.read_text() == source.read_text()
+
+
+def test_a_move_refuses_the_example_inventory_of_init(unshared: Cluster) -> None:
+    root = unshared.root / "app"
+    root.mkdir()
+    (root / "shop.py").write_text("from celery import Celery\napp = Celery()\n")
+    scaffold.init(root)
+    example = (root / "deploy/clusters/production").rename(root / "deploy/clusters/test")
+    before = set(root.rglob("*"))
+    with pytest.raises(PreflightError, match="example hosts"), share.moved("test", unshared.root, root):
+        pass
+    assert set(root.rglob("*")) == before
+    shutil.rmtree(example)
+    with share.moved("test", unshared.root, root):
+        migrate(loader.load("test", root))
 
 
 def test_a_repeated_move_takes_the_secrets_that_changed_meanwhile(unshared: Cluster) -> None:
