@@ -116,6 +116,8 @@ def moved(name: str, source: Path, root: Path) -> Iterator[None]:
         yield
         if (old / PASSWORDS_FILE).exists():
             _delete_secrets(old, cluster)
+        elif (old / SEALED_FILE).exists():  # already shared, but the cache has the operator's passwords
+            (old / "operator.json").unlink(missing_ok=True)
 
 
 def _has_example_hosts(inventory: Path) -> bool:

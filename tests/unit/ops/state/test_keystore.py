@@ -353,6 +353,15 @@ def test_a_move_refuses_the_example_inventory_of_init(unshared: Cluster) -> None
         migrate(loader.load("test", root))
 
 
+def test_moving_a_shared_cluster_deletes_the_old_operator_file(first: Cluster) -> None:
+    before, root = read(first, "operator.json"), first.root / "app"
+    with share.moved("test", first.root, root):
+        migrate(loader.load("test", root))
+    assert not (first.state_dir / "operator.json").exists()
+    assert (first.state_dir / "producers/web.json").exists()
+    assert read(loader.load("test", root), "operator.json").broker_url == before.broker_url
+
+
 def test_a_repeated_move_takes_the_secrets_that_changed_meanwhile(unshared: Cluster) -> None:
     root = unshared.root / "app"
     with contextlib.suppress(KeyboardInterrupt), share.moved("test", unshared.root, root):
