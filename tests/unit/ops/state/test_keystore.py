@@ -276,6 +276,24 @@ def test_a_ci_job_does_not_create_the_only_copy_of_the_secrets(
     assert not keystore.has_secrets(inventory.load())
 
 
+def test_a_ci_job_cannot_share_a_new_cluster(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GITHUB_ACTIONS", "true")
+    with pytest.raises(PreflightError, match="would be lost"):
+        migrate(inventory.load())
+    assert not keystore.has_secrets(inventory.load())
+
+
+def test_a_ci_job_can_only_repeat_a_migration(unshared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GITLAB_CI", "true")
+    with pytest.raises(PreflightError, match="would be lost"):
+        migrate(unshared)
+    assert not keystore.path_of(unshared).exists()
+    with monkeypatch.context() as patch:
+        patch.delenv("GITLAB_CI")
+        migrate(unshared)
+    migrate(clone(unshared))
+
+
 def test_a_local_cluster_ignores_the_password(inventory: Inventory) -> None:
     inventory.hosts(ONE_HOST)
     inventory.settings(**PRIVATE)
