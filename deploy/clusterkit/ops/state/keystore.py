@@ -211,8 +211,10 @@ def writable(cluster: Cluster, push: Callable[[], None]) -> Iterator[None]:
         yield
     finally:
         del _pushers[cluster.state_dir]
-        if path.exists() and (path.read_bytes() != before or _is_uncommitted(path)):
+        if path.exists() and ((status := _git_status(path)) or path.read_bytes() != before):
             sys.stderr.write(f"commit and push {path}: other clones cannot operate the cluster without it\n")
+            if status.startswith(b"!!"):
+                sys.stderr.write("Git ignores that file: add it with `git add --force`\n")
 
 
 def hide_cache(root: Path) -> None:
@@ -489,12 +491,13 @@ def _restore_files(cluster: Cluster, sealed: _Sealed) -> bool:
     return bool(changed or obsolete)
 
 
-def _is_uncommitted(path: Path) -> bool:
+def _git_status(path: Path) -> bytes:
+    """Return the file's line of `git status`, which is empty if it is committed or in no repository."""
     git = shutil.which("git")
     if not git:
-        return False
-    command = [git, "--no-optional-locks", "status", "--porcelain", "--", path.name]
-    return bool(subprocess.run(command, cwd=path.parent, capture_output=True, check=False).stdout)
+        return b""
+    command = [git, "--no-optional-locks", "status", "--porcelain", "--ignored", "-uall", "--", path.name]
+    return subprocess.run(command, cwd=path.parent, capture_output=True, check=False).stdout
 
 
 def _bytes_of(path: Path) -> bytes | None:

@@ -208,6 +208,21 @@ def test_reminds_the_operator_until_the_vault_file_is_committed(
     assert not is_reminded()
 
 
+@pytest.mark.parametrize("pattern", ["vault.yml", "deploy/"])
+def test_reminds_the_operator_of_a_vault_file_that_git_ignores(
+    first: Cluster, capsys: pytest.CaptureFixture[str], pattern: str
+) -> None:
+    git = ["git", "-c", "user.name=A", "-c", "user.email=a@example.com"]
+    subprocess.run([*git, "init", "--quiet"], check=True)
+    Path(".gitignore").write_text(pattern)
+    deploy(first)
+    assert "git add --force" in capsys.readouterr().err
+    subprocess.run([*git, "add", "--force", str(keystore.path_of(first))], check=True)
+    subprocess.run([*git, "commit", "--quiet", "--message", "Share"], check=True)
+    deploy(first)
+    assert "commit and push" not in capsys.readouterr().err
+
+
 def test_ansible_vault_can_change_the_password(
     first: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
