@@ -272,7 +272,7 @@ def check(
     """Run ``playbook`` in Ansible's check mode, which changes nothing. Raise the same errors as `run`."""
     pending: Future[str] = Future()
     pending.set_result(json.dumps(variables))
-    return _run(cluster, playbook, pending, progress, options=("--check",))
+    return _run(cluster, playbook, pending, progress, check_mode=True)
 
 
 def _check_hosts(cluster: Cluster, playbook: str, variables: dict[str, Any]) -> None:
@@ -290,7 +290,7 @@ def _run(  # noqa: PLR0913 - options by name
     *,
     partial: bool = False,
     canceled: Callable[[], bool] | None = None,
-    options: tuple[str, ...] = (),
+    check_mode: bool = False,
 ) -> Outcome:
     import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
 
@@ -303,6 +303,7 @@ def _run(  # noqa: PLR0913 - options by name
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     if playbook in _VALIDATED_ELSEWHERE:
         command.append("--skip-tags=always")
+    command += ["--check"] if check_mode else []
     try:
         with orphans.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
             runner = ansible_runner.run(
@@ -310,7 +311,7 @@ def _run(  # noqa: PLR0913 - options by name
                 ident=run_id,
                 binary=sys.executable,
                 inventory=str(cluster.directory),
-                cmdline=shlex.join([*command, *options, "--extra-vars", f"@{pipe}"]),
+                cmdline=shlex.join([*command, "--extra-vars", f"@{pipe}"]),
                 envvars={**_environment(cluster), orphans.RUN: run_id},
                 event_handler=listener.handle,
                 cancel_callback=canceled,
@@ -322,7 +323,7 @@ def _run(  # noqa: PLR0913 - options by name
                 quiet=True,
             )
             if runner.status == "canceled":  # ansible-runner caught Ctrl-C and stopped the playbook
-                if "--check" in options:
+                if check_mode:
                     raise InterruptedByUserError("interrupted; nothing was changed")
                 raise InterruptedByUserError(
                     f"interrupted in the middle of {playbook}",
