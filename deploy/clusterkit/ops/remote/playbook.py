@@ -152,6 +152,7 @@ class Outcome:
             results,
             [failure for failure in self.failures if failure.host not in hosts] + again.failures,
             [ran for ran in self.ran if ran.host not in hosts] + again.ran,
+            steps=[step for step in self.steps if step.host not in hosts] + again.steps,
         )
 
 

@@ -280,3 +280,9 @@ def test_errors_redact_the_apps_secrets(inventory: Inventory) -> None:
     assert "h1: Import the app: json: *** is wrong" in str(
         playbook._error(cluster, outcome, None, "send", secrets)
     )
+
+
+def test_a_retry_replaces_only_the_steps_of_the_retried_hosts() -> None:
+    kept, old, new = (playbook.Step(f"Task {n}", "ping", host, {}) for n, host in enumerate("abb"))
+    outcome = playbook.Outcome(steps=[old, kept]).retried(["b"], playbook.Outcome(steps=[new]))
+    assert outcome.steps == [kept, new]
