@@ -203,7 +203,7 @@ class Settings(Model):
     The cluster's own keys replace the shared ones, except that `environment` and `secrets` are merged."""
 
     min_clusterkit_version: KitVersion = ""
-    """The oldest version of clusterkit that may use this inventory, such as `"0.3.0"`."""
+    """The oldest version of clusterkit that may use this inventory, such as `"0.4.0"`."""
 
     @model_validator(mode="before")
     @classmethod
