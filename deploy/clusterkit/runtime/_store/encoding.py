@@ -79,5 +79,6 @@ class EncodingBackend(ChordBackend):
         return prepared
 
     def exception_to_python(self, exc: Any) -> Any:
-        """Rebuild a stored exception."""
-        return super().exception_to_python(get_pickled_exception(exc))
+        """Rebuild a stored exception. As in Celery, only pickle unwraps an exception that was unpicklable."""
+        is_pickled = self._app_serializer == "pickle"
+        return super().exception_to_python(get_pickled_exception(exc) if is_pickled else exc)

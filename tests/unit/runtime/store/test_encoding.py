@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from celery import Celery
 from celery.app.task import Context
+from celery.utils.serialization import UnpickleableExceptionWrapper
 from resultstore import cluster_file
 
 from clusterkit.runtime._config.no_loss import weakened
@@ -49,3 +50,11 @@ def test_an_exception_keeps_its_class_for_a_reader_of_json() -> None:
     stored = backend.encode({"status": "FAILURE", "result": backend.prepare_exception(LookupError(THIRD))})
     assert backend.decode_result(stored)["result"].args == (THIRD,)
     assert repr(joined("operator").backend.decode_result(stored)["result"]) == "LookupError('Fraction(1, 3)')"
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_an_unpicklable_exception_is_unwrapped_as_in_celery(serializer: str) -> None:
+    stock = Celery(set_as_current=False, backend="cache+memory://", result_serializer=serializer).backend
+    wrapper = UnpickleableExceptionWrapper("app", "OwnError", ("x",))
+    found = joined(serializer=serializer).backend.exception_to_python(wrapper)
+    assert type(found).__name__ == type(stock.exception_to_python(wrapper)).__name__
