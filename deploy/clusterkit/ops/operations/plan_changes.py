@@ -9,6 +9,8 @@ import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.config.topology import DELAY_EXCHANGE
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -129,7 +131,10 @@ def _definition(cluster: Cluster, line: str) -> Change:
     parts = _DEFINITION.fullmatch(line)
     subject, how = parts.groups() if parts else (line, "")
     action = {"is missing": "add", "is not in the definitions": "remove"}.get(how, "change")
-    match subject.split():
+    words = subject.split()
+    if words[:2] == ["binding", DELAY_EXCHANGE]:  # it leads to the task exchange; its key names the queue
+        words[3] = words[-1].strip("'").removeprefix("#.")
+    match words:
         case ["queue", name]:
             return Change(action, "queue", name)
         case ["user", name]:

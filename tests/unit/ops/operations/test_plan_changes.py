@@ -19,6 +19,7 @@ def test_names_queues_and_users_and_omits_the_parts_of_new_ones(inventory: Inven
         "policy io in / is missing",
         "queue io in / is missing",
         "binding tasks -> io with key 'io' is missing",
+        "binding celery_delayed_delivery -> celery with key '#.io' is missing",
         "exchange tasks in / is missing",
     ]
     assert plan_changes.merged(plan_changes.definitions(inventory.load(), lines)) == [
