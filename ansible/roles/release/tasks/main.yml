@@ -21,6 +21,7 @@
     that: release_queues | length == 0 or __release_lacks | length == 0
     fail_msg: "The release routes tasks to queues that do not exist: {{ __release_lacks | join(', ') }}."
   when: release_result.manifest is defined # check mode does not import the app
+  tags: activation
 
 # Messages for a missing task would become dead letters.
 - name: Check that the release has the required tasks
@@ -29,7 +30,9 @@
     that: __release_missing | length == 0
     fail_msg: "The release lacks these tasks: {{ __release_missing | join(', ') }}."
   when: release_result.manifest is defined
+  tags: activation
 
 - name: Switch to the release
   ansible.builtin.import_tasks: switch.yml
   when: release_switch and not release_result.current
+  tags: activation

@@ -8,6 +8,11 @@ task. Clients stop sending a removed task before any worker loses that task.
 from __future__ import annotations
 
 import contextlib
+import contextvars
+import functools
+import importlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,7 +29,7 @@ from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Iterator, Sequence
 
     from rich.console import Console
 
@@ -38,6 +43,8 @@ if TYPE_CHECKING:
 _BATCH_DIVISOR, _MIN_BATCH = 3, 2
 _GATE: Final = "Gate"
 _SEND, _ROLLOUT, _SWITCH = "send", "rollout", "switch"
+#: The last play of a rollout, and the seconds for which a health check is tried during that play.
+_LAST_PLAY, _EARLY_DEADLINE = "Current release", 3.0
 
 
 @dataclass(frozen=True)
@@ -166,7 +173,8 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
     with (
         cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: {action.how}", phases, console) as progress,
-        playbook.preloaded(cluster, _SEND, progress) as send,
+        # The gate checks the queues and tasks, and the last play switches the link.
+        playbook.preloaded(cluster, _SEND, progress, skip_tag="activation") as send,
         contextlib.ExitStack() as later,
     ):
         record = releases.Record.load(cluster)
@@ -188,9 +196,9 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
         with prepare.hooks(cluster, ready, record, action.how, progress).around():
             record.start(entry)
             _withdraw_tasks(cluster, ready, changed, progress)
-            imports = session.import_in_background()
             try:
-                roll_out(_for_rollout(ready, order))
+                with _early_health_check(cluster, progress) as healthy:
+                    roll_out(_for_rollout(ready, order))
             except playbook.PlaybookError as error:
                 batch = max(error.plays - 1, 0)  # the batches are the first plays
                 if batch:
@@ -202,8 +210,9 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             ready.keys.write_cluster_files(cluster, tasks)
             ready.app_variables.save()
             record.complete()
-            imports.join()
-            _health_check(cluster, progress)
+            progress.start(session.PROBE)
+            if not healthy.is_set():
+                _health_check(cluster, progress)
         from clusterkit.ops.remote import status  # noqa: PLC0415 - see `session`
 
         nodes = status.nodes(cluster, session.operator_app(cluster))
@@ -273,7 +282,25 @@ def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[st
     }
 
 
-def _health_check(cluster: Cluster, progress: Progress) -> None:
+@contextlib.contextmanager
+def _early_health_check(cluster: Cluster, progress: Progress) -> Iterator[threading.Event]:
+    """Try the health check while the rollout waits for the scheduler. The event is set if it passed."""
+    healthy = threading.Event()
+
+    def check() -> None:
+        _health_check(cluster, progress, _EARLY_DEADLINE)  # after an error, the caller checks again
+        healthy.set()
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(importlib.import_module, "clusterkit.ops.remote.status")  # see `session`
+        progress.on_phase[_LAST_PLAY] = functools.partial(pool.submit, contextvars.copy_context().run, check)
+        try:
+            yield healthy
+        finally:
+            progress.on_phase.clear()
+
+
+def _health_check(cluster: Cluster, progress: Progress, deadline: float = session.PROBE_DEADLINE) -> None:
     """Send a test task (probe) to each worker node through each of the node's empty queues.
 
     Other queues are skipped, because a probe could wait behind their backlog for hours.
@@ -283,12 +310,11 @@ def _health_check(cluster: Cluster, progress: Progress) -> None:
     """
     from clusterkit.ops.remote import metrics, probes  # noqa: PLC0415 - see `session`
 
-    progress.start(session.PROBE)
     with session.monitor(cluster) as broker:
         busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
     app = session.operator_app(cluster)
     metrics.expect(cluster, app.backend.client)
-    result = probes.probe(app, cluster, deadline=session.PROBE_DEADLINE, report=progress.doing, but=busy)
+    result = probes.probe(app, cluster, deadline=deadline, report=progress.doing, but=busy)
     if not result.complete:
         summary = "all hosts run the new release, but some worker nodes did not respond:"
         raise ClusterUnhealthyError(

@@ -237,11 +237,12 @@ def run(
 
 @contextlib.contextmanager
 def preloaded(
-    cluster: Cluster, playbook: str, progress: Progress
+    cluster: Cluster, playbook: str, progress: Progress, *, skip_tag: str = ""
 ) -> Iterator[Callable[[dict[str, Any]], Outcome]]:
     """Start Ansible early, and yield a function that takes the variables and runs ``playbook`` once.
 
     This hides Ansible's start-up time of about a second. If the function is never called, nothing runs.
+    Tasks with the tag ``skip_tag`` are left out.
     """
     pending: Future[str] = Future()
     interrupted = threading.Event()
@@ -258,7 +259,9 @@ def preloaded(
             for number, handler in handlers.items():
                 signal.signal(number, handler)
 
-    call = functools.partial(_run, cluster, playbook, pending, progress, canceled=interrupted.is_set)
+    call = functools.partial(
+        _run, cluster, playbook, pending, progress, canceled=interrupted.is_set, skip_tag=skip_tag
+    )
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(contextvars.copy_context().run, call)  # the context has the cluster's lock
         try:
@@ -292,6 +295,7 @@ def _run(  # noqa: PLR0913 - options by name
     partial: bool = False,
     canceled: Callable[[], bool] | None = None,
     check_mode: bool = False,
+    skip_tag: str = "",
 ) -> Outcome:
     import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
 
@@ -302,8 +306,8 @@ def _run(  # noqa: PLR0913 - options by name
     artifacts.mkdir(mode=0o700, parents=True)
     command = [str(_LAUNCHER), str(_path(playbook))]
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    if playbook in _VALIDATED_ELSEWHERE:
-        command.append("--skip-tags=always")
+    skipped = (skip_tag, "always" if playbook in _VALIDATED_ELSEWHERE else "")
+    command += [f"--skip-tags={tag}" for tag in skipped if tag]
     command += ["--check"] if check_mode else []
     try:
         with orphans.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:

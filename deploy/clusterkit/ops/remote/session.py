@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import threading
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -74,17 +73,6 @@ def _hosts(cluster: Cluster, seconds: int) -> Hosts:
         again = query(cluster, "status", {"status_hosts": slow, "ansible_control_path": "none", **limits})
         outcome = outcome.retried(slow, again)
     return of_systemd(cluster, outcome)
-
-
-def import_in_background() -> threading.Thread:
-    """Start importing what a health check needs. Join the returned thread before the check."""
-
-    def load() -> None:
-        from clusterkit.ops.remote import metrics, probes, status  # noqa: F401
-
-    thread = threading.Thread(target=load)
-    thread.start()
-    return thread
 
 
 def operator_app(cluster: Cluster) -> Celery:

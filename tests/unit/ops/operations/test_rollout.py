@@ -161,6 +161,17 @@ def test_health_check_skips_busy_queues_and_reports_unresponsive_nodes(
     assert json.loads(expected[EXPECTED])["nodes"].keys() == dict(CLUSTER.expected_nodes()).keys()
 
 
+@pytest.mark.parametrize(("last_play", "divisor", "passed"), [(-1, 1, True), (-1, 0, False), (-2, 1, False)])
+def test_early_health_check_counts_only_if_it_passes_in_the_last_play(
+    monkeypatch: pytest.MonkeyPatch, last_play: int, divisor: int, passed: bool
+) -> None:
+    monkeypatch.setattr(rollout, "_health_check", lambda *_: 1 / divisor)
+    progress = Progress("", [], Console(quiet=True))
+    with rollout._early_health_check(CLUSTER, progress) as healthy:
+        progress.start(playbook.phases(CLUSTER, "rollout")[last_play])
+    assert healthy.is_set() is passed
+
+
 def entry(
     release_id: str, how: releases.How = "release", source: str = ".", *, pinned: bool = False
 ) -> ReleaseEntry:
