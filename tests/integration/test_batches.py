@@ -8,22 +8,26 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
+import re
 import signal
 import subprocess
-from collections import Counter
+import uuid
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
-from celery import Celery
+from celery import Celery, chord
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime._config.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
+from clusterkit.runtime._worker import fast_path
 
 QUEUE = "cpu"
 #: Enough short tasks for a node to raise its prefetch and to fill its batches.
@@ -47,10 +51,12 @@ class Workers:
             arguments = [number, (actions or {}).get(number, "")]
             self.ids.append(self._app.send_task("step", arguments, queue=QUEUE, ignore_result=True).id)
 
-    def start(self, *options: str, profile: str = "latency") -> str:
+    def start(
+        self, *options: str, profile: str = "latency", app: str = "batchapp", stderr: Any = None
+    ) -> str:
         """Start a worker and return its node name."""
         name = f"cpu.{'zy'[len(self._processes)]}@localhost"
-        command = [f"{BIN}/celery", "--app", "batchapp", "worker", "--hostname", name, "--queues", QUEUE]
+        command = [f"{BIN}/celery", "--app", app, "worker", "--hostname", name, "--queues", QUEUE]
         command += ["--concurrency", "1", "--without-gossip", "--without-mingle", "--loglevel", "INFO"]
         command += ["--prefetch-multiplier", "60" if profile == "throughput" else "1", *options]
         variables = {
@@ -60,13 +66,17 @@ class Workers:
             "PYTHONPATH": str(ROOT / "tests" / "support"),
         }
         self._processes[name] = subprocess.Popen(
-            command, env=ENVIRONMENT | variables, cwd=self._folder, start_new_session=True
+            command, env=ENVIRONMENT | variables, cwd=self._folder, start_new_session=True, stderr=stderr
         )
         return name
 
     def stop(self, name: str) -> None:
         """Start a warm shutdown."""
         self._processes[name].terminate()
+
+    def join(self, name: str) -> None:
+        """Wait until the worker has exited."""
+        self._processes[name].wait(WAIT_TIMEOUT)
 
     def quit(self, name: str) -> None:
         """Perform a cold shutdown."""
@@ -88,7 +98,7 @@ class Workers:
             for name in self._processes:
                 channel.queue_delete(f"{name}.celery.pidbox")
 
-    def runs(self) -> list[dict[str, Any]]:
+    def runs(self) -> list[Any]:
         return [json.loads(line) for line in (self._folder / "runs").read_text().split("\n")[:-1]]
 
     def wait_for(self, *numbers: int) -> list[dict[str, Any]]:
@@ -257,3 +267,111 @@ def test_reference_cycles_of_tasks_are_collected_before_memory_grows_far(workers
     workers.start("--pool", pool)
     sizes = [run["kib"] for run in workers.wait_for(*range(300))]
     assert max(sizes) - sizes[0] < 200 * KIB
+
+
+def test_each_task_is_logged_once_although_its_process_dies_later(workers: Workers, tmp_path: Path) -> None:
+    workers.send(WARM + 20, {WARM - 50: "eager", WARM: "crash"})
+    with (tmp_path / "log").open("ab") as file:
+        node, log = workers.start(profile="default", stderr=file), (tmp_path / "log").read_text
+    eventually(lambda: "step[eager] succeeded" in log(), what="the line of a running task's eager call")
+    workers.release(WARM - 50)
+    assert workers.repeated(WARM + 20) == {WARM: 2}
+    assert workers.inspect(node, "stats")[fast_path.STATS]["finished"]
+    workers.stop(node)
+    workers.join(node)
+    lines = Counter(re.findall(r"Task step\[(\S+)\] (received,|succeeded)", log()))
+    assert {lines[one, what] for one in workers.ids for what in ("received,", "succeeded")} == {1}
+
+
+#: Action of `observedapp` -> number of calls, and their options.
+WORKLOAD: dict[str, tuple[int, dict[str, Any]]] = {
+    "succeed": (120, {}),
+    **{action: (5, {}) for action in ("fail", "retry", "requeue", "ignore", "chord", "chain", "early")},
+    **{action: (1, {}) for action in ("die", "overrun", "terminate")},
+    "slow": (2, {}),
+    "revoke": (3, {}),
+    "expired": (3, {"headers": {"expires": "2020-01-01T00:00:00+00:00"}}),
+    "own-limit": (3, {"time_limit": 100}),
+    "shadow": (3, {"shadow": "other name", "kwargsrepr": 'hidden "é"', "priority": 1}),
+    "nested-name": (3, {"headers": {"a": {"task": "limited"}}}),
+}
+#: Times, process ids, job numbers and the names of the run and its node.
+VARYING = re.compile(r"\d+\.\d+(e-\d+)?|(?<=Job: )\d+|run-\w+|cpu\.[yz]|(?<=gen)\d+|[0-9a-f-]{36}")
+
+
+def submit(app: Celery, task_id: str, action: str) -> None:
+    name = {"overrun": "limited", "early": "early"}.get(action, "act")
+
+    def signature(suffix: str = "") -> Any:
+        options = {"task_id": task_id + suffix, "queue": QUEUE, **WORKLOAD[action][1]}
+        return app.signature(name, kwargs={"action": action}, options=options)
+
+    if action == "chord":
+        chord([signature("-part")], signature(), app=app).apply_async()
+    else:
+        (signature("-first") | signature() if action == "chain" else signature()).apply_async()
+
+
+def observe(workers: Workers, app: Celery, actions: list[str], profile: str) -> tuple[dict[str, Any], Any]:
+    """Run ``actions`` on a new node. Return all that was observed of each task, and the node's statistics."""
+    run = f"run-{uuid.uuid4().hex[:8]}"
+    tasks = {f"{run}-{action}-{number}": action for number, action in enumerate(actions)}
+    options = ("--concurrency", "2", "--prefetch-multiplier", "60", "--task-events")
+    node = workers.start(*options, profile=profile, app="observedapp")
+    for name in ("act", "limited") * 10:  # only tasks that are known to be short take the fast path
+        app.send_task(name, kwargs={"action": ""}, queue=QUEUE).get(timeout=WAIT_TIMEOUT)
+    events: list[dict[str, Any]] = []
+    with workers.control.app.connection_for_read() as connection:
+        receiver = workers.control.app.events.Receiver(connection, handlers={"*": events.append})
+        receiver.on_consume_ready = lambda *_, **__: None
+        with receiver.consumer_context() as (reader, *_):
+
+            def wait_for(ids: set[str], *kinds: str) -> None:
+                def have_arrived() -> bool:
+                    with contextlib.suppress(TimeoutError):
+                        while True:
+                            reader.drain_events(timeout=0.05)
+                    return ids <= {event["uuid"] for event in events if event["type"] in kinds}
+
+                eventually(have_arrived, what=f"the events {kinds}")
+
+            def ids_of(*wanted: str) -> set[str]:
+                return {task_id for task_id, action in tasks.items() if action in wanted}
+
+            workers.control.revoke(list(ids_of("revoke")))
+            eventually(lambda: ids_of("revoke") <= set(workers.inspect(node, "revoked")), what="the revoke")
+            for task_id, action in tasks.items():
+                submit(app, task_id, action)
+            wait_for(ids_of("fail"), "task-failed")
+            wait_for(ids_of("terminate", "ignore"), "task-started")
+            revoked = ids_of("revoke", "expired", "terminate")
+            wait_for(tasks.keys() - revoked - ids_of("fail", "ignore"), "task-succeeded")
+            workers.control.revoke(list(ids_of("terminate")), terminate=True, signal="KILL")
+            wait_for(revoked, "task-revoked")
+    stats = workers.inspect(node, "stats")
+    workers.stop(node)
+    workers.join(node)
+    entries = [*workers.runs(), *([one, "state", app.AsyncResult(one).state] for one in tasks)]
+    entries += [
+        [one.get("uuid"), "event", one | {"clock": 0, "pid": one["pid"] == stats["pid"]}] for one in events
+    ]
+    seen: dict[str, list[str]] = defaultdict(list)
+    for task_id, *entry in entries:
+        if str(task_id).startswith(run):
+            seen[task_id.removeprefix(run)].append(VARYING.sub("*", json.dumps(entry, sort_keys=True)))
+    return {task_id: sorted(found) for task_id, found in seen.items()}, stats
+
+
+def test_the_fast_path_and_celerys_path_are_indistinguishable(workers: Workers, app: Celery) -> None:
+    """Compares each task's state, request, signals, events and log records. $TEST_SEED selects the order."""
+    actions = [action for action, (count, _) in WORKLOAD.items() for _ in range(count)]
+    random.Random(os.environ.get("TEST_SEED", "37")).shuffle(actions)  # noqa: S311
+    fast, fast_stats = observe(workers, app, actions, "default")
+    usual, usual_stats = observe(workers, app, actions, "long-tasks")  # that profile has no batches
+    assert fast_stats[fast_path.STATS]["finished"] > 20, "more than the warm-up"
+    assert fast_stats[fast_path.STATS]["obstacles"] == {"early": "early acknowledgement"}
+    assert fast_path.STATS not in usual_stats
+    assert fast.keys() == usual.keys()
+    for task_id in usual:
+        assert fast[task_id] == usual[task_id], task_id
+    assert fast_stats["total"] == usual_stats["total"]

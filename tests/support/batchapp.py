@@ -22,14 +22,14 @@ leaked: list[bytes] = []
 
 
 @app.task(bind=True, ignore_result=True, name="step")  # type: ignore[untyped-decorator]
-def step(task: Any, number: int, action: str = "") -> int:
+def step(task: Any, number: int, action: str = "") -> int:  # noqa: C901 - one branch per action
     """Record this run, perform ``action`` and return ``number``."""
     runs = Path(os.environ["RUNS"])
     run = {
         "number": number,
         "pid": os.getpid(),
         "node": task.request.hostname,
-        "redelivered": task.request.delivery_info["redelivered"],
+        "redelivered": task.request.delivery_info.get("redelivered"),
         "kib": resident(os.getpid()),
     }
     with runs.open("a", encoding="utf-8") as file:
@@ -37,7 +37,9 @@ def step(task: Any, number: int, action: str = "") -> int:
     released = runs.with_name(f"release-{number}")
     if action == "retry" and not task.request.retries:
         raise task.retry(countdown=0)
-    if action in {"block", "retry"}:
+    if action == "eager":
+        task.apply((-1,), task_id="eager")
+    if action in {"block", "retry", "eager"}:
         while not released.exists():
             time.sleep(0.02)
     elif action == "crash" and not released.exists():

@@ -25,6 +25,7 @@ from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client, script
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.profiles import PROFILES
+from clusterkit.runtime._worker import fast_path
 from clusterkit.runtime._worker.workload import FULL, MEMORY_SHARE
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ _MAX_PREFETCH: Final = 64
 #: A task that uses less than this share of a core is I/O-bound, and does not need a process of its own.
 _IO_BOUND_SHARE: Final = 0.2
 _POLL_INTERVAL: Final = 0.05  # seconds
+_INSPECT_TIMEOUT: Final = 5.0  # seconds
 #: The maximum number of processes per core, for I/O-bound tasks.
 MAX_PER_CORE: Final = 8
 
@@ -95,12 +97,14 @@ class Tuning:
     """The settings recommended after ``seconds`` of measuring, and the side ``effects`` of using them.
 
     ``unknown`` maps each worker node that ran too few tasks for a recommendation to its task count.
+    ``slow_path`` maps a worker node to the reasons that keep tasks off the fast path, each with its tasks.
     """
 
     proposals: tuple[Proposal, ...]
     unknown: dict[str, int]
     seconds: float
     effects: tuple[str, ...] = ()
+    slow_path: dict[str, dict[str, list[str]]] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
@@ -183,7 +187,20 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
         else:
             proposals.append(propose(node, measured, PROFILES[cluster.profile_of(node)]))
     elapsed = max((host.seconds for host in found.hosts), default=0.0)
-    return Tuning(tuple(proposals), unknown, round(elapsed, 1), tuple(effects(cluster, proposals)))
+    nodes = app.control.inspect(limit=len(cluster.expected_nodes()), timeout=_INSPECT_TIMEOUT)
+    slow = _slow_path(nodes.stats() or {})
+    return Tuning(tuple(proposals), unknown, round(elapsed, 1), tuple(effects(cluster, proposals)), slow)
+
+
+def _slow_path(replies: dict[str, Any]) -> dict[str, dict[str, list[str]]]:
+    """Return `Tuning.slow_path` for the tasks that have run, from the replies to ``inspect stats``."""
+    found: dict[str, dict[str, list[str]]] = {}
+    for name, stats in sorted(replies.items()):
+        for task, why in stats.get(fast_path.STATS, {}).get("obstacles", {}).items():
+            if task in stats["total"] and not task.startswith("clusterkit."):
+                reasons = found.setdefault(logical(name).partition("@")[0], {})
+                reasons[why] = sorted({task, *reasons.get(why, ())})
+    return found
 
 
 def listen(app: Celery, watch: Watch) -> None:
@@ -358,6 +375,10 @@ def show(cluster: Cluster, tuning: Tuning, console: Console) -> None:
         if node.name in tuning.unknown:
             why = _why_unmeasured(node, tuning)
             console.print(f"[yellow]{node.name}[/]: {why}", highlight=False, soft_wrap=True)
+    for name, reasons in tuning.slow_path.items():
+        for why, tasks in reasons.items():
+            line = f"{name}: not on the fast path for short tasks, because of {why}: {', '.join(tasks)}"
+            console.print(line, markup=False, highlight=False, soft_wrap=True)
     for effect in tuning.effects:
         console.print(f"[yellow]note[/]      {effect}", highlight=False, soft_wrap=True)
 

@@ -7,10 +7,12 @@ customized log format turns this shortcut off.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
 import re
+import sys
 import time
 from types import FunctionType
 from typing import Any, Final
@@ -29,6 +31,7 @@ _FIELD: Final = re.compile(r"%\((\w+)\)")
 _TEMPLATE_FIELDS: Final = frozenset({"asctime", "levelname", "message", "name", "process", "processName"})
 #: Placeholder for the milliseconds in a template.
 _MILLISECONDS: Final = 987
+_PIPE_BUF: Final = 4_096  # pipe(7)
 
 #: The handler, and the text before and after the milliseconds.
 _Template = tuple["logging.StreamHandler[Any]", str, str]
@@ -39,6 +42,10 @@ class _LineWriter:
         self.logger, self._line = logger, line
         self._second_and_pid = (0, 0)
         self._template: _Template | None = None
+        #: While this is a list, lines for standard error are added to it, to be passed to `write` later.
+        self.held: list[str] | None = None
+        #: If set, only this task's line is held, and not those of the eager tasks that it calls.
+        self.held_id: str | None = None
 
     def _rewrite(self, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         raise NotImplementedError
@@ -46,13 +53,13 @@ class _LineWriter:
     def __call__(self, level: int, line: object, args: Any, **options: Any) -> None:
         if line == self._line:
             line, fields = self._rewrite(*args)
-            if self._write(line % fields):
+            if self._write(line % fields, may_hold=self.held_id in {None, fields["id"]}):
                 return
             args = (fields,)
         options["stacklevel"] = options.get("stacklevel", 1) + 1  # skip this frame
         type(self.logger)._log(self.logger, level, line, args, **options)
 
-    def _write(self, text: str) -> bool:
+    def _write(self, text: str, *, may_hold: bool) -> bool:
         """Write ``text`` directly to the log stream. Return False if ``logging`` must write it instead."""
         now = time.time()
         key = int(now), os.getpid()
@@ -61,18 +68,50 @@ class _LineWriter:
         if not self._template:
             return False
         handler, before, after = self._template
+        line = f"{before}{int(now % 1 * 1_000):03d}{after}{text}\n"
+        if may_hold and self.held is not None and handler.stream is sys.__stderr__:
+            self.held.append(line)
+            return True
         try:
             with handler.lock:  # type: ignore[union-attr]  # a StreamHandler has one
-                handler.stream.write(f"{before}{int(now % 1 * 1_000):03d}{after}{text}\n")
+                handler.stream.write(line)
                 handler.stream.flush()
         except Exception:  # noqa: BLE001 - logging hits the same error and reports it
             return False
         return True
 
 
+def write(lines: list[str]) -> None:
+    """Write held ``lines`` to standard error. Each write wakes the log's reader, so use few."""
+    if not lines:
+        return
+    stream: Any = sys.__stderr__
+    with contextlib.suppress(OSError, ValueError):  # as in logging, an unwritable log fails no task
+        data = "".join(lines).encode(stream.encoding, stream.errors)
+        while data:
+            # Whole lines of up to PIPE_BUF bytes, which the kernel does not mix with another process's.
+            size = data.rfind(b"\n", 0, _PIPE_BUF) + 1 or len(data)
+            data = data[os.write(stream.fileno(), data[:size]) :]
+
+
 class _Received(_LineWriter):
     #: The message that the consumer is handling.
     message: Any = None
+
+    def log(self, messages: list[Any]) -> None:
+        """Log the arrival of task ``messages`` as Celery's strategy does, but in few writes."""
+        if not self.logger.isEnabledFor(logging.INFO):
+            return
+        lines: list[str] = []
+        self.held = lines
+        try:
+            for message in messages:
+                self.message, fields = message, _fields(message.headers)
+                with contextlib.suppress(Exception):  # from the app's own format, filter or handler
+                    self(logging.INFO, trace.LOG_RECEIVED, (fields,), extra={"data": fields})
+        finally:
+            self.held = None
+        write(lines)
 
     def _rewrite(self, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         if self.message is None or self.message.headers.get(SENT) is None:
@@ -94,12 +133,18 @@ class _Succeeded(_LineWriter):
 
 
 received: Final = _Received(strategy.logger, trace.LOG_RECEIVED)
+succeeded: Final = _Succeeded(trace.logger, trace.LOG_SUCCESS)
 
 
 def patch_task_log() -> None:
     """Patch Celery's loggers to write the "received" and "succeeded" lines of tasks faster."""
-    for writer in (received, _Succeeded(trace.logger, trace.LOG_SUCCESS)):
+    for writer in (received, succeeded):
         writer.logger._log = writer  # type: ignore[method-assign,assignment]
+
+
+def _fields(headers: dict[str, Any]) -> dict[str, Any]:
+    name, args, kwargs = headers.get("shadow"), headers.get("argsrepr", ""), headers.get("kwargsrepr", "")
+    return {"id": headers["id"], "name": name or headers["task"], "args": args, "kwargs": kwargs, "eta": None}
 
 
 @functools.lru_cache

@@ -4,28 +4,34 @@ py-amqp 5.4 raises while reading from the socket if a property is not UTF-8 or a
 Any producer can send such a message, which then crashes one worker after another. This module prevents that.
 
 The module also saves CPU time: it decodes headers faster, reads several frames per system call and several
-messages per loop iteration, and sends several acknowledgements in one write.
+messages per loop iteration, and sends several acknowledgements in one write. On a prefork worker, `Splitter`
+takes task messages out of the read buffer before py-amqp parses them.
 """
 
 from __future__ import annotations
 
 import errno
+import functools
 import inspect
+import ssl
 import threading
 import time
 from collections import deque
+from dataclasses import dataclass
 from struct import Struct
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
+import amqp
 from amqp import serialization, spec
 from amqp.exceptions import RecoverableConnectionError
 from amqp.serialization import _read_item, decode_properties_basic, loads
+from celery.worker import state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from kombu import Connection, Message
+    from kombu import Connection, Consumer, Message
 
 #: The only header of a message whose headers could not be decoded. Its value is the error.
 UNREADABLE: Final = "clusterkit-unreadable"
@@ -44,6 +50,13 @@ _FRAME_OVERHEAD: Final = 8
 #: A basic.ack frame: type, channel, size, class, method, delivery tag, multiple, end marker.
 _ACK_FRAME: Final = Struct(">BHIHHQBB")
 _METHOD, _SIZE, _BASIC, _ACK, _END = 1, 13, 60, 80, 0xCE
+#: The start of a frame: type, channel and size. A content header goes on with the size of the body.
+_FRAME, _HEADER_FRAME = Struct(">BHI"), Struct(">BHI4xQ")
+_HEADER, _BODY = 2, 3
+#: The class and method of basic.deliver, and its arguments after the consumer tag: tag and redelivered.
+_DELIVER, _DELIVERY_TAG = b"\0\x3c\0\x3c", Struct(">Q?")
+#: Bytes per read of a `Splitter`, which is also the largest body that it takes.
+_SPLIT_SIZE: Final = 32_768
 
 
 def patch_property_decoding() -> None:
@@ -122,6 +135,8 @@ def buffer_reads(connection: Connection) -> None:
     def receive_more(size: int) -> Any:
         try:
             return receive(max(size, _READ_SIZE))  # py-amqp buffers the excess
+        except (BlockingIOError, ssl.SSLWantReadError):
+            raise TimeoutError from None  # py-amqp would block the event loop until the frame is complete
         except TimeoutError as error:
             if error.errno != errno.ETIMEDOUT:
                 raise
@@ -142,8 +157,12 @@ def read_messages(connection: Any, loop: Any) -> None:
     """
     if not connection.connected:
         raise RecoverableConnectionError("the connection was closed")
+    splitter = getattr(connection, "splitter", None)
     try:
         for _ in range(_MAX_FRAMES):
+            if splitter and splitter.split():
+                _read_more(connection.transport)
+                continue
             # Setting a timeout costs system calls, which a buffered frame does not need.
             connection.blocking_read(None if _has_frame(connection.transport) else 0)
     except TimeoutError:
@@ -153,6 +172,19 @@ def read_messages(connection: Any, loop: Any) -> None:
             return
         raise
     loop.call_soon(read_messages, connection, loop)
+
+
+def _read_more(transport: Any) -> None:
+    try:
+        with transport.having_timeout(0):
+            data = transport._quick_recv(_SPLIT_SIZE)
+    except OSError as error:
+        transport.connected = isinstance(error, TimeoutError)
+        raise
+    if not data:
+        transport.connected = False
+        raise ConnectionResetError(errno.ECONNRESET, "Server unexpectedly closed connection")
+    transport._read_buffer += data
 
 
 def _has_frame(transport: Any) -> bool:
@@ -166,6 +198,175 @@ def _drain_events(connection: Any, timeout: float | None = None) -> None:
     deadline = time.monotonic() + _MAX_DRAIN_TIME
     while connection.connected and _has_frame(connection.transport) and time.monotonic() < deadline:
         connection.blocking_read()
+
+
+def decode(header: bytes, body: bytes) -> tuple[dict[str, Any], bytes | str]:
+    """Return the properties and the body of a `Delivery` as py-amqp would."""
+    properties, _ = _properties(header, 0)
+    try:
+        return properties, body.decode(properties["content_encoding"])
+    except (LookupError, ValueError):
+        return properties, body
+
+
+@dataclass(eq=False, slots=True)
+class Delivery:
+    """The first delivery of a task message, with its properties (``header``) and its body still encoded."""
+
+    splitter: Splitter
+    channel: Any
+    consumer_tag: str
+    delivery_tag: int
+    route: dict[str, str]
+    """The ``exchange`` and the ``routing_key``."""
+    header: bytes
+    body: bytes
+    task: Any
+    type: str
+    """The task's name, as in Celery's ``Request``."""
+    arrived: float
+    """On the monotonic clock."""
+    id: None = None
+    """The task id is unknown."""
+    is_logged: bool = False
+    """Whether it was sent to a pool process, which logs its arrival."""
+    _state: str = ""
+
+    @property
+    def acknowledged(self) -> bool:
+        """Whether `Acks.add` has accepted this delivery."""
+        return bool(self._state)
+
+    def parse(self) -> Message:
+        """Return kombu's message for this delivery."""
+        message = self.channel.message_to_python(self._amqp_message())
+        message.accept, message.arrived = self.splitter.consumer.accept, self.arrived
+        return message
+
+    def replace_with(self, message: Message) -> None:
+        """Record that ``message``, from `parse`, will be acknowledged or rejected instead."""
+        if self.channel is self.splitter.acks._channel:
+            self.splitter.acks.track(message)
+
+    def dispatch(self) -> None:
+        """Pass the message to the consumer's usual callback, unless its connection was lost."""
+        if self.channel is self.splitter.acks._channel and self.channel.connection:
+            self.splitter.consumer._receive_callback(self._amqp_message())
+
+    def _amqp_message(self) -> Any:
+        message = amqp.Message(channel=self.channel)
+        message.properties, message.body = decode(self.header, self.body)
+        tags = {"consumer_tag": self.consumer_tag, "delivery_tag": self.delivery_tag}
+        message.delivery_info = {**tags, "redelivered": False, **self.route}
+        return message
+
+
+class Splitter:
+    """Takes the task messages of ``consumer`` from the read buffer, and passes them to ``submit`` unparsed.
+
+    ``task_named`` returns the task with a given name, or None if py-amqp must parse the task's messages.
+    py-amqp also gets all other frames, and any message that is large, redelivered, revoked or special.
+    """
+
+    def __init__(
+        self, consumer: Consumer, acks: Acks, task_named: Callable[[str], Any], submit: Callable[..., None]
+    ) -> None:
+        self.consumer, self.acks = consumer, acks
+        self._task_named, self._submit = task_named, submit
+        self._channel, self._connection = consumer.channel, consumer.channel.connection
+        self._connection.splitter = self
+
+    def split(self) -> bool:
+        """Take the messages at the start of the buffer. Return whether more data must be read next."""
+        transport, channel = self._connection.transport, self._channel
+        if not transport or channel.is_closing or not channel.is_open:
+            return False
+        buffer, at, now = transport._read_buffer, 0, time.monotonic()
+        deliveries: list[Delivery] = []
+        tasks: dict[str, Any] = {}
+        while frames := _delivery_at(buffer, at, channel.channel_id):
+            arguments, header, body, end = frames
+            if not (delivery := self._delivery(arguments, header, body, tasks, now)):
+                break
+            self.acks.track(delivery)
+            deliveries.append(delivery)
+            at = end
+        if deliveries:
+            transport._read_buffer = buffer[at:]
+            self._connection.bytes_recv += len(deliveries)  # heartbeat checks expect it to grow
+            self._submit(*deliveries)
+        return frames is None
+
+    def _delivery(
+        self, arguments: bytes, header: bytes, body: bytes, tasks: dict[str, Any], now: float
+    ) -> Delivery | None:
+        at = 1 + arguments[0]
+        consumer_tag = arguments[1:at].decode()
+        tag, redelivered = _DELIVERY_TAG.unpack_from(arguments, at)
+        if redelivered or self._channel.callbacks.get(consumer_tag) != self.consumer._receive_callback:
+            return None
+        name = _text_after(b"\x04taskS", header)
+        if name not in tasks:
+            tasks[name] = self._task_named(name)
+        route = _route(arguments[at + _DELIVERY_TAG.size :])
+        if not tasks[name] or not route or _is_special(header):
+            return None
+        return Delivery(self, self._channel, consumer_tag, tag, route, header, body, tasks[name], name, now)
+
+
+def _delivery_at(buffer: bytes, at: int, channel: int) -> tuple[bytes, bytes, bytes, int] | tuple[()] | None:
+    """Return the method arguments, properties, body and end of a three-frame delivery on ``channel``.
+
+    Return () if something else starts at the offset ``at``, and None if ``buffer`` is too short to tell.
+    """
+    if len(buffer) < at + _FRAME.size:
+        return None
+    kind, on, size = _FRAME.unpack_from(buffer, at)
+    header = at + size + _FRAME_OVERHEAD
+    if kind != _METHOD or on != channel or not buffer.startswith(_DELIVER, at + _FRAME.size):
+        return ()
+    if len(buffer) < header + _HEADER_FRAME.size:
+        return None
+    kind, on, size, body_size = _HEADER_FRAME.unpack_from(buffer, header)
+    if kind != _HEADER or on != channel or not 0 < body_size <= _SPLIT_SIZE:
+        return ()
+    body = header + size + _FRAME_OVERHEAD
+    end = body + body_size + _FRAME_OVERHEAD
+    if len(buffer) < end or _FRAME.unpack_from(buffer, body) != (_BODY, channel, body_size):
+        return None if len(buffer) < end else ()
+    return (
+        buffer[at + _FRAME.size + len(_DELIVER) : header - 1],
+        buffer[header + _HEADER_FRAME.size : body - 1],
+        buffer[body + _FRAME.size : end - 1],
+        end,
+    )
+
+
+def _text_after(key: bytes, header: bytes) -> str:
+    """Return the text that follows the encoded name ``key``, or "". A nested table may have that name too."""
+    rest = header.partition(key)[2]
+    return rest[4 : 4 + int.from_bytes(rest[:4], "big")].decode(errors="replace")
+
+
+def _is_special(header: bytes) -> bool:
+    """Guess whether the main process must see a message. Whoever parses the message checks again."""
+    if state.revoked and (header.count(b"\x02idS") != 1 or _text_after(b"\x02idS", header) in state.revoked):
+        return True
+    return (
+        b"\x03etaS" in header
+        or b"\x07expiresS" in header
+        or b"\x0bcompressionS" in header
+        or (b"\x09timelimitA\0\0\0\x02VV" not in header and b"\x09timelimitA" in header)
+    )
+
+
+@functools.lru_cache
+def _route(arguments: bytes) -> dict[str, str]:
+    try:
+        (exchange, key), _ = loads("ss", arguments, 0)
+    except UnicodeError:
+        return {}
+    return {"exchange": exchange, "routing_key": key}
 
 
 class Acks:
@@ -191,18 +392,21 @@ class Acks:
         self._scheduled = False
         self._lock = channel and _write_lock(channel.connection)
 
-    def track(self, message: Message) -> None:
+    def track(self, message: Message | Delivery) -> None:
         """Record a delivery. Must be called for every message, in order of arrival."""
         if message.channel is not self._channel:
             self._reset(message.channel)
         tag: int = message.delivery_tag
+        if tag in self._open:  # the parsed form of a `Delivery`
+            self._open[tag] = message
+            return
         if tag != self._last + 1:
             self._gapless = False
         # Order matters: a tag up to `_last` that is missing from `_open` counts as settled.
         self._open[tag] = message
         self._last = tag
 
-    def add(self, message: Message) -> bool:
+    def add(self, message: Message | Delivery) -> bool:
         """Schedule an ack. Return False if ``message`` was acked or rejected, or came on an old channel."""
         if message.channel is not self._channel or message.acknowledged:
             return False

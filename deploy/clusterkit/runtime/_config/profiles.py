@@ -53,10 +53,10 @@ def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
 
 PROFILES: Final[dict[Name, Profile]] = {
     # Prefetches more only while tasks are short, so that no task waits behind a long one.
-    "default": Profile(prefetch_multiplier=1, time_limit=3_600, batch=32),
+    "default": Profile(prefetch_multiplier=1, time_limit=3_600, batch=128),
     # Measurements: docs/howto/speed.md. The consumer timeout must cover all of a slot's prefetched tasks.
     # 60 x 60 s equals the default's hour, so changing the profile needs no broker restart.
-    "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=32, log_tasks=False),
+    "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=128, log_tasks=False),
     "long-tasks": Profile(prefetch_multiplier=1, time_limit=86_400),
 }
 

@@ -23,7 +23,9 @@ from clusterkit.runtime._worker.requeue import Backlog, may_requeue, own_consume
 logger = get_logger(__name__)
 
 #: The possible prefetch multipliers. There are few, because each change creates a consumer on the broker.
-_MULTIPLIERS: Final = (60, 16, 8, 4, 1)
+_MULTIPLIERS: Final = (240, 160, 110, 60, 16, 8, 4, 1)
+#: The prefetch count is a 16-bit field in AMQP 0-9-1.
+_MAX_PREFETCH: Final = 65_535
 #: Hysteresis: the count is lowered only when the prefetched work exceeds this multiple of `max_wait`.
 _SLACK: Final = 1.5
 #: Tasks per process and second below which prefetching gains nothing and the mean duration is unreliable.
@@ -72,9 +74,12 @@ class AdaptivePrefetch:
         self.sample.full_at = math.inf
         current = self._consumer.prefetch_multiplier
         best = next((each for each in _MULTIPLIERS if each * mean_seconds <= self._max_wait), 1)
+        best = min(best, _MAX_PREFETCH // self._consumer.controller.concurrency)
         self._smaller = None
         if best > current:
             self._set_multiplier(best)
+            # Tasks get faster in larger batches, so look again soon.
+            self.sample.full_at = self.sample.tasks + self._consumer.initial_prefetch_count * 2
         elif best < current and current * mean_seconds > _SLACK * self._max_wait and self._is_consuming():
             # A smaller prefetch cancels a consumer, and the broker then requeues what was on its way to it.
             # That disturbs the order, so it is done only if another node can take the tasks.
@@ -106,6 +111,7 @@ class AdaptivePrefetch:
 
     def _excess(self) -> list[Any]:
         consumer = self._consumer
+        consumer.parse_waiting()
         requests = [each for each in consumer.waiting if may_requeue(each)]
         if consumer.prefetch_multiplier > 1:
             return requests
@@ -125,6 +131,7 @@ class AdaptivePrefetch:
     def _requeue(self, queue: str | None = None) -> None:
 
         def leaving() -> set[Any]:
+            self._consumer.parse_waiting()
             requests = filter(may_requeue, self._consumer.waiting)
             return {each for each in requests if queue in {None, named(each.message.delivery_info)}}
 

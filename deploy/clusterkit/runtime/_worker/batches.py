@@ -10,10 +10,13 @@ semaphore. To stop a batch, the main process takes the remaining tokens, reports
 running task as active and queues the rest again. The job is then an ordinary Celery job with one task. A
 batch is stopped when a task runs long, before every control command, and when the job finishes, its process
 dies, the connection is lost or the worker shuts down.
+
+A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery` (see `fast_path`).
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import mmap
 import os
@@ -31,16 +34,17 @@ from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.log import get_logger
 from kombu.utils.encoding import safe_repr
 
-from clusterkit.runtime._compat import prefork
+from clusterkit.runtime._compat import prefork, task_log
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._compat.request import decoded_body, terminates_on_start, was_cancelled, was_revoked
+from clusterkit.runtime._compat.wire import Delivery
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime._worker import requeue, resize
+from clusterkit.runtime._worker import fast_path, requeue, resize
 from clusterkit.runtime._worker.protocols import Settling
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 logger = get_logger(__name__)
 
@@ -51,13 +55,16 @@ SPAN: Final = 0.05
 _WEIGHT: Final = 0.3
 #: Batches that can run at once. Further processes get one task at a time.
 _MAX_BATCHES: Final = 256
-#: Bytes for the outcomes of one batch. A success takes 0.1 to 1.1 KB; a batch ends early when they run out.
-_JOURNAL_SIZE: Final = 64 * 1024
+#: Bytes for the outcomes of one batch. A success takes 0.1 to 5 KB; a batch ends early when they run out.
+_JOURNAL_SIZE: Final = 128 * 1024
+#: Seconds that a task may wait before its arrival is logged and reported to Flower.
+_MAX_UNREPORTED: Final = 0.5
 
-#: Whether the tracer returned, and its return value or the `ExceptionInfo` of what it raised.
-Outcome = tuple[bool, Any]
-#: A finished task: process id, start and end on the monotonic clock, outcome.
-Record = tuple[int, float, float, Outcome]
+#: Whether the tracer returned, and its return value or the `ExceptionInfo` of what it raised. Then the
+#: summary of a success on the fast path.
+Outcome = tuple[bool, Any, fast_path.Summary | None]
+#: A finished task: process id, start and end on the monotonic clock, outcome, and unwritten log lines.
+Record = tuple[int, float, float, Outcome, list[str]]
 
 
 class Progress:
@@ -106,29 +113,51 @@ class Progress:
 _progress: Final[list[Progress]] = []
 
 
-def run(slot: int | None, jobs: list[tuple[Any, ...]]) -> tuple[float, Outcome]:
-    """Run ``jobs`` in a pool process. Return the elapsed seconds and the outcome of the last job that ran.
+def _job_of(request: Any) -> tuple[Any, ...]:
+    if type(request) is Delivery:
+        is_logged, request.is_logged = request.is_logged, True
+        return request.type, request.header, request.body, request.route, request.arrived, is_logged
+    # The payload is decoded already, so the process need not decode it again.
+    return request.type, request.id, request.request_dict, decoded_body(request), None, None
+
+
+def run(
+    slot: int | None, jobs: list[tuple[Any, ...]], shared: fast_path.Shared | None
+) -> tuple[float, Outcome, list[str]]:
+    """Run ``jobs`` in a pool process. Return the elapsed seconds, and the last outcome and log lines.
 
     ``slot`` is the index of the shared `Progress` that records the other outcomes, or None for a single job.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
     outcome: Any
-    for job in jobs:
+    for position, job in enumerate(fast_path.parse(shared, jobs) if shared else jobs):
+        lines: list[str] = []
         try:
-            outcome = (True, fast_trace_task(*job))
+            if isinstance(job, fast_path.Call):
+                task_log.succeeded.held, task_log.succeeded.held_id = lines, job.headers["id"]
+                outcome = (True, *fast_path.run(job))
+            else:
+                outcome = (True, job and fast_trace_task(*job), None)
         except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
-            outcome = (False, ExceptionInfo())
-        if not outcome[0] or outcome[1][0]:
+            outcome = (False, ExceptionInfo(), None)
+        finally:
+            task_log.succeeded.held = None
+        if not outcome[0] or (outcome[1] and outcome[1][0]):
             outcome = _Failure(outcome)
         now = time.monotonic()
-        if slot is None or job is jobs[-1] or now - first_started > SPAN or prefork.limits.reached():
+        if (
+            slot is None
+            or position == len(jobs) - 1
+            or now - first_started > SPAN
+            or prefork.limits.reached()
+        ):
             break
-        if not _progress[slot].advance((pid, started, now, outcome), first=job is jobs[0]):
+        if not _progress[slot].advance((pid, started, now, outcome, lines), first=not position):
             break
         prefork.limits.tasks -= 1
         started = now
-    return now - first_started, outcome
+    return now - first_started, outcome, lines
 
 
 class _Failure:
@@ -142,7 +171,7 @@ class _Failure:
         self._outcome = outcome
 
     def __reduce__(self) -> tuple[Any, ...]:
-        returned, value = self._outcome
+        returned, value, _ = self._outcome
         info = value[1] if returned else value
         error = exception_of(info)
         stand_in: Exception = RuntimeError(safe_repr(error))
@@ -163,7 +192,7 @@ def _load_failure(pickled: bytes, returned: bool, stand_in: Exception, traceback
     except Exception as error:  # noqa: BLE001 - an exception's constructor may raise anything
         info = ExceptionInfo((type(stand_in), stand_in, error.__traceback__))
         info.traceback = traceback
-        return returned, (1, info, None) if returned else info
+        return returned, (1, info, None) if returned else info, None
 
 
 @dataclass(eq=False)
@@ -180,6 +209,13 @@ class Batch:
     """The names of the settled tasks."""
     since: float = math.inf
     """When a process accepted the job, on the monotonic clock."""
+    start: tuple[int, float] | None = None
+    """The process id and the start time of the first of ``requests``, once that task has started."""
+
+    @property
+    def is_opaque(self) -> bool:
+        """Whether Celery's worker state may not show the task that is running."""
+        return len(self.requests) > 1 or type(self.requests[0]) is Delivery
 
 
 @dataclass
@@ -210,6 +246,7 @@ class Batching(requeue.Backlog, Settling, Protocol):
     """A consumer that may run its tasks in batches."""
 
     batches: Batches | None
+    fast_path: fast_path.FastPath
 
 
 class Batches:
@@ -233,8 +270,8 @@ class Batches:
         self._sample, self._on_stall = sample, on_stall
         #: Slots of the pool that were requested and not granted yet.
         self._requested = 0
-        #: Unused indexes into `_progress`. The oldest is reused first: a process that exceeded its time
-        #: limit is killed only after its job has finished.
+        #: Unused indexes into `_progress`. That of a failed job is reused last: a process that exceeded its
+        #: time limit is killed only after its job has finished.
         self._free = deque(range(_MAX_BATCHES))
         #: Task name -> expected duration in seconds.
         self._seconds: dict[str, float] = {}
@@ -244,9 +281,15 @@ class Batches:
         self._sent = time.monotonic()
         self._watching = False
 
-    def submit(self, request: Any) -> None:
-        """Run ``request`` as soon as a process is idle."""
-        self._waiting.append(request)
+    def short_task(self, name: str) -> Any:
+        """Return the task ``name`` if it is short and can take the fast path, or else None."""
+        return (
+            self._consumer.fast_path.task_named(name) if self._seconds.get(name, math.inf) <= SPAN else None
+        )
+
+    def submit(self, *requests: Any) -> None:
+        """Run each request or `Delivery` as soon as a process is idle."""
+        self._waiting.extend(requests)
         self._request_slots()
         if self._waiting:
             self._watch_soon()
@@ -257,16 +300,44 @@ class Batches:
         while unsettled := [each for each in self._running.values() if each.finished or each.requests[1:]]:
             for batch in unsettled:
                 self._put_back(self._stop(batch))
+        for batch in tuple(self._running.values()):
+            self._parse_running(batch)
+        self.parse_waiting()
+
+    def parse_waiting(self) -> None:
+        """Replace each waiting `Delivery` with a request."""
+        requests, declined = self._parse(self._waiting)
+        self._waiting.clear()
+        self._waiting.extend(requests)
+        for delivery in declined:
+            delivery.dispatch()
+
+    def _parse(self, unstarted: Iterable[Any]) -> tuple[list[Any], list[Delivery]]:
+        """Return the requests for ``unstarted``, and the deliveries that the fast path declines."""
+        found = [self._parsed(each) for each in tuple(unstarted)]
+        declined = [each for each in found if type(each) is Delivery]
+        return [each for each in found if type(each) is not Delivery], declined
+
+    def _parsed(self, request: Any) -> Any:
+        if type(request) is Delivery:
+            return self._consumer.fast_path.request_of(request) or request
+        return request
+
+    def _parse_running(self, batch: Batch) -> None:
+        batch.requests[0] = self._parsed(batch.requests[0])
+        self._start(batch.requests[0], batch.start)
 
     def withdraw(self) -> None:
         """Stop all batches and drop the tasks that have not started: the broker redelivers them."""
         for batch in tuple(self._running.values()):
-            self._stop(batch)
+            self._waiting.extend(self._stop(batch))
+            self._parse_running(batch)
+        self._parse(self._waiting)  # a warm shutdown requeues the reserved requests
         self._waiting.clear()
         self._requested = 0
 
     def requests(self) -> Iterator[Any]:
-        """Yield the requests that wait for a process or were sent to one."""
+        """Yield the requests and deliveries that wait for a process or were sent to one."""
         yield from self._waiting
         for batch in self._running.values():
             yield from batch.requests
@@ -291,7 +362,7 @@ class Batches:
             self._consumer.controller.semaphore.release()
         else:
             self._sent = time.monotonic()
-            if self._needs_own_job(batch[0]):
+            if type(batch[0]) is not Delivery and self._needs_own_job(batch[0]):
                 self._consumer.boundary.process(batch[0])
             else:
                 self._send(batch)
@@ -302,19 +373,20 @@ class Batches:
         # No more than a fair share: the busy processes may become idle long before this one does.
         share = math.ceil(len(self._waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
         size = min(self._max_size, share) if self._free else 1
-        seconds, limit = 0.0, None
+        seconds, limit, default_limit = 0.0, None, prefork.inner(self._consumer.pool).timeout
         while self._waiting and len(batch) < max(size, 1):
             request = self._waiting[0]
             seconds += self._seconds.get(request.type, math.inf)
+            is_parsed = type(request) is not Delivery
             # A redelivered task may have crashed a whole node, and would take its batch along again.
-            alone = request.delivery_info["redelivered"] or self._needs_own_job(request)
-            if batch and (alone or seconds > SPAN or self._limit_of(request) != limit):
+            alone = is_parsed and (request.delivery_info["redelivered"] or self._needs_own_job(request))
+            if batch and (alone or seconds > SPAN or (request.task.time_limit or default_limit) != limit):
                 break
             self._waiting.popleft()
-            if request.revoked():
+            if is_parsed and request.revoked():
                 continue
             batch.append(request)
-            limit = self._limit_of(request)
+            limit = request.task.time_limit or default_limit
             if alone:
                 break
         return batch
@@ -329,21 +401,18 @@ class Batches:
             or terminates_on_start(request)
         )
 
-    def _limit_of(self, request: Any) -> float | None:
-        limit: float | None = request.task.time_limit or prefork.inner(self._consumer.pool).timeout
-        return limit
-
     def _send(self, requests: list[Any]) -> None:
         job: Any = None
         batch = Batch(self._free.popleft() if len(requests) > 1 else None, requests)
-        limit = self._limit_of(requests[0])
+        limit = requests[0].task.time_limit or prefork.inner(self._consumer.pool).timeout
         if batch.slot is not None:
             _progress[batch.slot].open(len(requests))
 
         def accepted(pid: int, time_accepted: float) -> None:
             batch.since = time.monotonic()
-            self._start(batch.requests[0], pid, time_accepted)
-            if len(batch.requests) > 1:
+            batch.start = batch.start or (pid, time_accepted)
+            self._start(batch.requests[0], batch.start)
+            if batch.is_opaque:
                 self._watch_soon()
 
         def conclude() -> int:
@@ -354,28 +423,25 @@ class Batches:
         def finish(outcome: Outcome) -> None:
             self._put_back(self._stop(batch))
             self._running.pop(job, None)
-            self._release(batch)
-            self._settle(batch.requests[0], outcome)
+            self._release(batch, at_once=outcome[0])
+            batch.requests[0] = self._settle(batch.requests[0], batch.start, outcome)
             tasks = self._consumer.task_consumer
             if not self._waiting and isinstance(tasks, TaskConsumer) and not tasks.fits:
                 resize.update_prefetch_soon(self._consumer)  # or the process would idle until the timer fires
 
-        def returned(result: tuple[float, Outcome]) -> None:
+        def returned(result: tuple[float, Outcome, list[str]]) -> None:
             finish(result[1])
+            task_log.write(result[2])
             self._record_duration([*batch.settled, batch.requests[0].type], result[0])
 
-        def timed_out(soft: bool, timeout: float) -> None:  # noqa: FBT001, ARG001 - billiard's signature
-            self._notify(batch.requests[0], batch.requests[0].on_timeout, soft, limit)
-
-        # The payload is decoded already, so the process need not decode it again.
-        jobs = [(each.type, each.id, each.request_dict, decoded_body(each), None, None) for each in requests]
+        shared = self._consumer.fast_path.shared(requests) if Delivery in map(type, requests) else None
         result = self._consumer.boundary.apply_unguarded(
             run,
-            args=(batch.slot, jobs),
+            args=(batch.slot, [_job_of(each) for each in requests], shared),
             accept_callback=accepted,
             callback=returned,
-            error_callback=lambda why: finish((False, why)),
-            timeout_callback=timed_out,
+            error_callback=lambda why: finish((False, why, None)),
+            timeout_callback=functools.partial(self._timed_out, batch, limit),
             # No task starts after SPAN, so the last one gets its full time limit.
             timeout=limit + SPAN if limit and len(requests) > 1 else limit,
             correlation_id=requests[0].id,
@@ -386,9 +452,15 @@ class Batches:
             job = prefork.track_job(result, conclude)
             self._running[job] = batch
 
-    def _release(self, batch: Batch) -> None:
+    def _timed_out(self, batch: Batch, limit: float, *, soft: bool, **_: Any) -> None:
+        self._put_back(self._stop(batch))
+        self._parse_running(batch)
+        if not batch.is_opaque:
+            self._notify(batch.requests[0], batch.requests[0].on_timeout, soft, limit)
+
+    def _release(self, batch: Batch, *, at_once: bool = False) -> None:
         if batch.slot is not None:
-            self._free.append(batch.slot)
+            (self._free.appendleft if at_once else self._free.append)(batch.slot)
             batch.slot = None
 
     def _cut(self, batch: Batch) -> list[Any]:
@@ -405,27 +477,44 @@ class Batches:
     def _stop(self, batch: Batch) -> list[Any]:
         unstarted = self._cut(batch)
         finished, batch.finished = batch.finished, []
-        for request, (pid, started, _, outcome) in finished:
+        task_log.write([line for _, record in finished for line in record[-1]])
+        for request, (pid, started, _, outcome, _) in finished:
             batch.settled.append(request.type)
-            self._start(request, pid, started)
-            self._settle(request, outcome)
+            self._settle(request, (pid, started), outcome)
         if finished:
-            pid, _, finished_at, _ = finished[-1][1]
-            self._start(batch.requests[0], pid, finished_at)
+            pid, _, finished_at, *_ = finished[-1][1]
+            batch.start = pid, finished_at
+            self._start(batch.requests[0], batch.start)
         return unstarted
 
-    def _start(self, request: Any, pid: int, started: float) -> None:
-        if request.time_start is None:
+    def _start(self, request: Any, start: tuple[int, float] | None) -> None:
+        if start and type(request) is not Delivery and request.time_start is None:
             try:
-                request.on_accepted(pid, started)
+                request.on_accepted(*start)
             except Exception:
                 logger.exception("cannot report the start of task %s[%s]", request.name, request.id)
 
-    def _settle(self, request: Any, outcome: Outcome) -> None:
-        # Otherwise it was terminated, or cancelled because the broker redelivers its message.
-        if not (request.acknowledged or was_cancelled(request) or was_revoked(request)):
-            returned, value = outcome
-            self._notify(request, request.on_success if returned else request.on_failure, value)
+    def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> Any:
+        """Report a task's outcome and settle its message. Return ``request``, parsed if that was needed."""
+        returned, value, summary = outcome
+        if (
+            summary
+            and type(request) is Delivery
+            and self._consumer.fast_path.finish(request, value[2], summary)
+        ):
+            return request
+        if value is not None:  # otherwise the pool process has declined the message
+            request = self._parsed(request)
+        if type(request) is Delivery:
+            request.dispatch()
+        elif value is None:
+            requeue.requeue(self._consumer, [request])
+        else:
+            self._start(request, start)
+            # Otherwise it was terminated, or cancelled because the broker redelivers its message.
+            if not (request.acknowledged or was_cancelled(request) or was_revoked(request)):
+                self._notify(request, request.on_success if returned else request.on_failure, value)
+        return request
 
     def _notify(self, request: Any, callback: Callable[..., Any], *args: Any) -> None:
         try:
@@ -435,7 +524,7 @@ class Batches:
 
     def _put_back(self, requests: list[Any]) -> None:
         if self._consumer.blueprint.state != bootsteps.RUN:
-            requeue.requeue(self._consumer, requests)
+            requeue.requeue(self._consumer, self._parse(requests)[0])
         elif requests:
             self._waiting.extendleft(reversed(requests))
             self._request_slots()
@@ -462,11 +551,15 @@ class Batches:
         latest = time.monotonic() - self._max_wait
         for batch in [each for each in self._running.values() if each.since < latest]:
             self._put_back(self._stop(batch))
+            self._parse_running(batch)
+        oldest = next((each.arrived for each in self._waiting if type(each) is Delivery), math.inf)
+        if oldest < time.monotonic() - _MAX_UNREPORTED:
+            self.parse_waiting()
         if self._waiting and self._sent < latest and self._on_stall:
             # In the loop, not in this timer: the hub swallows a timer's errors, so a channel that the broker
             # closes meanwhile would stay without consumers. The loop also reads pending results first.
             self._consumer.call_soon(self._report_stall)
-        if self._waiting or any(len(batch.requests) > 1 for batch in self._running.values()):
+        if self._waiting or any(batch.is_opaque for batch in self._running.values()):
             self._watch_soon()
 
     def _report_stall(self) -> None:

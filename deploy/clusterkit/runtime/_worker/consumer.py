@@ -35,6 +35,7 @@ from clusterkit.runtime._worker.adaptive_prefetch import AdaptivePrefetch
 from clusterkit.runtime._worker.batches import Batches
 from clusterkit.runtime._worker.drain import Drain
 from clusterkit.runtime._worker.error_boundary import ErrorBoundary
+from clusterkit.runtime._worker.fast_path import FastPath
 from clusterkit.runtime._worker.lifecycle import Lifecycle, is_stopping
 from clusterkit.runtime._worker.notifier_launcher import Notifier
 from clusterkit.runtime._worker.queue_depth import QueueDepths
@@ -79,6 +80,7 @@ class Consumer(Lifecycle):
             "clusterkit.runtime._worker.recycling:RecyclingStep",
             "clusterkit.runtime._worker.broker_liveness:LivenessStep",
             "clusterkit.runtime._worker.leaks:LeakCheckStep",
+            "clusterkit.runtime._worker.fast_path:FastPathStep",
         ]
 
     on_task_request: Callable[[Any], None]
@@ -96,9 +98,10 @@ class Consumer(Lifecycle):
         self.reporter = Reporter(self)
         self.depths = QueueDepths(self)
         self.requeue_log = RequeueLog(self.app)
-        #: The requests that wait in `Slots` or `Batches`, in order.
+        #: The requests and unparsed deliveries that wait in `Slots` or `Batches`, in order.
         self.waiting: deque[Any] = deque()
         self.slots = Slots(self) if self.pool.is_green else None
+        self.fast_path = FastPath(self)
         self.batches = self._create_batches()
         dispatcher = self.slots or self.batches
         self._dispatch = dispatcher.submit if dispatcher else self.on_task_request
@@ -233,6 +236,8 @@ class Consumer(Lifecycle):
         """Start the dead-letter notifier and the watchdog, and record the initial prefetch count."""
         self.task_consumer.first_prefetch = self.initial_prefetch_count
         self.task_consumer.on_stopped = self._cancel_timed_out
+        if self.batches and self.acks:
+            wire.Splitter(self.task_consumer, self.acks, self.batches.short_task, self.batches.submit)
         super().on_ready()  # runs the app's `worker_ready` receivers, which may be slow
         self._notifier.start()
         self.reporter.report()
@@ -282,6 +287,17 @@ class Consumer(Lifecycle):
         if self.batches:
             self.batches.synchronize()
 
+    def parse_waiting(self) -> None:
+        """Ensure that `waiting` has only requests."""
+        if self.batches:
+            self.batches.parse_waiting()
+
+    def unparsed(self) -> list[wire.Delivery]:
+        """Return the messages that this worker holds in addition to Celery's reserved requests."""
+        return (
+            [each for each in self.batches.requests() if type(each) is wire.Delivery] if self.batches else []
+        )
+
     def withdraw(self) -> list[Any]:
         """Keep all prefetched requests from starting, and return them.
 
@@ -321,6 +337,7 @@ class Consumer(Lifecycle):
         if self.event_dispatcher:
             # During a memory or disk alarm the broker does not even reply to connection.close.
             set_socket_timeout(self.event_dispatcher.connection, CLOSE_TIMEOUT)
+            self.flush_events()
         super().stop()
         if self.acks and self.connection:
             self._ignore_connection_errors(self.acks.flush)

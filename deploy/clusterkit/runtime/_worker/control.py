@@ -23,6 +23,8 @@ logger = get_logger(__name__)
 
 #: Seconds to wait before reconnecting for control commands.
 _RECONNECT_DELAY = 1.0
+#: Frequent commands that concern no task, so batches can go on. Flower sends the first every 5 s.
+_STATELESS = ("enable_events", "ping")
 
 
 class Node(kombu.pidbox.Node):
@@ -45,7 +47,8 @@ class Node(kombu.pidbox.Node):
                 logger.warning("control command %r refused: its sender may only revoke", body["method"])
                 return None
             body = {name: body[name] for name in ("method", "arguments", "destination")}
-        self.state.consumer.synchronize()
+        if body.get("method") not in _STATELESS:
+            self.state.consumer.synchronize()
         return super().handle_message(body, message)
 
 

@@ -4,6 +4,8 @@ Every message ends in one of three ways: it is acknowledged, requeued or dead-le
 worker or stay unacknowledged. Celery 5.7 acknowledges a message that it cannot decode, and crashes on some
 malformed ones. This module dead-letters both kinds, with the reason in the log and in the result store.
 
+On a prefork worker, most messages of short tasks skip the main process's part of these steps (`fast_path`).
+
 This code runs for every message, so for speed it checks for rare cases before it calls other modules.
 """
 
@@ -137,7 +139,7 @@ class Lifecycle(BaseConsumer):
             self._too_late.append(request)
             return
         if self.acks:
-            request.defer_ack = self._defer_ack
+            request.defer_ack = self.defer_ack
         self._dispatch(request)
 
     # 4. Execute. `batches`, `slots` or `error_boundary` runs the task's tracer in a slot of the pool.
@@ -238,7 +240,8 @@ class Lifecycle(BaseConsumer):
                 raise
             return self.boundary.abandon(request, error)
 
-    def _defer_ack(self, message: Message) -> bool:
+    def defer_ack(self, message: Message) -> bool:
+        """Add ``message`` to the next group of acknowledgements, or return False if that is impossible."""
         return bool(self.acks and not self._drain and self.acks.add(message))
 
     def on_send_event_buffered(self) -> None:

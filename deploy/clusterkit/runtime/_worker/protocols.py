@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from kombu.common import QoS
 
     from clusterkit.runtime._compat.prefetch import TaskConsumer
+    from clusterkit.runtime._compat.wire import Delivery
 
 _View = TypeVar("_View")
 
@@ -50,6 +51,9 @@ class Prefetching(Connected, Protocol):
     qos_global: bool
     prefetch_multiplier: int
     initial_prefetch_count: int
+
+    def unparsed(self) -> list[Delivery]:
+        """Return the prefetched messages that have no request yet."""
 
 
 class Settling(Protocol):

@@ -65,6 +65,7 @@ class Rebalancer:
         running = snapshot(active_requests)
         tasks.paused.add(queue)
         resize.update_prefetch(self._consumer)  # first, or the broker redelivers them here
+        self._consumer.parse_waiting()
         requests = {each for each in self._candidates() if _queue_of(each) == queue}
         count = requeue.requeue_waiting(self._consumer, requests)
         logger.info("%d messages requeued to queue %s: all slots of this worker are busy", count, queue)

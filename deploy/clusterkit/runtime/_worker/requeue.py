@@ -15,6 +15,7 @@ from celery.worker.state import reserved_requests, task_ready
 
 from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.internals import snapshot
+from clusterkit.runtime._compat.wire import Delivery
 from clusterkit.runtime._worker.protocols import ControlState, PoolOwner, Prefetching
 
 if TYPE_CHECKING:
@@ -39,6 +40,9 @@ class Backlog(Prefetching, PoolOwner, Protocol):
     depths: QueueDepths
     requeue_log: RequeueLog
 
+    def parse_waiting(self) -> None:
+        """Ensure that ``waiting`` has only requests."""
+
 
 @control_command(name=REQUEUE_COMMAND)  # type: ignore[untyped-decorator]
 def requeue_prefetched(state: ControlState[Backlog]) -> dict[str, int]:
@@ -55,9 +59,13 @@ def may_requeue(request: Any) -> bool:
 
 
 def waiting(consumer: Backlog) -> list[Any]:
-    """Return the prefetched requests that are waiting for a free process, thread or greenlet."""
+    """Return the prefetched requests that are waiting for a free process, thread or greenlet.
+
+    A message that has just arrived may have no request until ``consumer.parse_waiting`` is called.
+    """
+    parsed = (each for each in consumer.waiting if type(each) is not Delivery)
     unbatched = (request for _, (request,), _ in _unbatched_calls(consumer))
-    return [*consumer.waiting, *unbatched, *consumer.boundary.waiting()]
+    return [*parsed, *unbatched, *consumer.boundary.waiting()]
 
 
 def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
@@ -82,15 +90,16 @@ def requeue(consumer: Backlog, requests: Sequence[Any]) -> None:
         task_ready(request)
 
 
-def unacknowledged_by_tag(excluding: Collection[Any] = ()) -> Counter[str]:
+def unacknowledged_by_tag(consumer: Prefetching, excluding: Collection[Any] = ()) -> Counter[str]:
     """Return the number of this worker's unacknowledged requests for each consumer tag."""
     requests = snapshot(reserved_requests).difference(excluding)
-    return Counter(request.message.delivery_info.get("consumer_tag") for request in requests)
+    tags = Counter(request.message.delivery_info.get("consumer_tag") for request in requests)
+    return tags + Counter(delivery.consumer_tag for delivery in consumer.unparsed())
 
 
 def own_consumers(consumer: Backlog, queue: str) -> int:
     """Return how many of the consumers that the broker counts for ``queue`` belong to this node."""
-    return consumer.task_consumer.consumers_of(queue, unacknowledged_by_tag())
+    return consumer.task_consumer.consumers_of(queue, unacknowledged_by_tag(consumer))
 
 
 def _unbatched_calls(consumer: Backlog) -> list[Any]:

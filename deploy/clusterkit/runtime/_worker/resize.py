@@ -184,7 +184,7 @@ def update_prefetch(consumer: Prefetching, leaving: Collection[Any] = ()) -> Non
     consumer.qos.value = consumer.initial_prefetch_count
     if consumer.qos_global:
         return  # classic queues: Celery's loop sends it
-    tasks.fit(consumer.initial_prefetch_count, unacknowledged_by_tag(leaving))
+    tasks.fit(consumer.initial_prefetch_count, unacknowledged_by_tag(consumer, leaving))
     if consumer.hub:
         consumer.call_soon(wire.read_messages, consumer.connection.connection, consumer.hub)
 

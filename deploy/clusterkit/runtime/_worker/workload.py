@@ -20,7 +20,7 @@ from clusterkit.runtime._config.counters import counters
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._util import memory
 from clusterkit.runtime._worker.autosize import Load, share
-from clusterkit.runtime._worker.protocols import Connected, PoolOwner
+from clusterkit.runtime._worker.protocols import PoolOwner, Prefetching
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.queue_depth import QueueDepths
@@ -40,7 +40,7 @@ class _Reporter(Protocol):
     sizing: dict[str, float] | None
 
 
-class Observed(Connected, PoolOwner, Protocol):
+class Observed(Prefetching, PoolOwner, Protocol):
     """The attributes of a consumer that are needed to measure its load."""
 
     depths: QueueDepths
@@ -55,7 +55,7 @@ def measure(consumer: Observed) -> Load:
     running, now = snapshot(active_requests), time.time()
     ages = [now - request.time_start for request in running if request.time_start]
     _, busy = slot_usage(consumer)
-    prefetched = max(len(reserved_requests) - busy, 0)
+    prefetched = max(len(reserved_requests) + len(consumer.unparsed()) - busy, 0)
     own = logical(consumer.hostname)
     nodes = sorted({own, *consumer.reporter.peers})
     turn = (nodes.index(own) + int(now / _ROTATION)) % len(nodes)

@@ -23,16 +23,16 @@ DIRECTORY: Final = "BENCH_SAMPLES"
 _TICK, _WRITE = 0.002, 0.02
 #: Each step, and how the files or functions that do it end. The innermost frame that is named decides.
 STEPS: Final = {
-    "read": ("read_messages", "_drain_events"),
+    "read": ("read_messages", "_drain_events", "_properties"),
     "check": ("validation.py",),
-    "request": ("on_task_received", "on_accepted", "on_success"),
+    "request": ("on_task_received", "on_accepted", "on_success", "fast_path.py"),
     "pool": ("batches.py", "green_pools.py", "slots.py", "asynpool.py", "pool.py"),
     "tracer": ("fast_trace_task",),
     "task": ("benchwork/kit.py",),
     "result": ("_store/backend.py", "_store/chords.py", "backends/base.py"),
     "events": ("dispatcher.py", "events.py", "send_event"),
     "log": ("task_log.py", "logging/__init__.py"),
-    "acks": ("_defer_ack", "_ignore_connection_errors", "_frames", "track"),
+    "acks": ("defer_ack", "_ignore_connection_errors", "_frames", "track"),
     "loop": (),
 }
 

@@ -113,7 +113,14 @@ def test_counts_only_events_within_the_measurement(
 
     monkeypatch.setattr(tune, "listen", listen)
     monkeypatch.setattr(discover, "discover", lambda *_: Found((host(use(cores=2.0)),), {}))
-    tuned = tune.tune(inventory.load(), SimpleNamespace(), seconds=SECONDS)
+    obstacles = dict.fromkeys(("mail", "never ran"), "a rate limit")
+    replies = {
+        "cpu.b@h1": {"total": {"mail": 1}, "clusterkit_fast_path": {"obstacles": obstacles}},
+        "io@h1": {},
+    }
+    control = SimpleNamespace(inspect=lambda **_: SimpleNamespace(stats=lambda: replies))
+    tuned = tune.tune(inventory.load(), SimpleNamespace(control=control), seconds=SECONDS)
+    assert tuned.slow_path == {"cpu": {"a rate limit": ["mail"]}}
     (found,) = tuned.proposals
     assert 199 <= found.tasks <= 201
     assert found.share > 0.98

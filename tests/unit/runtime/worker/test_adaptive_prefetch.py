@@ -27,6 +27,7 @@ class Node(SimpleNamespace):
         self.timer = SimpleNamespace(call_repeatedly=lambda *_: None)
         self.connection, self.task_consumer = None, SimpleNamespace(queues=[SimpleNamespace(name="cpu")])
         self.task_consumer.consumers_of = lambda *_: 1
+        self.unparsed = self.parse_waiting = list
         self.queried: list[str] = []
         self.depths = SimpleNamespace(query=self.queried.extend, listeners=[])
         self.requeue_log = SimpleNamespace(record=lambda _: None)
@@ -70,7 +71,9 @@ class Request:
         self.requeued = requeue
 
 
-@pytest.mark.parametrize(("milliseconds", "multiplier"), [(0.05, 60), (3, 16), (10, 8), (20, 4), (40, 1)])
+@pytest.mark.parametrize(
+    ("milliseconds", "multiplier"), [(0.05, 240), (1, 60), (3, 16), (10, 8), (20, 4), (40, 1)]
+)
 def test_shorter_tasks_raise_the_prefetch(milliseconds: float, multiplier: int) -> None:
     assert Node().second(50, milliseconds / 1_000) == multiplier
 
@@ -93,7 +96,7 @@ def test_an_idle_worker_adapts_without_waiting_for_the_periodic_review() -> None
     node.prefetch.sample.add(19, 0.002)
     assert node.prefetch_multiplier == 1
     node.prefetch.sample.add(1, 0.0001)
-    assert node.prefetch_multiplier == 60
+    assert node.prefetch_multiplier == 240
 
 
 def test_a_burst_of_short_tasks_does_not_raise_the_prefetch_of_a_busy_worker() -> None:
@@ -177,3 +180,10 @@ def test_does_not_requeue_a_message_that_was_redelivered_three_times() -> None:
     often = Request(3)
     assert Node(16).stall(Request(0), often) == [often]
     assert not often.requeued
+
+
+def test_the_prefetch_count_of_a_large_pool_fits_the_protocol() -> None:
+    node = Node()
+    node.controller.concurrency = 500
+    node.prefetch.sample.add(10_000, 0.1)
+    assert node.initial_prefetch_count == 65_500

@@ -319,12 +319,12 @@ def test_a_successful_task_crosses_at_most_seven_runtime_modules(start: Start) -
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:
     progress = Progress()
     progress.open(3)
-    assert not progress.advance((1, 0.0, 0.0, (True, "x" * batches._JOURNAL_SIZE)), first=True)
+    assert not progress.advance((1, 0.0, 0.0, (True, "x" * batches._JOURNAL_SIZE, None), []), first=True)
     assert progress.stop() == []
 
 
 def test_records_survive_the_process_that_wrote_them() -> None:
-    progress, records = Progress(), [(1, 0.0, 0.0, (True, number)) for number in range(2)]
+    progress, records = Progress(), [(1, 0.0, 0.0, (True, number, None), ["line"]) for number in range(2)]
     progress.open(4)
     if not (pid := os.fork()):
         for record in records:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from collections.abc import Callable
@@ -170,3 +171,16 @@ def test_a_stopping_worker_sends_its_last_events(
 def test_hides_the_event_connection_from_the_event_loop(producers: list[Producer]) -> None:
     """The loop would consume the sender's replies, and wait 0.1 s after each message."""
     assert dispatcher().connection is None
+
+
+def test_encoded_and_ordinary_events_keep_their_order_across_a_reconnect() -> None:
+    app, sent = Celery(broker="memory://", set_as_current=False), list[str]()
+    with app.connection_for_write() as connection:
+        old, new = (events.BufferedDispatcher(connection, app=app, buffer_group=["task"]) for _ in range(2))
+        old.send("task-retried")
+        old.send_encoded('{"type": "task-succeeded"}', 1)
+        old.send("task-failed")
+        new.extend_buffer(old)
+        new.producer.publish = lambda body, **_: sent.extend(event["type"] for event in json.loads(body))
+        new.flush()
+    assert sent == ["task-retried", "task-succeeded", "task-failed"]

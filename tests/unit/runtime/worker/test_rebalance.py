@@ -46,6 +46,7 @@ class Node(SimpleNamespace):
         self.timer = SimpleNamespace(
             call_repeatedly=lambda *_: None, call_after=lambda _, *call: self.later.append(call)
         )
+        self.unparsed = self.parse_waiting = list
         self.queried: list[str] = []
         self.depths = SimpleNamespace(query=self.queried.extend, listeners=[])
         self.requeue_log = SimpleNamespace(record=lambda _: None)

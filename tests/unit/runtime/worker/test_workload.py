@@ -33,6 +33,7 @@ def worker(channel: Any, *peers: str) -> Any:
     """Return a worker with one queue and four slots, three of them busy."""
     node = SimpleNamespace(
         hostname="cpu.b@h1",
+        unparsed=list,
         connection_errors=(OSError,),
         controller=SimpleNamespace(semaphore=SimpleNamespace(initial_value=4, value=1)),
         pool=SimpleNamespace(uses_semaphore=True),
