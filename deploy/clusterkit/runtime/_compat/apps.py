@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery, _state
 from celery.app.amqp import AMQP
 from celery.app.annotations import resolve_all
-from celery.app.defaults import _TO_NEW_KEY, DEFAULTS
+from celery.app.defaults import _TO_NEW_KEY, _TO_OLD_KEY, DEFAULTS
 from celery.app.utils import Settings
 from celery.utils.imports import load_extension_class_names
 from celery.utils.text import match_case
@@ -23,6 +23,27 @@ if TYPE_CHECKING:
 on_new_app: list[Callable[[Celery], object]] = []
 
 
+def _rarely_set(name: str) -> property:
+    """Return a property that finds the default of a setting quickly. It caches no value.
+
+    Celery raises and catches a KeyError for each spelling of the name in each source of settings.
+    """
+
+    @functools.cache
+    def spellings(prefix: str | None) -> set[str]:
+        return {name, _TO_OLD_KEY.get(name, name), match_case(prefix + name, prefix) if prefix else name}
+
+    def read(conf: Settings) -> Any:
+        keys = spellings(conf.prefix)
+        if type(conf.maps[-1]) is dict:  # otherwise this read must load the configuration
+            found = [source[key] for source in conf.maps for key in keys if key in source]
+            if len(found) == 1:  # the precedence of several values depends on Celery's version
+                return found[0]
+        return conf.__getattr__(name)
+
+    return property(read)
+
+
 class _SettingsWithoutEnvironment(Settings):
     """Celery settings whose broker and backend URLs cannot be overridden by environment variables."""
 
@@ -30,6 +51,10 @@ class _SettingsWithoutEnvironment(Settings):
     broker_read_url = property(lambda self: self["broker_read_url"] or self.broker_url)
     broker_write_url = property(lambda self: self["broker_write_url"] or self.broker_url)
     result_backend = property(lambda self: self["result_backend"])
+    # Celery reads these for every task that it sends.
+    task_always_eager = _rarely_set("task_always_eager")
+    task_send_sent_event = _rarely_set("task_send_sent_event")
+    broker_pool_acquire_timeout = _rarely_set("broker_pool_acquire_timeout")
 
 
 def with_own(own: str | type, required: type) -> type:
