@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import celery.app.routes
 from celery.exceptions import QueueNotFound
 from celery.utils.collections import lpmerge
+from kombu import Queue
 
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnroutableError
@@ -54,6 +55,8 @@ class Router(celery.app.routes.Router):
         if given := options.pop("queue", None):  # Celery passes a `Queue` to the app's routers
             options["queue"] = self.queues.get(given, given)
         route = self.lookup_route(name, args, kwargs or {}, options, task_type) or {}
+        if plain := self._plain(options, route):
+            return plain
         try:
             queue = self._bindings.resolve(options, route) or self.app.conf.task_default_queue
         except UnroutableError as error:
@@ -77,6 +80,22 @@ class Router(celery.app.routes.Router):
                 + ", ".join(self._cluster.queues),
                 next_step="add the queue to `queues` in the inventory, then run make cluster-up",
             ) from error
+
+    def _plain(self, options: Any, route: Any) -> dict[str, Any] | None:
+        """Return the publish options if the destination is just the name of a known queue, or else None."""
+        if type(route) is not dict or route.keys() - {"queue"}:
+            return None
+        merged = {key: value for key, value in options.items() if value is not None}
+        given = merged.pop("queue", None) or route.get("queue") or self.app.conf.task_default_queue
+        name = given.name if type(given) is Queue else given
+        if type(name) is not str or name in self._aliases or not merged.keys().isdisjoint(DESTINATION):
+            return None
+        merged["queue"] = queue = self.queues.get(name)
+        return merged if queue and not self.queues.aliases else None
+
+    @functools.cached_property
+    def _aliases(self) -> set[str]:
+        return {*self._bindings.broadcasts, *self._bindings.queues.aliases}
 
 
 def _key_on_cluster_exchange(options: dict[str, Any]) -> str:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
+import itertools
 from typing import Any
 
 import pytest
 from celery import Celery
 from celery.exceptions import QueueNotFound
 from kombu import Exchange, Queue
+from kombu.common import Broadcast
 
 from clusterkit.runtime import configure
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -70,6 +73,30 @@ def test_unknown_exchange_is_reported_as_an_unknown_queue(app: Celery) -> None:
 def test_retry_from_a_removed_queue_keeps_its_route(app: Celery) -> None:
     routed = app.amqp.Router().route({"exchange": "celery", "routing_key": "old"}, "other")
     assert (routed["exchange"], routed["routing_key"]) == ("celery", "old")
+
+
+def test_shortcut_for_queue_names_equals_full_resolution(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = Celery("unit", set_as_current=False)
+    app.conf.task_queues = [Queue("default", alias="old"), Queue("cpu"), Broadcast("all")]
+    file = ClusterFile(
+        "shop", "worker", "amqp://", "redis://", ("default", "cpu", "old", "all"), "default", ""
+    )
+    join(configure(app), file)
+    quick, full = app.amqp.Router(), app.amqp.Router()
+    monkeypatch.setattr(full, "_plain", lambda *_: None)
+
+    def routed(router: Any, options: Any, route: Any) -> Any:
+        router.routes = [lambda *_, **__: copy.copy(route)]
+        try:
+            return list(router.route(dict(options), "task").items())
+        except QueueNotFound as error:
+            return str(error)
+
+    names = (None, "", "cpu", "default", "old", "all", "missing", Queue("cpu"), Broadcast("cpu"))
+    extras: list[dict[str, Any]] = [{}, {"priority": 0}, {"exchange": None}, {"routing_key": "cpu"}]
+    choices = [*extras, *({"queue": name, **extra} for name in names for extra in extras)]
+    for options, route in itertools.product(choices, [None, "cpu", *choices]):
+        assert routed(quick, options, route) == routed(full, options, route), (options, route)
 
 
 def joined(role: str) -> Celery:
