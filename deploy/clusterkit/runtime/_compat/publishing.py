@@ -10,6 +10,9 @@ import celery.app.amqp
 import kombu
 import kombu.pools
 from amqp.exceptions import RecoverableChannelError, RecoverableConnectionError
+from kombu.utils.functional import ChannelPromise
+
+from clusterkit.runtime._compat import confirms
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +21,29 @@ if TYPE_CHECKING:
 
 
 class BaseProducer(kombu.Producer):
-    """A producer whose subclasses can override `send`."""
+    """A producer whose subclasses can override `send`, and that avoids needless copies of kombu entities."""
+
+    #: The copy of ``exchange`` that kombu has made for this producer.
+    _own_exchange: Any = None
+
+    def revive(self, channel: Any) -> None:
+        """Switch to a channel or a connection. The producer pool calls this before every publish."""
+        if self.exchange is self._own_exchange and isinstance(channel, kombu.Connection):
+            self.__connection__ = channel
+            self._channel = ChannelPromise(
+                lambda: (channel.connected and channel._default_channel) or channel.default_channel
+            )
+            self.exchange.revive(self._channel)
+        else:
+            super().revive(channel)
+            self._own_exchange = self.exchange if self.exchange.is_bound else None
+
+    def maybe_declare(self, entity: Any, *args: Any, **options: Any) -> Any:
+        """Declare a queue or exchange once per connection. kombu copies the entity before it checks that."""
+        connection = entity and entity.can_cache_declaration and getattr(self.channel, "connection", None)
+        if connection and hash(entity) in connection.client.declared_entities:
+            return False
+        return super().maybe_declare(entity, *args, **options)
 
     def _publish(self, *args: Any) -> Any:
         return self.send(*args)
@@ -26,6 +51,7 @@ class BaseProducer(kombu.Producer):
     def send(self, *args: Any) -> Any:
         """Send a serialized message. Takes the positional arguments of kombu's ``Producer._publish``."""
         try:
+            confirms.speed_up(self.channel)
             return super()._publish(*args)
         except RecoverableChannelError as error:
             if isinstance(error.__context__, TimeoutError):  # a blocked write, before py-amqp 5.4

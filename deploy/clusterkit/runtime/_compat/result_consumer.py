@@ -46,6 +46,11 @@ class ResultConsumer(_Consumer):
             self._pending_unsubscribe.discard(key)
             self.subscribed_to.add(key)
 
+    def cancel_for(self, task_id: str) -> None:
+        """Unsubscribe from a task's result. Every `AsyncResult` calls this when it is garbage collected."""
+        if self.subscribed_to:
+            super().cancel_for(task_id)
+
     def on_wait_for_pending(self, result: Any, **options: Any) -> None:
         """Fetch the results that are already stored. If the store is down, they are fetched later."""
         if self._lost_since is None:

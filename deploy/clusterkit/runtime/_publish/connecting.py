@@ -11,8 +11,6 @@ import time
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     import kombu
 
 #: In seconds. A timeout of 0 would mean no timeout.
@@ -43,10 +41,9 @@ def connect(connection: kombu.Connection, seconds: float | None) -> None:
             connection.connect_timeout = usual
 
 
-@contextlib.contextmanager
 def until(
     connection: kombu.Connection, give_up_at: float | None, node_timeout: float = math.inf
-) -> Iterator[None]:
+) -> contextlib.AbstractContextManager[None]:
     """Make every wait on ``connection`` inside the block time out at the monotonic time ``give_up_at``.
 
     Waits also time out ``node_timeout`` seconds from now, so that the caller can try another broker node.
@@ -55,26 +52,35 @@ def until(
     amqp: Any = connection.connection
     transport: Any = getattr(amqp, "transport", None)
     if give_up_at is None or transport is None:  # kombu's in-memory transport has no socket
-        yield
-        return
-    having_timeout = transport.having_timeout
-    end = min(give_up_at, time.monotonic() + node_timeout)
+        return contextlib.nullcontext()
+    return _Deadline(amqp, transport, give_up_at, node_timeout)
 
-    def on_blocked(_: str) -> None:
-        nonlocal end
-        end = give_up_at
 
-    def having_limited_timeout(timeout: float | None) -> Any:
-        if transport.sock is None:  # already closed; let py-amqp raise its error
-            return having_timeout(timeout)
-        left = max(end - time.monotonic(), _MIN_TIMEOUT)
-        wanted = transport.sock.gettimeout() if timeout is None else timeout
-        return having_timeout(left if wanted is None else min(wanted, left))
+class _Deadline:
+    """Replaces ``having_timeout`` of a py-amqp transport for the duration of a block."""
 
-    if end < give_up_at:
-        amqp.on_blocked = on_blocked
-    transport.having_timeout = having_limited_timeout
-    try:
-        yield
-    finally:
-        del transport.having_timeout
+    def __init__(self, amqp: Any, transport: Any, give_up_at: float, node_timeout: float) -> None:
+        self._transport, self._having_timeout = transport, transport.having_timeout
+        self._give_up_at, self._end = give_up_at, min(give_up_at, time.monotonic() + node_timeout)
+        if self._end < give_up_at:
+            amqp.on_blocked = self._on_blocked
+
+    def _on_blocked(self, _: str) -> None:
+        self._end = self._give_up_at
+
+    def seconds_left(self) -> float:
+        """Return the longest timeout that a wait may have now. `confirms` calls this too."""
+        return max(self._end - time.monotonic(), _MIN_TIMEOUT)
+
+    def __call__(self, timeout: float | None) -> Any:
+        sock = self._transport.sock
+        if sock is None:  # already closed; let py-amqp raise its error
+            return self._having_timeout(timeout)
+        left, wanted = self.seconds_left(), sock.gettimeout() if timeout is None else timeout
+        return self._having_timeout(left if wanted is None else min(wanted, left))
+
+    def __enter__(self) -> None:
+        self._transport.having_timeout = self
+
+    def __exit__(self, *_: object) -> None:
+        del self._transport.having_timeout

@@ -10,8 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-@contextlib.contextmanager
-def sending(task: str, task_id: str, headers: dict[str, Any]) -> Iterator[None]:
+def sending(task: str, task_id: str, headers: dict[str, Any]) -> contextlib.AbstractContextManager[None]:
     """Open a producer span and inject its context into ``headers``, if the app has set up OpenTelemetry.
 
     The app counts as set up only if it has set a tracer provider. An import of OpenTelemetry is no evidence,
@@ -19,8 +18,12 @@ def sending(task: str, task_id: str, headers: dict[str, Any]) -> Iterator[None]:
     """
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-        yield
-        return
+        return contextlib.nullcontext()
+    return _span(trace, task, task_id, headers)
+
+
+@contextlib.contextmanager
+def _span(trace: Any, task: str, task_id: str, headers: dict[str, Any]) -> Iterator[None]:
     from opentelemetry import propagate  # noqa: PLC0415
 
     attributes = {"celery.task_name": task, "messaging.message.id": task_id}

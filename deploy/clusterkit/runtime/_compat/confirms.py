@@ -1,0 +1,176 @@
+"""A cheaper equivalent of py-amqp's ``basic_publish_confirm``, which takes a third of `apply_async`'s time.
+
+This module handles only the usual case: an idle connection under a deadline (`connecting.until`), and a
+confirm as the next frame. py-amqp handles everything else, such as returned messages, nacks and alarms.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import select
+from struct import Struct
+from types import BuiltinFunctionType
+from typing import Any, Final
+
+from amqp import Message, promise, spec
+from amqp.exceptions import MessageNacked, RecoverableConnectionError
+from amqp.serialization import dumps
+from kombu.transport.pyamqp import Channel
+
+#: A basic.ack frame: type, channel, size, class, method, (skipped) delivery tag and multiple, end marker.
+_ACK_FRAME: Final = Struct(">BHIHH9xB")
+_METHOD, _SIZE, _BASIC, _ACK, _END = 1, 13, 60, 80, 0xCE
+#: Seconds. After a slower write, the timeout for the confirm is set anew, so that a deadline still holds.
+_QUICK_WRITE: Final = 0.01
+_LENGTH, _DOUBLE, _FLAGS = Struct(">I").pack, Struct(">d").pack, Struct(">H").pack
+#: The name, type and flag of each message property, in wire order.
+_PROPERTIES: Final = [(name, kind, 0x8000 >> index) for index, (name, kind) in enumerate(Message.PROPERTIES)]
+#: The result of a publish: as in py-amqp, a fulfilled promise without a value.
+_SENT: Final = promise()
+_SENT()
+
+
+def speed_up(channel: Any) -> None:
+    """Replace ``basic_publish`` of this one ``channel``, if it is a py-amqp channel that awaits confirms."""
+    if type(channel) is Channel and channel.basic_publish == channel.basic_publish_confirm:
+        poll = getattr(select, "poll", None)  # eventlet removes it, and gevent replaces it
+        if isinstance(poll, BuiltinFunctionType):
+            channel.basic_publish = functools.partial(_publish, channel, poll)
+
+
+def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
+    channel: Any,
+    poll: Any,
+    msg: Any,
+    exchange: str = "",
+    routing_key: str = "",
+    mandatory: bool = False,  # noqa: FBT001, FBT002
+    immediate: bool = False,  # noqa: FBT001, FBT002
+    timeout: float | None = None,
+    confirm_timeout: float | None = None,
+) -> Any:
+    connection = channel.connection
+    transport = connection and connection._transport
+    seconds_left = getattr(transport and transport.having_timeout, "seconds_left", None)
+    is_usual = timeout == confirm_timeout and type(msg) is Message and channel._confirm_selected
+    if not (is_usual and timeout and seconds_left and _is_idle(transport, poll())):
+        return channel.basic_publish_confirm(
+            msg, exchange, routing_key, mandatory, immediate, timeout=timeout, confirm_timeout=confirm_timeout
+        )
+    arguments = _arguments(exchange, routing_key, mandatory, immediate)
+    sock, left = transport.sock, seconds_left()
+    previous = sock.gettimeout()
+    sock.settimeout(min(timeout, left))
+    try:
+        connection.frame_writer(_METHOD, channel.channel_id, spec.Basic.Publish, arguments, _Content(msg))
+    except TimeoutError as error:
+        raise RecoverableConnectionError("basic_publish: timed out") from error
+    else:
+        reply = _receive(transport) if left - seconds_left() < _QUICK_WRITE else b""
+    finally:
+        sock.settimeout(previous)
+    ack = (_METHOD, channel.channel_id, _SIZE, _BASIC, _ACK, _END)
+    if len(reply) == _ACK_FRAME.size and _ACK_FRAME.unpack(reply) == ack and not channel.events["basic_ack"]:
+        connection.bytes_recv += 1  # counts frames despite its name; heartbeats use it
+    else:
+        transport._read_buffer += reply
+        channel.wait([spec.Basic.Ack, spec.Basic.Nack], callback=_raise_if_nacked, timeout=timeout)
+    return _SENT
+
+
+def _receive(transport: Any) -> Any:
+    try:
+        return transport._quick_recv(_ACK_FRAME.size)
+    except OSError as error:
+        if error.errno:  # not an ordinary read timeout
+            transport.connected = False
+        if error.errno == errno.ETIMEDOUT:  # see `dead_peers`
+            raise ConnectionResetError(errno.ECONNRESET, "the broker's host is unresponsive") from error
+        raise
+
+
+def _is_idle(transport: Any, poller: Any) -> bool:
+    """Return whether the connection is open and has nothing to read."""
+    sock = transport.sock
+    if sock is None or sock.fileno() < 0 or transport._read_buffer:
+        return False
+    poller.register(sock, select.POLLIN)
+    return not (poller.poll(0) or (hasattr(sock, "pending") and sock.pending()))  # TLS has its own buffer
+
+
+def _raise_if_nacked(method: tuple[int, int], *_: Any) -> None:
+    if method == spec.Basic.Nack:
+        raise MessageNacked
+
+
+@functools.lru_cache(maxsize=256)
+def _arguments(*values: Any) -> bytes:
+    encoded: bytes = dumps("Bssbb", (0, *values))
+    return encoded
+
+
+class _Content:
+    """The parts of a message that py-amqp's frame writer uses."""
+
+    def __init__(self, message: Any) -> None:
+        self._message, self.body, self.properties = message, message.body, message.properties
+
+    def _serialize_properties(self) -> Any:
+        try:
+            return _properties(self.properties)
+        except Exception:  # noqa: BLE001, S110 - py-amqp encodes the value, or raises the proper error
+            pass
+        return self._message._serialize_properties()
+
+
+def _properties(properties: dict[str, Any]) -> bytes:
+    flags, parts = 0, list[bytes]()
+    for name, kind, flag in _PROPERTIES:
+        value = properties.get(name)
+        if value is None:
+            continue
+        flags |= flag
+        if kind == "s":
+            text = str.encode(value)
+            parts.append(b"%c%b" % (len(text), text))
+        elif kind == "o":
+            parts.append(bytes((value,)))
+        else:
+            parts.append(_table(value) if kind == "F" else dumps(kind, (value,)))
+    return _FLAGS(flags) + b"".join(parts)
+
+
+def _table(table: dict[str, Any]) -> bytes:
+    parts: list[bytes] = []
+    for name, value in zip(_names(*table), table.values(), strict=True):
+        if value is None:
+            parts += (name, b"V")
+        elif (kind := type(value)) is str:
+            text = value.encode()
+            parts += (name, b"S", _LENGTH(len(text)), text)
+        elif kind is int or kind is bool:
+            parts += (name, _integer(value))
+        elif kind is float:
+            parts += (name, b"d", _DOUBLE(value))
+        elif kind is dict and not value:  # no stamps
+            parts += (name, b"F\0\0\0\0")
+        elif kind is list and value == [None, None]:  # no time limits
+            parts += (name, b"A\0\0\0\2VV")
+        else:
+            parts += (name, _value(value))
+    encoded = b"".join(parts)
+    return _LENGTH(len(encoded)) + encoded
+
+
+@functools.lru_cache(maxsize=256)
+def _names(*names: str) -> list[bytes]:
+    return [b"%c%b" % (len(text), text) for text in map(str.encode, names)]
+
+
+def _value(value: Any) -> bytes:
+    array: bytes = dumps("A", [[value]])
+    return array[4:]
+
+
+_integer: Final = functools.lru_cache(maxsize=256, typed=True)(_value)
