@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import ssl
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
 from redis.backoff import NoBackoff
 from redis.connection import Connection, SSLConnection
 from redis.retry import Retry
 from redis.sentinel import SentinelManagedConnection, SentinelManagedSSLConnection
+
+if TYPE_CHECKING:
+    import socket
 
 CONNECTION_ERRORS: Final = (redis.exceptions.ConnectionError, redis.exceptions.TimeoutError, OSError)
 #: Connection options that turn off CLIENT SETINFO, which Redis 7.0 lacks and the ACLs deny.
@@ -33,6 +37,45 @@ class Client(redis.Redis):
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> _Pipeline:  # noqa: FBT001, FBT002
         """Return a pipeline that is retried as a whole."""
         return _Pipeline(self.connection_pool, self.response_callbacks, transaction, shard_hint)
+
+    def try_once(self, commands: list[list[bytes]]) -> list[bytes] | None:
+        """Send idempotent ``commands`` on an idle connection, at a fraction of a pipeline's CPU time.
+
+        Return the raw replies, such as ``+OK`` and ``:1``; each must be a status or an integer. Return None
+        if no connection is open or anything fails. The commands may have run nevertheless.
+        """
+        pool: Any = self.connection_pool
+        if pool.pid != os.getpid():  # the connections belong to the parent process
+            return None
+        with pool._lock:
+            if not (pool._available_connections and pool._available_connections[-1]._sock):
+                return None
+            connection = pool._available_connections.pop()
+        replies = None
+        try:
+            if not connection.can_read():  # closed by the server, or has an interrupted command's reply
+                replies = _exchange(connection._sock, commands)
+        except CONNECTION_ERRORS:
+            pass
+        finally:
+            if replies is None or not pool.owns_connection(connection):  # or Sentinel has a new master
+                connection.disconnect()
+            pool._available_connections.append(connection)
+        return replies
+
+
+def _exchange(sock: socket.socket, commands: list[list[bytes]]) -> list[bytes] | None:
+    request = []
+    for command in commands:
+        request.append(b"*%d\r\n" % len(command))
+        request += [b"$%d\r\n%b\r\n" % (len(word), word) for word in command]
+    sock.sendall(b"".join(request))
+    received = b""
+    while received.count(b"\n") < len(commands):
+        received += (more := sock.recv(256))
+        if not more or b"-" in received:  # closed, or an error reply
+            return None
+    return received.split()
 
 
 class _Pipeline(redis.client.Pipeline):

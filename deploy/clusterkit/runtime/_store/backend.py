@@ -166,10 +166,10 @@ class Backend(EncodingBackend):
         if len(stored) > size_limits.LARGEST_MESSAGE:  # includes the arguments and the children
             size_limits.check_result(self.encode(result))
         key = self.get_key_for_task(task_id)
-        if state == states.SUCCESS:
-            self.set(key, stored)
-        else:
+        if state != states.SUCCESS:
             self.ensure(self._set_unless_succeeded, (key, stored, request or {}))
+        elif not self.try_write(key, stored):
+            self.set(key, stored)
         return result
 
     def _set_unless_succeeded(self, key: Any, value: Any, request: Any) -> None:

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 #: Milliseconds in which a replica must confirm a write.
 _CONFIRM_TIMEOUT = 2_000
+#: The size limit of `try_write`, which copies the value several times.
+_SMALL_VALUE = 65_536
 
 
 class ReplicatedBackend(BaseBackend):
@@ -63,6 +65,19 @@ class ReplicatedBackend(BaseBackend):
             replies = pipe.execute()
         self.check_confirmation(replies)
         return replies[0]
+
+    def try_write(self, key: bytes, value: str | bytes) -> bool:
+        """Store and publish a small value without retries. Return whether the write is confirmed.
+
+        After False, call `set`, which sends the same commands, but also connects, retries and reports errors.
+        """
+        if len(value) > _SMALL_VALUE:
+            return False
+        data = value.encode() if isinstance(value, str) else value
+        expiry = [b"EX", b"%d" % self.expires] if self.expires else []
+        wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.result_master else []
+        replies = self.client.try_once([[b"SET", key, data, *expiry], *wait, [b"PUBLISH", key, data]])
+        return bool(replies) and replies[0] == b"+OK" and not (wait and replies[1] == b":0")
 
     def request_confirmation(self, pipe: Any) -> None:
         """Add a WAIT for one replica to ``pipe``, if the store is replicated."""
