@@ -14,10 +14,13 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import sys
 import time
-from typing import Final
+
+# Importing `typing` and `subprocess` here would add 1.5 MiB to each monitor.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Final
 
 #: The watchdog timeout in seconds. If it is unset, the watchdog is off.
 VARIABLE: Final = "CLUSTERKIT_WATCHDOG"
@@ -80,6 +83,8 @@ class Watchdog:
             self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
             self._socket.connect(address.replace("@", "\0", 1) if address.startswith("@") else address)
         else:
+            import subprocess  # noqa: PLC0415 - only the worker needs it
+
             self._socket, monitor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with monitor_end:
                 command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(self.seconds)]

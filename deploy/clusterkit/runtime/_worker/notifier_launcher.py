@@ -14,10 +14,13 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import sys
 import time
-from typing import Final
+
+# Importing `typing` and `subprocess` here would add 1.5 MiB to each waiting child.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Final
 
 #: The variable with the path of the cluster file, which serves as the lock.
 _CONFIG: Final = "CLUSTERKIT_CONFIG"
@@ -47,6 +50,8 @@ class Notifier:
         if not self._socket:
             # Pool processes must not keep the socket open: EOF signals that the main process has exited.
             os.register_at_fork(after_in_child=self._close)
+        import subprocess  # noqa: PLC0415 - only the worker needs it
+
         self._started_at = time.monotonic()
         self._socket, theirs = socket.socketpair()
         self._socket.settimeout(0)
