@@ -210,11 +210,9 @@ def listen(app: Celery, watch: Watch) -> None:
         # Timestamps are compared with the sending host's clock, so Celery must not add a time zone offset.
         receiver.event_from_message = functools.partial(receiver.event_from_message, localize=False)
         receiver.on_consume_ready = lambda *_, **__: watch.listening.set()
-        while not watch.stopped.is_set():
-            try:
-                receiver.capture(limit=None, timeout=0.5, wakeup=False)
-            except TimeoutError:
-                continue
+        # Checked after every message and every idle second: a busy cluster's events never pause.
+        receiver.on_iteration = lambda: setattr(receiver, "should_stop", watch.stopped.is_set())
+        receiver.capture(wakeup=False)
 
 
 def feed(app: Celery, sample: Sample, watch: Watch) -> None:

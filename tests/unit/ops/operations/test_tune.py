@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import io
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from celery import Celery
 from rich.console import Console
 
 from clusterkit.ops.operations import tune
@@ -190,3 +193,17 @@ def test_explains_why_a_node_was_not_measured(inventory: Inventory) -> None:
     cpu, other = output.getvalue().splitlines()
     assert cpu == "cpu: cannot be measured because it has `task_events: false`"
     assert "3 tasks in 30 s are too few" in other
+
+
+def test_stops_listening_although_events_keep_arriving() -> None:
+    app, watch = Celery(broker="memory://", set_as_current=False), tune.Watch()
+    app.conf.broker_transport_options = {"polling_interval": 0.01}
+    with ThreadPoolExecutor(1) as pool, app.events.default_dispatcher() as events:
+        listening, deadline = pool.submit(tune.listen, app, watch), time.monotonic() + 60
+        watch.listening.wait(60)
+        watch.stopped.set()
+        while not listening.done():
+            assert time.monotonic() < deadline
+            events.send("worker-heartbeat")
+            time.sleep(0.01)
+        listening.result()
