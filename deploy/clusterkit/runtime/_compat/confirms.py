@@ -21,7 +21,7 @@ from kombu.transport.pyamqp import Channel
 #: A basic.ack frame: type, channel, size, class, method, (skipped) delivery tag and multiple, end marker.
 _ACK_FRAME: Final = Struct(">BHIHH9xB")
 _METHOD, _SIZE, _BASIC, _ACK, _END = 1, 13, 60, 80, 0xCE
-#: Seconds. After a slower write, the timeout for the confirm is set anew, so that a deadline still holds.
+#: Seconds. After a slower write, the timeout for the confirm is recalculated to meet the deadline.
 _QUICK_WRITE: Final = 0.01
 _LENGTH, _DOUBLE, _FLAGS = Struct(">I").pack, Struct(">d").pack, Struct(">H").pack
 #: The name, type and flag of each message property, in wire order.
