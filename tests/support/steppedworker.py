@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import amqpsocket
 from celery import Celery
 from celery.app import trace
 from celery.concurrency import get_implementation
@@ -17,6 +21,8 @@ from celery.exceptions import Reject
 from fuzz import Fuzzed
 from workernode import Node
 
+from clusterkit.runtime._compat import wire
+from clusterkit.runtime._compat.events import BufferedDispatcher
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker import batches
 from clusterkit.runtime._worker.consumer import Consumer
@@ -89,11 +95,35 @@ class Worker(Node):
     def send(self, names: str, task: str = "short", *, again: bool = False, **actions: str) -> None:
         """Deliver one message for each of the space-separated ``names``, which are the task ids."""
         for name in names.split():
-            body = json.dumps([[str(self.folder), name, actions.get(name, "")], {}, {}]).encode()
-            headers = {"task": task, "id": name}
-            if actions.get(name) == "own limit":
-                headers["timelimit"] = [50, None]  # type: ignore[assignment]
-            self.tags[name] = self.receive(Fuzzed(headers, body), again=again).delivery_tag
+            sent = self._call(name, task, actions.get(name, ""))
+            self.tags[name] = self.receive(sent, again=again).delivery_tag
+
+    def _call(self, name: str, task: str, action: str = "") -> Fuzzed:
+        headers: dict[str, Any] = {"task": task, "id": name}
+        if action == "own limit":
+            headers["timelimit"] = [50, None]
+        return Fuzzed(headers, json.dumps([[str(self.folder), name, action], {}, {}]).encode())
+
+    @contextlib.contextmanager
+    def fast_path(self) -> Iterator[Callable[[str], None]]:
+        """Turn on task events, and yield a function like `send` whose messages arrive on a socket."""
+        consumer, tags = self.consumer, itertools.count(1)
+        with amqpsocket.connected() as (broker, channel), self.app.connection_for_write() as events:
+            consumer.event_dispatcher = BufferedDispatcher(events, app=self.app, buffer_group=["task"])
+            consumer.task_consumer = SimpleNamespace(channel=channel, _receive_callback=print, accept=None)
+            consumer.acks, consumer.qos_global = wire.Acks(consumer.call_soon), False
+            channel.callbacks = {"tasks": print}
+            wire.Splitter(
+                consumer.task_consumer, consumer.acks, self.batches.short_task, self.batches.submit, ()
+            )
+
+            def deliver(names: str) -> None:
+                for name in names.split():
+                    broker.sendall(amqpsocket.frames(self._call(name, "short"), next(tags)))
+                wire.read_messages(channel.connection, self.hub)
+
+            yield deliver
+            self.run_for(0.01)  # send the last acknowledgements
 
     def occupy(self, names: str = "gate") -> None:
         """Block one process for each of ``names``, so that later messages wait."""

@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import errno
 import functools
 import socket
 import time
@@ -17,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import amqp
 from amqp.transport import SSLTransport, _AbstractTransport
+
+from clusterkit.runtime._compat.wire import reset_on_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,8 +34,8 @@ def patch_dead_connections() -> None:
     """Patch py-amqp to drop connections to unresponsive brokers, and to try failed addresses last."""
     SSLTransport._shutdown_transport = _shutdown_without_waiting
     for owner, name, wrap in (
-        (_AbstractTransport, "read_frame", _reset_on_timeout),
-        (_AbstractTransport, "write", _reset_on_timeout),
+        (_AbstractTransport, "read_frame", reset_on_timeout),
+        (_AbstractTransport, "write", reset_on_timeout),
         (_AbstractTransport, "_connect", _avoid_failed),
         (SSLTransport, "_setup_transport", _limit_handshake),
         (amqp.Connection, "collect", _record_failure),
@@ -44,20 +45,6 @@ def patch_dead_connections() -> None:
             wrapped = wrap(method)
             setattr(wrapped, _MARK, True)
             setattr(owner, name, wrapped)
-
-
-def _reset_on_timeout(method: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(method)
-    def call(transport: Any, *args: Any, **options: Any) -> Any:
-        try:
-            return method(transport, *args, **options)
-        except TimeoutError as error:
-            if error.errno != errno.ETIMEDOUT:  # an ordinary read timeout
-                raise
-            transport.connected = False
-            raise ConnectionResetError(errno.ECONNRESET, "the broker's host is unresponsive") from error
-
-    return call
 
 
 def _avoid_failed(connect: Callable[..., None]) -> Callable[..., None]:

@@ -32,8 +32,6 @@ _STUCK_AFTER = 30.0
 _RECONNECT_DELAY = 1.0
 #: Seconds for which task events are collected into one message, and the maximum per message.
 FLUSH_DELAY, _MAX_PER_MESSAGE = 0.05, 100
-#: The maximum for events that pool processes have encoded: those of about one batch.
-_MAX_ENCODED = 400
 #: Seconds that a stopping worker waits for its last events to be sent.
 _SHUTDOWN_TIMEOUT = 1.0
 
@@ -52,73 +50,45 @@ class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
     """An event dispatcher that saves CPU time by sending up to 100 task events per message (Celery: 24)."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        #: JSON text of the task events that precede those in Celery's buffer, and the number of events.
-        self._encoded: list[str] = []
-        self._count = 0
         super().__init__(*args, buffer_limit=_MAX_PER_MESSAGE, **kwargs)
+        #: The unsent task events. An entry is one of Celery's dicts, or the events of one task as JSON
+        #: objects with commas between them. One list keeps them in order: Flower shows RETRY for a task whose
+        #: retry event arrives after its success.
+        self.task_events: list[dict[str, Any] | str] = self._group_buffer["task"]
+        #: The fields that all events have, as JSON without braces.
+        self.common_fields = self._common_fields()
 
-    def reserve(self, count: int) -> tuple[str, int]:
-        """Prepare for ``count`` task events that another process encodes.
-
-        Return their common fields as JSON without braces ("" if task events are off), and their first clock.
-        """
-        if not self.enabled or (self.groups and "task" not in self.groups):
-            return "", 0
-        fields = json.dumps({"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid})
-        return fields[1:-1], self.clock.adjust(self.clock.value + count) - count
-
-    def send_encoded(self, events: str, count: int) -> None:
-        """Buffer ``count`` task events, given as JSON objects with commas between them."""
-        if self._count + len(self._group_buffer["task"]) + count > _MAX_ENCODED:
-            self.flush()
-        if not self._encoded and self.on_send_buffered:
-            self.on_send_buffered()
-        self._encode_buffered()
-        self._encoded.append(events)
-        self._count += count
+    def _common_fields(self) -> str:
+        return str(json.dumps({"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid})[1:-1])
 
     def extend_buffer(self, other: Any) -> None:
         """Take over the unsent events of the previous connection's dispatcher."""
         super().extend_buffer(other)
-        if isinstance(other, BufferedDispatcher):
-            other._encode_buffered()
-            self._encoded += other._encoded
-            self._count += other._count
+        self.task_events += other._group_buffer["task"]
 
-    def _encode_buffered(self) -> None:
-        # One stream, in order: Flower shows RETRY for a task whose retry event arrives after its success.
-        if events := self._group_buffer["task"]:
-            try:
-                self._encoded.append(json.dumps(events)[1:-1])
-            except Exception:  # noqa: BLE001 - an app's event may hold anything
-                self.flush()
-            self._count += len(events)
-            events.clear()
+    def _publish(self, event: Any, producer: Any, routing_key: str, *args: Any, **options: Any) -> None:
+        if not isinstance(event, list) or str not in map(type, event):
+            super()._publish(event, producer, routing_key, *args, **options)
+            return
+        self.common_fields = self._common_fields()  # daylight saving time changes the offset
+        for start in range(0, len(event), _MAX_PER_MESSAGE):
+            self._publish_encoded(event[start : start + _MAX_PER_MESSAGE], producer, routing_key)
 
-    def flush(self, errors: bool = True, groups: bool = True) -> None:  # noqa: FBT001, FBT002 - Celery's signature
-        """Send the buffered events."""
-        if groups and self._encoded:
-            super().flush(errors, groups=False)
-            body = f"[{','.join(self._encoded)}]"
-            self._encoded, self._count = [], 0
-            with self.mutex:
-                self._publish_encoded(body)
-        super().flush(errors, groups)
-
-    def _publish_encoded(self, body: str) -> None:
+    def _publish_encoded(self, entries: list[Any], producer: Any, routing_key: str) -> None:
         try:
-            self.producer.publish(
-                body,
+            producer.publish(
+                f"[{','.join([each if type(each) is str else json.dumps(each) for each in entries])}]",
                 content_type="application/json",
                 content_encoding="utf-8",
-                routing_key="task.multi",
+                routing_key=routing_key,
                 exchange=self.exchange.name,
                 declare=[self.exchange],
                 headers=self.headers,
                 delivery_mode=self.delivery_mode,
             )
         except Exception:  # noqa: BLE001 - Celery's method keeps the events for the next connection
-            self._publish(json.loads(body), self.producer, "task.multi")
+            groups = [json.loads(f"[{each}]") if type(each) is str else [each] for each in entries]
+            super()._publish([one for group in groups for one in group], producer, routing_key)
 
 
 class GreenDispatcher(celery.events.dispatcher.EventDispatcher):

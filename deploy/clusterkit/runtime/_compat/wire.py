@@ -26,10 +26,9 @@ import amqp
 from amqp import serialization, spec
 from amqp.exceptions import RecoverableConnectionError
 from amqp.serialization import _read_item, decode_properties_basic, loads
-from celery.worker import state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Container, Iterator
 
     from kombu import Connection, Consumer, Message
 
@@ -127,23 +126,35 @@ def _escaped(text: Any) -> str:
     return text.decode("utf-8", "backslashreplace") if isinstance(text, bytes) else str(text)
 
 
+def reset_on_timeout(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a py-amqp transport's ``method`` to report a timeout of the kernel as a lost connection."""
+
+    @functools.wraps(method)
+    def call(transport: Any, *args: Any, **options: Any) -> Any:
+        try:
+            return method(transport, *args, **options)
+        except TimeoutError as error:
+            if error.errno != errno.ETIMEDOUT:  # an ordinary read timeout
+                raise
+            transport.connected = False
+            raise ConnectionResetError(errno.ECONNRESET, "the broker's host is unresponsive") from error
+
+    return call
+
+
 def buffer_reads(connection: Connection) -> None:
     """Make ``connection`` read 8 KB at a time, and several messages per iteration of the event loop."""
     transport = connection.connection.transport
     receive = transport._quick_recv
 
-    def receive_more(size: int) -> Any:
+    def receive_more(_: Any, size: int) -> Any:
         try:
             return receive(max(size, _READ_SIZE))  # py-amqp buffers the excess
         except (BlockingIOError, ssl.SSLWantReadError):
             raise TimeoutError from None  # py-amqp would block the event loop until the frame is complete
-        except TimeoutError as error:
-            if error.errno != errno.ETIMEDOUT:
-                raise
-            raise ConnectionResetError(errno.ECONNRESET, "the broker's host is unresponsive") from error
 
-    transport._quick_recv = receive_more
-    # `receive_more` does once per read what the wrapper from `dead_peers` does once per frame.
+    # Check for the kernel's timeout once per read, instead of once per frame.
+    transport._quick_recv = MethodType(reset_on_timeout(receive_more), transport)
     transport.read_frame = MethodType(inspect.unwrap(type(transport).read_frame), transport)
     connection.transport.on_readable = read_messages
     connection.transport.drain_events = _drain_events
@@ -265,14 +276,19 @@ class Splitter:
     """Takes the task messages of ``consumer`` from the read buffer, and passes them to ``submit`` unparsed.
 
     ``task_named`` returns the task with a given name, or None if py-amqp must parse the task's messages.
-    py-amqp also gets all other frames, and any message that is large, redelivered, revoked or special.
+    py-amqp also gets all other frames, and any message that is large, redelivered, in ``revoked`` or special.
     """
 
     def __init__(
-        self, consumer: Consumer, acks: Acks, task_named: Callable[[str], Any], submit: Callable[..., None]
+        self,
+        consumer: Consumer,
+        acks: Acks,
+        task_named: Callable[[str], Any],
+        submit: Callable[..., None],
+        revoked: Container[str],
     ) -> None:
         self.consumer, self.acks = consumer, acks
-        self._task_named, self._submit = task_named, submit
+        self._task_named, self._submit, self._revoked = task_named, submit, revoked
         self._channel, self._connection = consumer.channel, consumer.channel.connection
         self._connection.splitter = self
 
@@ -309,7 +325,7 @@ class Splitter:
         if name not in tasks:
             tasks[name] = self._task_named(name)
         route = _route(arguments[at + _DELIVERY_TAG.size :])
-        if not tasks[name] or not route or _is_special(header):
+        if not tasks[name] or not route or _is_special(header, self._revoked):
             return None
         return Delivery(self, self._channel, consumer_tag, tag, route, header, body, tasks[name], name, now)
 
@@ -348,9 +364,9 @@ def _text_after(key: bytes, header: bytes) -> str:
     return rest[4 : 4 + int.from_bytes(rest[:4], "big")].decode(errors="replace")
 
 
-def _is_special(header: bytes) -> bool:
+def _is_special(header: bytes, revoked: Container[str]) -> bool:
     """Guess whether the main process must see a message. Whoever parses the message checks again."""
-    if state.revoked and (header.count(b"\x02idS") != 1 or _text_after(b"\x02idS", header) in state.revoked):
+    if revoked and (header.count(b"\x02idS") != 1 or _text_after(b"\x02idS", header) in revoked):
         return True
     return (
         b"\x03etaS" in header

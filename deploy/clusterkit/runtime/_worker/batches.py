@@ -40,11 +40,13 @@ from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._compat.request import decoded_body, terminates_on_start, was_cancelled, was_revoked
 from clusterkit.runtime._compat.wire import Delivery
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime._worker import fast_path, requeue, resize
+from clusterkit.runtime._worker import lifecycle, requeue, resize
 from clusterkit.runtime._worker.protocols import Settling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
+
+    from clusterkit.runtime._worker.fast_path import FastPath
 
 logger = get_logger(__name__)
 
@@ -62,7 +64,7 @@ _MAX_UNREPORTED: Final = 0.5
 
 #: Whether the tracer returned, and its return value or the `ExceptionInfo` of what it raised. Then the
 #: summary of a success on the fast path.
-Outcome = tuple[bool, Any, fast_path.Summary | None]
+Outcome = tuple[bool, Any, lifecycle.Summary | None]
 #: A finished task: process id, start and end on the monotonic clock, outcome, and unwritten log lines.
 Record = tuple[int, float, float, Outcome, list[str]]
 
@@ -122,7 +124,7 @@ def _job_of(request: Any) -> tuple[Any, ...]:
 
 
 def run(
-    slot: int | None, jobs: list[tuple[Any, ...]], shared: fast_path.Shared | None
+    slot: int | None, jobs: list[tuple[Any, ...]], shared: lifecycle.Shared | None
 ) -> tuple[float, Outcome, list[str]]:
     """Run ``jobs`` in a pool process. Return the elapsed seconds, and the last outcome and log lines.
 
@@ -131,12 +133,12 @@ def run(
     pid = os.getpid()
     first_started = started = time.monotonic()
     outcome: Any
-    for position, job in enumerate(fast_path.parse(shared, jobs) if shared else jobs):
+    for position, job in enumerate(lifecycle.parse(shared, jobs) if shared else jobs):
         lines: list[str] = []
         try:
-            if isinstance(job, fast_path.Call):
+            if isinstance(job, lifecycle.Call):
                 task_log.succeeded.held, task_log.succeeded.held_id = lines, job.headers["id"]
-                outcome = (True, *fast_path.run(job))
+                outcome = (True, *lifecycle.execute(job))
             else:
                 outcome = (True, job and fast_trace_task(*job), None)
         except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
@@ -246,7 +248,8 @@ class Batching(requeue.Backlog, Settling, Protocol):
     """A consumer that may run its tasks in batches."""
 
     batches: Batches | None
-    fast_path: fast_path.FastPath
+    fast_path: FastPath
+    settle_unparsed: Callable[[Delivery, float, lifecycle.Summary], bool]
 
 
 class Batches:
@@ -283,9 +286,9 @@ class Batches:
 
     def short_task(self, name: str) -> Any:
         """Return the task ``name`` if it is short and can take the fast path, or else None."""
-        return (
-            self._consumer.fast_path.task_named(name) if self._seconds.get(name, math.inf) <= SPAN else None
-        )
+        is_running = self._consumer.blueprint.state == bootsteps.RUN and not lifecycle.is_stopping()
+        is_short = self._seconds.get(name, math.inf) <= SPAN
+        return self._consumer.fast_path[name] if is_running and is_short else None
 
     def submit(self, *requests: Any) -> None:
         """Run each request or `Delivery` as soon as a process is idle."""
@@ -303,6 +306,7 @@ class Batches:
         for batch in tuple(self._running.values()):
             self._parse_running(batch)
         self.parse_waiting()
+        self._consumer.fast_path.clear()  # the caller may set a rate limit or a time limit next
 
     def parse_waiting(self) -> None:
         """Replace each waiting `Delivery` with a request."""
@@ -434,7 +438,7 @@ class Batches:
             task_log.write(result[2])
             self._record_duration([*batch.settled, batch.requests[0].type], result[0])
 
-        shared = self._consumer.fast_path.shared(requests) if Delivery in map(type, requests) else None
+        shared = lifecycle.shared_state(self._consumer, requests) if Delivery in map(type, requests) else None
         result = self._consumer.boundary.apply_unguarded(
             run,
             args=(batch.slot, [_job_of(each) for each in requests], shared),
@@ -500,7 +504,7 @@ class Batches:
         if (
             summary
             and type(request) is Delivery
-            and self._consumer.fast_path.finish(request, value[2], summary)
+            and self._consumer.settle_unparsed(request, value[2], summary)
         ):
             return request
         if value is not None:  # otherwise the pool process has declined the message

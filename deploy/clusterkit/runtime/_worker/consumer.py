@@ -237,7 +237,9 @@ class Consumer(Lifecycle):
         self.task_consumer.first_prefetch = self.initial_prefetch_count
         self.task_consumer.on_stopped = self._cancel_timed_out
         if self.batches and self.acks:
-            wire.Splitter(self.task_consumer, self.acks, self.batches.short_task, self.batches.submit)
+            wire.Splitter(
+                self.task_consumer, self.acks, self.batches.short_task, self.batches.submit, state.revoked
+            )
         super().on_ready()  # runs the app's `worker_ready` receivers, which may be slow
         self._notifier.start()
         self.reporter.report()

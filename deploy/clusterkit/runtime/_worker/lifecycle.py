@@ -4,7 +4,8 @@ Every message ends in one of three ways: it is acknowledged, requeued or dead-le
 worker or stay unacknowledged. Celery 5.7 acknowledges a message that it cannot decode, and crashes on some
 malformed ones. This module dead-letters both kinds, with the reason in the log and in the result store.
 
-On a prefork worker, most messages of short tasks skip the main process's part of these steps (`fast_path`).
+On a prefork worker, most messages of short tasks take the fast path, which is at the end of this module: a
+pool process parses, validates and executes the message, and the main process only acknowledges it.
 
 This code runs for every message, so for speed it checks for rare cases before it calls other modules.
 """
@@ -12,22 +13,26 @@ This code runs for every message, so for speed it checks for rare cases before i
 from __future__ import annotations
 
 import functools
+import json
 import time
+from dataclasses import dataclass
+from json.encoder import encode_basestring_ascii as quoted
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zlib import crc32
 
 from celery import bootsteps, current_app, signals
 from celery.app.task import Context
-from celery.app.trace import trace_ok_t
+from celery.app.trace import fast_trace_task, trace_ok_t
 from celery.concurrency import solo
 from celery.exceptions import NotRegistered, Reject, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 from celery.worker import state
+from kombu.serialization import loads
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import apps, task_log, tracer
+from clusterkit.runtime._compat import apps, task_log, tracer, wire
 from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.request import BaseRequest, was_revoked
@@ -37,12 +42,11 @@ from clusterkit.runtime._store import rejections
 from clusterkit.runtime._worker import duplicates, failures, redelivery, requeue, revokes, validation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from celery import Celery
     from kombu import Message
 
-    from clusterkit.runtime._compat.wire import Acks
     from clusterkit.runtime._worker.drain import Drain
     from clusterkit.runtime._worker.error_boundary import ErrorBoundary
     from clusterkit.runtime._worker.rates import Rate
@@ -51,6 +55,11 @@ logger = get_logger(__name__)
 
 #: The types returned by a call that has not run the function's body.
 _LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
+#: The events of a successful task: received, started and succeeded.
+_EVENTS: Final = 3
+
+#: A successful task's display name, its seconds from publish to start (if known), and its events as JSON.
+Summary = tuple[str, float | None, str]
 
 
 class Lifecycle(BaseConsumer):
@@ -58,7 +67,7 @@ class Lifecycle(BaseConsumer):
 
     boundary: ErrorBoundary
     #: None on the solo pool and with brokers other than RabbitMQ.
-    acks: Acks | None
+    acks: wire.Acks | None
     #: Passes a request to the pool, or queues it until a slot is free.
     _dispatch: Callable[[Request], None]
     _rejections: rejections.Recorder
@@ -67,6 +76,8 @@ class Lifecycle(BaseConsumer):
     #: Requests that arrived after the signal to stop.
     _too_late: list[Request]
     _flush_scheduled: bool
+    #: The number of tasks that have finished on the fast path.
+    fast_path_count: int = 0
 
     # 1. Receive. `_compat.wire` has read the frames and decoded the headers.
 
@@ -240,7 +251,22 @@ class Lifecycle(BaseConsumer):
                 raise
             return self.boundary.abandon(request, error)
 
-    def defer_ack(self, message: Message) -> bool:
+    def settle_unparsed(self, delivery: wire.Delivery, seconds: float, summary: Summary) -> bool:
+        """Acknowledge and report a success on the fast path. Return False if that needs a `Request`."""
+        if not self.defer_ack(delivery):
+            return False
+        name, waited, events = summary
+        self.fast_path_count += 1
+        state.total_count[name] += 1
+        state.all_total_count[0] += 1
+        counters.started(delivery.type, waited, redelivered=False)
+        counters.succeeded(delivery.type, seconds)
+        if events and self.event_dispatcher:
+            self.event_dispatcher.task_events.append(events)
+            self.on_send_event_buffered()
+        return True
+
+    def defer_ack(self, message: Message | wire.Delivery) -> bool:
         """Add ``message`` to the next group of acknowledgements, or return False if that is impossible."""
         return bool(self.acks and not self._drain and self.acks.add(message))
 
@@ -345,6 +371,134 @@ class Request(BaseRequest):
 def is_stopping() -> bool:
     """Return whether the worker has received the signal for a warm shutdown."""
     return state.should_stop is not None and state.should_stop is not False  # 0 is an exit code
+
+
+# The fast path. `fast_path` selects the tasks, and `batches` sends their messages to a pool process.
+
+
+class Shared(NamedTuple):
+    """What a pool process must know about the worker to `parse` the messages of one batch."""
+
+    accept: Collection[str] | None
+    with_events: Collection[str]
+    """The names of the tasks that send events."""
+    event_fields: str
+    """The fields that all events have, as JSON without braces."""
+    clock: int
+    """The first of the values of the worker's logical clock that are reserved for this batch."""
+
+
+def shared_state(consumer: Lifecycle, batch: list[Any]) -> Shared:
+    """Return the argument of `parse` for the messages in ``batch``. For the main process."""
+    accept, events = consumer.task_consumer.accept, consumer.event_dispatcher
+    if not (events and events.enabled and (not events.groups or "task" in events.groups)):
+        return Shared(accept, (), "", 0)
+    count = _EVENTS * len(batch)
+    clock = events.clock.adjust(events.clock.value + count) - count
+    return Shared(accept, {each.type for each in batch if each.task.send_events}, events.common_fields, clock)
+
+
+@dataclass(slots=True)
+class Call:
+    """A message that a pool process has parsed. The first three fields are those of kombu's message."""
+
+    headers: dict[str, Any]
+    payload: Any
+    delivery_info: dict[str, Any]
+    properties: dict[str, Any]
+    events: tuple[str, str, str] | None = None
+    """The JSON text of the task's events, around the values that are known only after it has run."""
+
+
+def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
+    """Replace each unparsed message in ``jobs`` with a `Call`, and log its arrival. For a pool process.
+
+    None stands for a declined message, which is invalid or needs the main process.
+    """
+    calls = [_parse(shared, *job[:4]) if isinstance(job[1], bytes) else job for job in jobs]
+    offset, unlogged = time.time() - time.monotonic(), []
+    for position, (job, call) in enumerate(zip(jobs, calls, strict=True)):
+        if type(call) is Call:
+            name, _, _, _, arrived, is_logged = job
+            if not is_logged:
+                unlogged.append(call)
+            if name in shared.with_events:
+                call.events = _events(shared, position, call.headers, arrived + offset)
+    task_log.received.log(unlogged)
+    return calls
+
+
+def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[str, str]) -> Call | None:
+    try:
+        properties, text = wire.decode(header, body)
+        payload = loads(
+            text, properties.get("content_type"), properties.get("content_encoding"), shared.accept
+        )
+        delivery_info = {**route, "priority": properties.get("priority"), "redelivered": False}
+        call = Call(properties["application_headers"], payload, delivery_info, properties)
+        check_immediate(call, name)
+    except Exception:  # noqa: BLE001 - the usual path reports it
+        return None
+    return call
+
+
+def _events(shared: Shared, position: int, headers: dict[str, Any], arrived: float) -> tuple[str, str, str]:
+    common = f'{{{shared.event_fields},"uuid":{quoted(headers["id"])},"clock":'
+    clock, fields = shared.clock + _EVENTS * position, json.dumps(received_fields(headers))
+    return (
+        f'{common}{clock},"type":"task-received","timestamp":{arrived:.6f},{fields[1:]}',
+        f'{common}{clock + 1},"type":"task-started","timestamp":',
+        f'{common}{clock + 2},"type":"task-succeeded","timestamp":',
+    )
+
+
+def execute(call: Call) -> tuple[Any, Summary | None]:
+    """Run a task in a pool process. Return the result of Celery's tracer, and the summary of a success."""
+    headers, properties = call.headers, call.properties
+    request = {  # as in `Request.__init__`; the tracer adds the arguments and the host name
+        **headers,
+        "properties": properties,
+        "reply_to": properties.get("reply_to"),
+        "correlation_id": properties.get("correlation_id"),
+        "delivery_info": call.delivery_info,
+    }
+    name, sent, started = headers.get("shadow") or headers["task"], headers.get(SENT), time.time()
+    result = fast_trace_task(headers["task"], headers["id"], request, call.payload, None, None)
+    failed, text, seconds = result
+    if failed or seconds is None:
+        return result, None
+    events = ""
+    if call.events:
+        received, start, success = call.events
+        events = (
+            f"{received},{start}{started:.6f}}},"
+            f'{success}{time.time():.6f},"result":{quoted(text)},"runtime":{seconds}}}'
+        )
+    return result, (name, None if sent is None else max(started - sent, 0.0), events)
+
+
+def check_immediate(message: Any, name: str) -> None:
+    """Raise unless ``message`` is what its bytes suggested: a valid, immediate call of task ``name``."""
+    validation.check(message)
+    get = message.headers.get
+    is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())
+    if is_special or get("task") != name or isinstance(message.payload, dict):
+        raise ValueError("the message needs the main process")
+
+
+def received_fields(headers: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of the event ``task-received``, as in `celery.worker.strategy.default`."""
+    get = headers.get
+    return {
+        "name": get("shadow") or get("task"),
+        "args": get("argsrepr", ""),
+        "kwargs": get("kwargsrepr", ""),
+        "root_id": get("root_id"),
+        "parent_id": get("parent_id"),
+        "retries": get("retries", 0),
+        "eta": None,
+        "expires": None,
+    }
 
 
 @signals.worker_process_init.connect  # type: ignore[untyped-decorator]

@@ -25,7 +25,7 @@ _TICK, _WRITE = 0.002, 0.02
 STEPS: Final = {
     "read": ("read_messages", "_drain_events", "_properties"),
     "check": ("validation.py",),
-    "request": ("on_task_received", "on_accepted", "on_success", "fast_path.py"),
+    "request": ("on_task_received", "on_accepted", "on_success", "settle_unparsed", "parse", "execute"),
     "pool": ("batches.py", "green_pools.py", "slots.py", "asynpool.py", "pool.py"),
     "tracer": ("fast_trace_task",),
     "task": ("benchwork/kit.py",),

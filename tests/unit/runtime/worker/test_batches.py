@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -16,7 +18,7 @@ from steppedworker import TASKS, Start, Worker
 from clusterkit.runtime._compat import prefork
 from clusterkit.runtime._config.profiles import WAIT_VARIABLE
 from clusterkit.runtime._store import rejections
-from clusterkit.runtime._worker import batches
+from clusterkit.runtime._worker import batches, revokes
 from clusterkit.runtime._worker.batches import Progress
 
 
@@ -300,20 +302,53 @@ def test_an_exception_that_cannot_be_unpickled_keeps_its_meaning(start: Start) -
     assert (type(reasons[0]), reasons[0].reason) == (Reject, "KeywordError(503)")
 
 
-def test_a_successful_task_crosses_at_most_seven_runtime_modules(start: Start) -> None:
-    """Covers the main process between the wire and the acknowledgement, which add `_compat.wire`."""
-    worker, modules = start(), set[str]()
+@contextlib.contextmanager
+def runtime_modules() -> Iterator[set[str]]:
+    """Collect the names of the runtime modules whose code runs in this block."""
+    names: set[str] = set()
+    crossed: set[str] = set()
+    sys.setprofile(lambda frame, *_: names.add(frame.f_globals.get("__name__", "")))
+    try:
+        yield crossed
+    finally:
+        sys.setprofile(None)
+    crossed |= {name.rpartition(".")[2] for name in names if name.startswith("clusterkit.runtime")}
+
+
+MESSAGE_PATH = {"wire", "lifecycle", "validation", "task_log", "batches", "prefork", "counters"}
+
+
+def test_a_parsed_message_crosses_at_most_seven_runtime_modules(start: Start) -> None:
+    worker = start()
     worker.batch("a b")
     worker.settled("a b")
     worker.hub.timer.clear()  # periodic checks are not on a message's path
-    sys.setprofile(lambda frame, *_: modules.add(frame.f_globals.get("__name__", "")))
-    try:
+    with runtime_modules() as crossed:
         worker.send("c d e")
         worker.settled("c d e")
-    finally:
-        sys.setprofile(None)
-    crossed = {name.rpartition(".")[2] for name in modules if name.startswith("clusterkit.runtime")}
-    assert crossed <= {"lifecycle", "validation", "task_log", "batches", "prefork", "counters"}
+    assert crossed <= MESSAGE_PATH
+
+
+def test_a_message_on_the_fast_path_crosses_at_most_seven_runtime_modules(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
+    monkeypatch.setattr(revokes, "marks", bytearray(revokes.MARKS) + b"\1")  # the revoked ids are loaded
+    worker = start()
+    consumer, jobs = worker.consumer, list[Any]()
+    monkeypatch.setattr(consumer.timer, "call_after", lambda *_: None)
+    worker.hub.timer.clear()
+    with worker.fast_path() as deliver:
+        deliver("a")
+        worker.until(lambda: consumer.fast_path_count == 1)
+        apply = consumer.boundary.apply_unguarded
+        consumer.boundary.apply_unguarded = lambda *a, **job: jobs.append(job["args"]) or apply(*a, **job)
+        with runtime_modules() as crossed:
+            deliver("b c d")
+            worker.until(lambda: consumer.fast_path_count == 4)
+            batches.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
+    assert len(consumer.event_dispatcher.task_events) == 4
+    assert crossed == MESSAGE_PATH
 
 
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:

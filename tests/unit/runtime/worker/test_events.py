@@ -178,7 +178,7 @@ def test_encoded_and_ordinary_events_keep_their_order_across_a_reconnect() -> No
     with app.connection_for_write() as connection:
         old, new = (events.BufferedDispatcher(connection, app=app, buffer_group=["task"]) for _ in range(2))
         old.send("task-retried")
-        old.send_encoded('{"type": "task-succeeded"}', 1)
+        old.task_events.append('{"type": "task-succeeded"}')
         old.send("task-failed")
         new.extend_buffer(old)
         new.producer.publish = lambda body, **_: sent.extend(event["type"] for event in json.loads(body))

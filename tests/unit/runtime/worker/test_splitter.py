@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import itertools
-import socket
 from types import SimpleNamespace
 from typing import Any
 
 import amqp
 import pytest
-from amqp import serialization, spec
-from amqp.method_framing import frame_handler, frame_writer
-from amqp.transport import TCPTransport
-from celery.worker import state
+from amqpsocket import connected, frames
 from fuzz import Fuzzed, messages
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from kombu.transport import pyamqp
 
 from clusterkit.runtime._compat import registry, wire
-from clusterkit.runtime._worker import fast_path, validation
+from clusterkit.runtime._worker import lifecycle, validation
 
 HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"
 
@@ -28,44 +24,22 @@ def call(body: bytes = b"[[], {}, {}]", **headers: Any) -> Fuzzed:
     return Fuzzed({"task": "short", "id": "1", "timelimit": [None, None], **headers}, body)
 
 
-def frames(sent: Fuzzed, tag: int = 1, *, consumer: str = "tasks", again: bool = False) -> bytes:
-    """Return the frames in which a broker delivers ``sent``."""
-    written = bytearray()
-    write = frame_writer(
-        SimpleNamespace(frame_max=8_192, bytes_sent=0), SimpleNamespace(write=written.extend)
-    )
-    types = {"content_type": sent.content_type, "content_encoding": sent.content_encoding}
-    message = amqp.Message(sent.body, application_headers=sent.headers, **types)
-    write(
-        1, 1, spec.Basic.Deliver, serialization.dumps("sLbss", (consumer, tag, again, "celery", "q")), message
-    )
-    return bytes(written)
-
-
 def read(data: bytes, chunk: int = 50_000, *, split: bool = True, closed: bool = False) -> list[Any]:
     """Read ``data``, which arrives ``chunk`` bytes at a time. Return the deliveries and parsed messages."""
     registry.apply(registry.Role.DEAD_LETTER_READER)
     found: list[Any] = []
-    connection = amqp.Connection()
-    connection.transport = transport = TCPTransport("localhost")
-    connection.frame_writer = print
-    connection.on_inbound_frame = frame_handler(connection, connection.on_inbound_method)
-    broker, transport.sock = socket.socketpair()
-    with broker, transport.sock:
-        transport.connected = True
-        transport._setup_transport()
-        wire.buffer_reads(SimpleNamespace(connection=connection, transport=SimpleNamespace()))
-        channel = pyamqp.Channel(connection, 1)
-        channel.is_open = True
+    with connected() as (broker, channel):
         channel.callbacks = {"tasks": found.append, "other": lambda message: found.extend([message])}
         if split:
             consumer = SimpleNamespace(channel=channel, _receive_callback=found.append, accept=None)
-            wire.Splitter(consumer, wire.Acks(print), {"short": "task"}.get, lambda *new: found.extend(new))
+            wire.Splitter(
+                consumer, wire.Acks(print), {"short": "task"}.get, lambda *new: found.extend(new), {"revoked"}
+            )
         for at in range(0, len(data), chunk):
             broker.sendall(data[at : at + chunk])
             if closed:
                 broker.close()
-            wire.read_messages(connection, None)
+            wire.read_messages(channel.connection, None)
     return found
 
 
@@ -87,8 +61,8 @@ def test_a_pool_process_runs_no_message_that_the_main_process_would_refuse_or_ho
     (found,) = read(frames(sent))
     if not isinstance(found, wire.Delivery):
         return
-    shared = fast_path.Shared({"application/json"}, {"short"}, '"pid":1', 1)
-    if fast_path.parse(shared, [(found.type, found.header, found.body, found.route, 0.0, True)]) != [None]:
+    shared = lifecycle.Shared({"application/json"}, {"short"}, '"pid":1', 1)
+    if lifecycle.parse(shared, [(found.type, found.header, found.body, found.route, 0.0, True)]) != [None]:
         validation.check(message := found.parse())
         assert not any(map(message.headers.get, ("eta", "expires")))
         assert not any(message.headers.get("timelimit") or ())
@@ -115,8 +89,7 @@ SPECIAL = {
 
 
 @pytest.mark.parametrize("kind", SPECIAL)
-def test_leaves_a_special_message_to_py_amqp(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state, "revoked", {"revoked"})
+def test_leaves_a_special_message_to_py_amqp(kind: str) -> None:
     assert list(map(type, read(SPECIAL[kind] + frames(call(), 2)))) == [amqp.Message, wire.Delivery]
 
 
