@@ -15,7 +15,9 @@ from celery import Celery, signals
 from celery.exceptions import Ignore, Reject
 
 from clusterkit.runtime import configure
+from clusterkit.runtime._worker import batches
 
+batches.FAST_PATH_INTERVAL = batches.SPAN  # tasks take the fast path on a busy machine too
 app = configure(Celery("observedapp"))
 app.conf.worker_lost_wait = 0.5
 RUNS = Path(os.environ["RUNS"])

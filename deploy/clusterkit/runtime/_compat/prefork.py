@@ -78,6 +78,16 @@ class Pool(_Pool):
             func, args = _counted, (func, *args)
         return super().apply_async(func, args, *more, **options)
 
+    def register_with_event_loop(self, hub: Any) -> None:
+        """Register with ``hub``. Check for jobs to write only if there are any, or if a write is watched.
+
+        Otherwise Celery makes a system call for every process in each iteration of the loop.
+        """
+        super().register_with_event_loop(hub)
+        if (check := self.on_poll_start) in hub.on_tick:  # not after a reconnect
+            hub.on_tick.remove(check)
+            hub.on_tick.add(lambda: (self.outbound_buffer or hub.writers) and check())
+
     def on_job_ready(self, job: Any, i: Any, obj: Any, inqW_fd: int) -> None:  # noqa: N803 - billiard's names
         """Handle a finished job. Replace the job's process if it has reached its task or memory limit."""
         super().on_job_ready(job, i, obj, inqW_fd)
@@ -143,6 +153,18 @@ def track_job(job: Any, conclude: Callable[[], int]) -> int:
     """
     job.conclude = conclude
     return int(job._job)
+
+
+def write_jobs(pool: BasePool, hub: Any) -> None:
+    """Write the submitted jobs to the idle processes of ``pool`` now.
+
+    Celery writes them in the next iteration of the event loop ``hub``. Until then the process would idle,
+    while the main process settles the previous job.
+    """
+    processes = pool._pool
+    idle = processes._all_inqueues - processes._busy_workers
+    if idle and hub.consolidate_callback:
+        hub.consolidate_callback(list(idle))
 
 
 def discard_unsent_jobs(pool: BasePool) -> dict[int, Any]:

@@ -14,6 +14,7 @@ import errno
 import functools
 import inspect
 import ssl
+import struct
 import threading
 import time
 from collections import deque
@@ -53,7 +54,13 @@ _METHOD, _SIZE, _BASIC, _ACK, _END = 1, 13, 60, 80, 0xCE
 _FRAME, _HEADER_FRAME = Struct(">BHI"), Struct(">BHI4xQ")
 _HEADER, _BODY = 2, 3
 #: The class and method of basic.deliver, and its arguments after the consumer tag: tag and redelivered.
-_DELIVER, _DELIVERY_TAG = b"\0\x3c\0\x3c", Struct(">Q?")
+_DELIVER, _DELIVERY_TAG = (0x003C_003C,), Struct(">Q?")
+#: The offsets of a frame's payload, of the arguments of basic.deliver, and of a message's properties.
+_FRAME_START, _ARGUMENTS_START, _PROPERTIES_START = (
+    _FRAME.size,
+    _FRAME.size + _LENGTH.size,
+    _HEADER_FRAME.size,
+)
 #: Bytes per read of a `Splitter`, which is also the largest body that it takes.
 _SPLIT_SIZE: Final = 32_768
 
@@ -226,17 +233,17 @@ class Delivery:
 
     splitter: Splitter
     channel: Any
-    consumer_tag: str
     delivery_tag: int
-    route: dict[str, str]
-    """The ``exchange`` and the ``routing_key``."""
     header: bytes
     body: bytes
+    arrived: float
+    """On the monotonic clock."""
+    consumer_tag: str
+    route: dict[str, str]
+    """The ``exchange`` and the ``routing_key``."""
     task: Any
     type: str
     """The task's name, as in Celery's ``Request``."""
-    arrived: float
-    """On the monotonic clock."""
     id: None = None
     """The task id is unknown."""
     is_logged: bool = False
@@ -272,6 +279,10 @@ class Delivery:
         return message
 
 
+#: The fields of a `Delivery` that many messages share: consumer tag, route, task and task name.
+_Kind = tuple[str, dict[str, str], Any, str]
+
+
 class Splitter:
     """Takes the task messages of ``consumer`` from the read buffer, and passes them to ``submit`` unparsed.
 
@@ -299,13 +310,26 @@ class Splitter:
             return False
         buffer, at, now = transport._read_buffer, 0, time.monotonic()
         deliveries: list[Delivery] = []
-        tasks: dict[str, Any] = {}
+        track, revoked, has_special = self.acks.track, self._revoked or None, True
+        kinds: dict[tuple[bytes, bytes, bytes], _Kind | None] = {}
         while frames := _delivery_at(buffer, at, channel.channel_id):
             arguments, header, body, end = frames
-            if not (delivery := self._delivery(arguments, header, body, tasks, now)):
+            tag_at = 1 + arguments[0]
+            tag, redelivered = _DELIVERY_TAG.unpack_from(arguments, tag_at)
+            key = (
+                arguments[1:tag_at],
+                arguments[tag_at + _DELIVERY_TAG.size :],
+                _value_of(b"\x04taskS", header),
+            )
+            kind = kinds.get(key) or kinds.setdefault(key, self._kind(*key))
+            if redelivered or not kind or (revoked and _is_revoked(header, revoked)):
                 break
-            self.acks.track(delivery)
-            deliveries.append(delivery)
+            if not deliveries:  # one search of the buffer is faster than one of each header
+                has_special = _is_special(buffer)
+            if has_special and _is_special(header):
+                break
+            deliveries.append(delivery := Delivery(self, channel, tag, header, body, now, *kind))
+            track(delivery)
             at = end
         if deliveries:
             transport._read_buffer = buffer[at:]
@@ -313,21 +337,12 @@ class Splitter:
             self._submit(*deliveries)
         return frames is None
 
-    def _delivery(
-        self, arguments: bytes, header: bytes, body: bytes, tasks: dict[str, Any], now: float
-    ) -> Delivery | None:
-        at = 1 + arguments[0]
-        consumer_tag = arguments[1:at].decode()
-        tag, redelivered = _DELIVERY_TAG.unpack_from(arguments, at)
-        if redelivered or self._channel.callbacks.get(consumer_tag) != self.consumer._receive_callback:
+    def _kind(self, consumer_tag: bytes, route: bytes, task_name: bytes) -> _Kind | None:
+        tag, name = consumer_tag.decode(), task_name.decode(errors="replace")
+        if self._channel.callbacks.get(tag) != self.consumer._receive_callback:
             return None
-        name = _text_after(b"\x04taskS", header)
-        if name not in tasks:
-            tasks[name] = self._task_named(name)
-        route = _route(arguments[at + _DELIVERY_TAG.size :])
-        if not tasks[name] or not route or _is_special(header, self._revoked):
-            return None
-        return Delivery(self, self._channel, consumer_tag, tag, route, header, body, tasks[name], name, now)
+        task, decoded = self._task_named(name), _route(route)
+        return (tag, decoded, task, name) if task and decoded else None
 
 
 def _delivery_at(buffer: bytes, at: int, channel: int) -> tuple[bytes, bytes, bytes, int] | tuple[()] | None:
@@ -335,44 +350,48 @@ def _delivery_at(buffer: bytes, at: int, channel: int) -> tuple[bytes, bytes, by
 
     Return () if something else starts at the offset ``at``, and None if ``buffer`` is too short to tell.
     """
-    if len(buffer) < at + _FRAME.size:
+    try:
+        kind, on, size = _FRAME.unpack_from(buffer, at)
+        if kind != _METHOD or on != channel or _LENGTH.unpack_from(buffer, at + _FRAME_START) != _DELIVER:
+            return ()
+        header = at + size + _FRAME_OVERHEAD
+        kind, on, size, body_size = _HEADER_FRAME.unpack_from(buffer, header)
+        if kind != _HEADER or on != channel or not 0 < body_size <= _SPLIT_SIZE:
+            return ()
+        body = header + size + _FRAME_OVERHEAD
+        if _FRAME.unpack_from(buffer, body) != (_BODY, channel, body_size):
+            return ()
+    except struct.error:
         return None
-    kind, on, size = _FRAME.unpack_from(buffer, at)
-    header = at + size + _FRAME_OVERHEAD
-    if kind != _METHOD or on != channel or not buffer.startswith(_DELIVER, at + _FRAME.size):
-        return ()
-    if len(buffer) < header + _HEADER_FRAME.size:
-        return None
-    kind, on, size, body_size = _HEADER_FRAME.unpack_from(buffer, header)
-    if kind != _HEADER or on != channel or not 0 < body_size <= _SPLIT_SIZE:
-        return ()
-    body = header + size + _FRAME_OVERHEAD
     end = body + body_size + _FRAME_OVERHEAD
-    if len(buffer) < end or _FRAME.unpack_from(buffer, body) != (_BODY, channel, body_size):
-        return None if len(buffer) < end else ()
+    if len(buffer) < end:
+        return None
     return (
-        buffer[at + _FRAME.size + len(_DELIVER) : header - 1],
-        buffer[header + _HEADER_FRAME.size : body - 1],
-        buffer[body + _FRAME.size : end - 1],
+        buffer[at + _ARGUMENTS_START : header - 1],
+        buffer[header + _PROPERTIES_START : body - 1],
+        buffer[body + _FRAME_START : end - 1],
         end,
     )
 
 
-def _text_after(key: bytes, header: bytes) -> str:
-    """Return the text that follows the encoded name ``key``, or "". A nested table may have that name too."""
-    rest = header.partition(key)[2]
-    return rest[4 : 4 + int.from_bytes(rest[:4], "big")].decode(errors="replace")
+def _value_of(key: bytes, header: bytes) -> bytes:
+    """Return the string that follows the encoded name ``key``. A nested table may have that name too."""
+    at = header.find(key) + len(key) + _LENGTH.size
+    found = len(key) + _LENGTH.size <= at <= len(header)
+    return header[at : at + _LENGTH.unpack_from(header, at - _LENGTH.size)[0]] if found else b""
 
 
-def _is_special(header: bytes, revoked: Container[str]) -> bool:
-    """Guess whether the main process must see a message. Whoever parses the message checks again."""
-    if revoked and (header.count(b"\x02idS") != 1 or _text_after(b"\x02idS", header) in revoked):
-        return True
+def _is_revoked(header: bytes, revoked: Container[str]) -> bool:
+    return header.count(b"\x02idS") != 1 or _value_of(b"\x02idS", header).decode(errors="replace") in revoked
+
+
+def _is_special(data: bytes) -> bool:
+    """Guess whether the main process must see a message in ``data``. Whoever parses it checks again."""
     return (
-        b"\x03etaS" in header
-        or b"\x07expiresS" in header
-        or b"\x0bcompressionS" in header
-        or (b"\x09timelimitA\0\0\0\x02VV" not in header and b"\x09timelimitA" in header)
+        b"\x03etaS" in data
+        or b"\x07expiresS" in data
+        or b"\x0bcompressionS" in data
+        or data.count(b"\x09timelimitA") != data.count(b"\x09timelimitA\0\0\0\x02VV")
     )
 
 

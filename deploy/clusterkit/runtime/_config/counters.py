@@ -125,6 +125,17 @@ class Counters:
             counts.succeeded += 1
             counts.ran.add(seconds)
 
+    def ran_once(self, tasks: Iterable[tuple[str, float | None, float]]) -> None:
+        """Count the start and success of first deliveries, each given as for `started` and `succeeded`."""
+        with self._lock:
+            for task, waited, seconds in tasks:
+                counts = self._of(task)
+                counts.started += 1
+                counts.succeeded += 1
+                counts.ran.add(seconds)
+                if waited is not None:
+                    counts.waited.add(waited)
+
     def failed(self, task: str) -> None:
         """Count a task that raised, or exceeded its time limit."""
         with self._lock:

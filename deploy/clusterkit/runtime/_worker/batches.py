@@ -17,12 +17,14 @@ A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery
 from __future__ import annotations
 
 import functools
+import itertools
+import marshal
 import math
 import mmap
 import os
 import pickle
 import time
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -53,12 +55,18 @@ logger = get_logger(__name__)
 #: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
 #: idles for about a millisecond between batches, which was too much at 90 % load with 0.02 (decision 15).
 SPAN: Final = 0.05
+#: A task takes the fast path if the busy pool would finish one every so many seconds, or more often. At lower
+#: rates the main process has time to parse the messages while tasks run, which starts them sooner: with two
+#: processes and tasks of 10 ms, the pool's capacity was 2.5 % higher.
+FAST_PATH_INTERVAL: Final = 0.002
 #: Weight of the newest measurement in a task's expected duration.
 _WEIGHT: Final = 0.3
 #: Batches that can run at once. Further processes get one task at a time.
 _MAX_BATCHES: Final = 256
 #: Bytes for the outcomes of one batch. A success takes 0.1 to 5 KB; a batch ends early when they run out.
 _JOURNAL_SIZE: Final = 128 * 1024
+#: Bytes of the length that precedes each outcome.
+_SIZE_BYTES: Final = 4
 #: Seconds that a task may wait before its arrival is logged and reported to Flower.
 _MAX_UNREPORTED: Final = 0.5
 
@@ -93,7 +101,11 @@ class Progress:
         if first:
             self._journal.seek(0)
         try:
-            self._journal.write(pickle.dumps(record))
+            data = marshal.dumps(record)  # faster to load than a pickle, but only for built-in types
+        except ValueError:
+            data = marshal.dumps(pickle.dumps(record))
+        try:
+            self._journal.write(len(data).to_bytes(_SIZE_BYTES) + data)
         except ValueError:  # the journal is full, so this outcome becomes the job's result
             return False
         return self._tokens.acquire(block=False)
@@ -102,7 +114,10 @@ class Progress:
         """Keep the batch from starting more tasks. Return the outcome of each started task but the last."""
         finished = self._issued - self._take_tokens()
         self._journal.seek(0)
-        return [pickle.load(self._journal) for _ in range(finished)]  # noqa: S301 - from our own pool process
+        read = self._journal.read
+        # The records come from our own pool process.
+        records = [marshal.loads(read(int.from_bytes(read(_SIZE_BYTES)))) for _ in range(finished)]  # noqa: S302
+        return [pickle.loads(each) if type(each) is bytes else each for each in records]  # noqa: S301
 
     def _take_tokens(self) -> int:
         taken = 0
@@ -121,6 +136,11 @@ def _job_of(request: Any) -> tuple[Any, ...]:
         return request.type, request.header, request.body, request.route, request.arrived, is_logged
     # The payload is decoded already, so the process need not decode it again.
     return request.type, request.id, request.request_dict, decoded_body(request), None, None
+
+
+def _is_plain_success(finished: tuple[Any, Record]) -> bool:
+    request, (_, _, _, (_, _, summary), _) = finished
+    return type(request) is Delivery and summary is not None
 
 
 def run(
@@ -249,7 +269,7 @@ class Batching(requeue.Backlog, Settling, Protocol):
 
     batches: Batches | None
     fast_path: FastPath
-    settle_unparsed: Callable[[Delivery, float, lifecycle.Summary], bool]
+    settle_unparsed: Callable[[list[tuple[Delivery, lifecycle.Summary]]], int]
 
 
 class Batches:
@@ -287,7 +307,8 @@ class Batches:
     def short_task(self, name: str) -> Any:
         """Return the task ``name`` if it is short and can take the fast path, or else None."""
         is_running = self._consumer.blueprint.state == bootsteps.RUN and not lifecycle.is_stopping()
-        is_short = self._seconds.get(name, math.inf) <= SPAN
+        longest = min(SPAN, FAST_PATH_INTERVAL * self._consumer.controller.concurrency)
+        is_short = self._seconds.get(name, math.inf) <= longest
         return self._consumer.fast_path[name] if is_running and is_short else None
 
     def submit(self, *requests: Any) -> None:
@@ -376,21 +397,25 @@ class Batches:
         batch: list[Any] = []
         # No more than a fair share: the busy processes may become idle long before this one does.
         share = math.ceil(len(self._waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
-        size = min(self._max_size, share) if self._free else 1
-        seconds, limit, default_limit = 0.0, None, prefork.inner(self._consumer.pool).timeout
-        while self._waiting and len(batch) < max(size, 1):
-            request = self._waiting[0]
-            seconds += self._seconds.get(request.type, math.inf)
+        size = max(min(self._max_size, share), 1) if self._free else 1
+        waiting, default_limit = self._waiting, prefork.inner(self._consumer.pool).timeout
+        seconds, expected, task, limit, batch_limit = 0.0, 0.0, None, None, None
+        while waiting and len(batch) < size:
+            request = waiting[0]
+            if request.task is not task:
+                task = request.task
+                expected, limit = self._seconds.get(request.type, math.inf), task.time_limit or default_limit
+            seconds += expected
             is_parsed = type(request) is not Delivery
             # A redelivered task may have crashed a whole node, and would take its batch along again.
             alone = is_parsed and (request.delivery_info["redelivered"] or self._needs_own_job(request))
-            if batch and (alone or seconds > SPAN or (request.task.time_limit or default_limit) != limit):
+            if batch and (alone or seconds > SPAN or limit != batch_limit):
                 break
-            self._waiting.popleft()
+            waiting.popleft()
             if is_parsed and request.revoked():
                 continue
             batch.append(request)
-            limit = request.task.time_limit or default_limit
+            batch_limit = limit
             if alone:
                 break
         return batch
@@ -455,6 +480,7 @@ class Batches:
         else:
             job = prefork.track_job(result, conclude)
             self._running[job] = batch
+            prefork.write_jobs(self._consumer.pool, self._consumer.hub)
 
     def _timed_out(self, batch: Batch, limit: float, *, soft: bool, **_: Any) -> None:
         self._put_back(self._stop(batch))
@@ -482,9 +508,16 @@ class Batches:
         unstarted = self._cut(batch)
         finished, batch.finished = batch.finished, []
         task_log.write([line for _, record in finished for line in record[-1]])
-        for request, (pid, started, _, outcome, _) in finished:
-            batch.settled.append(request.type)
-            self._settle(request, (pid, started), outcome)
+        batch.settled += [request.type for request, _ in finished]
+        for is_plain, group in itertools.groupby(finished, _is_plain_success):
+            tasks = list(group)
+            count = (
+                self._consumer.settle_unparsed([(each, record[3][2]) for each, record in tasks])
+                if is_plain
+                else 0
+            )
+            for request, (pid, started, _, outcome, _) in tasks[count:]:
+                self._settle(request, (pid, started), outcome)
         if finished:
             pid, _, finished_at, *_ = finished[-1][1]
             batch.start = pid, finished_at
@@ -501,11 +534,7 @@ class Batches:
     def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> Any:
         """Report a task's outcome and settle its message. Return ``request``, parsed if that was needed."""
         returned, value, summary = outcome
-        if (
-            summary
-            and type(request) is Delivery
-            and self._consumer.settle_unparsed(request, value[2], summary)
-        ):
+        if summary and type(request) is Delivery and self._consumer.settle_unparsed([(request, summary)]):
             return request
         if value is not None:  # otherwise the pool process has declined the message
             request = self._parsed(request)
@@ -538,9 +567,8 @@ class Batches:
         if self._sample:
             self._sample.add(len(names), seconds)
         mean = seconds / len(names)
-        for name in names:
-            before = self._seconds.get(name, mean)
-            self._seconds[name] = before + _WEIGHT * (mean - before)
+        for name, count in Counter(names).items():
+            self._seconds[name] = mean + (1 - _WEIGHT) ** count * (self._seconds.get(name, mean) - mean)
 
     def _watch_soon(self) -> None:
         if not self._watching:

@@ -58,8 +58,9 @@ _LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
 #: The events of a successful task: received, started and succeeded.
 _EVENTS: Final = 3
 
-#: A successful task's display name, its seconds from publish to start (if known), and its events as JSON.
-Summary = tuple[str, float | None, str]
+#: A success on the fast path: the task's display name, its seconds from publish to start (if known), its run
+#: time in seconds, and its events as JSON.
+Summary = tuple[str, float | None, float, str]
 
 
 class Lifecycle(BaseConsumer):
@@ -251,20 +252,23 @@ class Lifecycle(BaseConsumer):
                 raise
             return self.boundary.abandon(request, error)
 
-    def settle_unparsed(self, delivery: wire.Delivery, seconds: float, summary: Summary) -> bool:
-        """Acknowledge and report a success on the fast path. Return False if that needs a `Request`."""
-        if not self.defer_ack(delivery):
-            return False
-        name, waited, events = summary
-        self.fast_path_count += 1
-        state.total_count[name] += 1
-        state.all_total_count[0] += 1
-        counters.started(delivery.type, waited, redelivered=False)
-        counters.succeeded(delivery.type, seconds)
+    def settle_unparsed(self, successes: list[tuple[wire.Delivery, Summary]]) -> int:
+        """Acknowledge and report successes on the fast path. Return how many; the rest need a request."""
+        counts, events, totals = [], [], state.total_count
+        for delivery, (name, waited, seconds, encoded) in successes:
+            if not self.defer_ack(delivery):
+                break
+            totals[name] += 1
+            counts.append((delivery.type, waited, seconds))
+            if encoded:
+                events.append(encoded)
+        self.fast_path_count += len(counts)
+        state.all_total_count[0] += len(counts)
+        counters.ran_once(counts)
         if events and self.event_dispatcher:
-            self.event_dispatcher.task_events.append(events)
+            self.event_dispatcher.task_events += events
             self.on_send_event_buffered()
-        return True
+        return len(counts)
 
     def defer_ack(self, message: Message | wire.Delivery) -> bool:
         """Add ``message`` to the next group of acknowledgements, or return False if that is impossible."""
@@ -474,7 +478,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
             f"{received},{start}{started:.6f}}},"
             f'{success}{time.time():.6f},"result":{quoted(text)},"runtime":{seconds}}}'
         )
-    return result, (name, None if sent is None else max(started - sent, 0.0), events)
+    return result, (name, None if sent is None else max(started - sent, 0.0), seconds, events)
 
 
 def check_immediate(message: Any, name: str) -> None:

@@ -13,6 +13,7 @@ import pytest
 from celery import bootsteps
 from celery.exceptions import Reject
 from celery.worker import state
+from harness import eventually
 from steppedworker import TASKS, Start, Worker
 
 from clusterkit.runtime._compat import prefork
@@ -63,6 +64,33 @@ def test_batches_tasks_of_ten_milliseconds(start: Start) -> None:
     worker = start(span=batches.SPAN)
     worker.batches._seconds["short"] = 0.0105
     assert worker.batch("a b c d e f") == ["a", "b", "c", "d"]
+
+
+@pytest.mark.parametrize(("processes", "is_fast"), [(1, False), (2, True)])
+def test_takes_the_fast_path_only_if_the_pool_can_exceed_500_tasks_per_second(
+    start: Start, processes: int, is_fast: bool
+) -> None:
+    worker = start(processes)
+    worker.batches._seconds["short"] = 0.003
+    worker.consumer.qos_global = False
+    assert bool(worker.batches.short_task("short")) is is_fast
+
+
+def test_a_control_command_can_take_a_task_off_the_fast_path(start: Start) -> None:
+    worker = start()
+    worker.consumer.qos_global = False
+    task = worker.batches.short_task("short")
+    worker.consumer.synchronize()
+    task.soft_time_limit = 5
+    assert worker.batches.short_task("short") is None
+
+
+def test_a_job_starts_before_the_event_loop_runs_again(start: Start) -> None:
+    worker = start()
+    worker.send("a")
+    worker.settled("a")  # the process is up
+    worker.send("b")
+    eventually(lambda: "b" in worker.runs, what="the task has started")
 
 
 def test_respects_the_maximum_batch_size(start: Start) -> None:
@@ -333,6 +361,7 @@ def test_a_message_on_the_fast_path_crosses_at_most_seven_runtime_modules(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
+    monkeypatch.setattr(batches, "FAST_PATH_INTERVAL", 100.0)
     monkeypatch.setattr(revokes, "marks", bytearray(revokes.MARKS) + b"\1")  # the revoked ids are loaded
     worker = start()
     consumer, jobs = worker.consumer, list[Any]()

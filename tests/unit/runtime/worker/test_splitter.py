@@ -70,7 +70,7 @@ def test_a_pool_process_runs_no_message_that_the_main_process_would_refuse_or_ho
 
 def test_takes_a_message_that_arrives_in_two_parts() -> None:
     data = frames(call())
-    assert {type(read(data, chunk)[0]) for chunk in range(11, len(data))} == {wire.Delivery}
+    assert {type(read(data, chunk)[0]) for chunk in range(1, len(data))} == {wire.Delivery}
 
 
 SPECIAL = {
