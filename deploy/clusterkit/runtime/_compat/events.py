@@ -32,6 +32,8 @@ _STUCK_AFTER = 30.0
 _RECONNECT_DELAY = 1.0
 #: Seconds for which task events are collected into one message, and the maximum per message.
 FLUSH_DELAY, _MAX_PER_MESSAGE = 0.05, 100
+#: Characters of encoded events after which a new message starts: those of about one full batch.
+_MAX_ENCODED = 100_000
 #: Seconds that a stopping worker waits for its last events to be sent.
 _SHUTDOWN_TIMEOUT = 1.0
 
@@ -51,7 +53,7 @@ class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, buffer_limit=_MAX_PER_MESSAGE, **kwargs)
-        #: The unsent task events. An entry is one of Celery's dicts, or the events of one task as JSON
+        #: The unsent task events. An entry is one of Celery's dicts, or the events of a batch as JSON
         #: objects with commas between them. One list keeps them in order: Flower shows RETRY for a task whose
         #: retry event arrives after its success.
         self.task_events: list[dict[str, Any] | str] = self._group_buffer["task"]
@@ -71,8 +73,13 @@ class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
             super()._publish(event, producer, routing_key, *args, **options)
             return
         self.common_fields = self._common_fields()  # daylight saving time changes the offset
-        for start in range(0, len(event), _MAX_PER_MESSAGE):
-            self._publish_encoded(event[start : start + _MAX_PER_MESSAGE], producer, routing_key)
+        entries, size = [], 0
+        for position, entry in enumerate(event, 1):
+            entries.append(entry)
+            size += len(entry)
+            if size > _MAX_ENCODED or position == len(event):
+                self._publish_encoded(entries, producer, routing_key)
+                entries, size = [], 0
 
     def _publish_encoded(self, entries: list[Any], producer: Any, routing_key: str) -> None:
         try:

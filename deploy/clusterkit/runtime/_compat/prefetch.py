@@ -16,6 +16,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 import kombu
+from amqp import spec
 from kombu.log import get_logger
 
 if TYPE_CHECKING:
@@ -128,7 +129,8 @@ class TaskConsumer(kombu.Consumer):
         if spare > 0:
             tag = f"{self.tag_prefix}{next(self._tags)}"
             live[tag] = spare
-            self.channel.basic_qos(0, spare, False)  # noqa: FBT003 - amqp's signature
+            # Unlike `basic_qos`, this does not stop the worker until the broker replies.
+            self.channel.send_method(spec.Basic.Qos, "lBb", (0, spare, False))
             self._queues[queue].consume(tag, self._receive_callback, no_ack=self.no_ack, nowait=True)
             self._watch(tag)
         return sum(live.values()) == prefetch

@@ -441,13 +441,15 @@ class Acks:
         self._open[tag] = message
         self._last = tag
 
-    def add(self, message: Message | Delivery) -> bool:
-        """Schedule an ack. Return False if ``message`` was acked or rejected, or came on an old channel."""
-        if message.channel is not self._channel or message.acknowledged:
-            return False
+    def add(self, *messages: Message | Delivery) -> bool:
+        """Schedule acks for all ``messages``. Return False if one is settled or came on an old channel."""
+        for message in messages:
+            if message.channel is not self._channel or message.acknowledged:
+                return False
         # Order matters: `_frames` reads the state first.
-        self._done.append(message)
-        message._state = "ACK"
+        self._done.extend(messages)
+        for message in messages:
+            message._state = "ACK"
         if not self._scheduled:
             self._scheduled = True
             self._call_soon(self.flush)

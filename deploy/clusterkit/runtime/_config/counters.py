@@ -7,6 +7,7 @@ Workers therefore need no listening port, and metrics keep working while a broke
 from __future__ import annotations
 
 import json
+import operator
 import threading
 import time
 from bisect import bisect_left
@@ -59,6 +60,11 @@ class Histogram:
         """Record one duration."""
         self.sum += seconds
         self.buckets[bisect_left(BOUNDS, seconds)] += 1
+
+    def merge(self, other: Histogram) -> None:
+        """Record all durations of ``other``."""
+        self.sum += other.sum
+        self.buckets = list(map(operator.add, self.buckets, other.buckets))
 
 
 @dataclass
@@ -125,16 +131,14 @@ class Counters:
             counts.succeeded += 1
             counts.ran.add(seconds)
 
-    def ran_once(self, tasks: Iterable[tuple[str, float | None, float]]) -> None:
-        """Count the start and success of first deliveries, each given as for `started` and `succeeded`."""
+    def ran_once(self, task: str, waited: Histogram, ran: Histogram) -> None:
+        """Count the start and the success of first deliveries of ``task``: one for each run in ``ran``."""
         with self._lock:
-            for task, waited, seconds in tasks:
-                counts = self._of(task)
-                counts.started += 1
-                counts.succeeded += 1
-                counts.ran.add(seconds)
-                if waited is not None:
-                    counts.waited.add(waited)
+            counts, number = self._of(task), sum(ran.buckets)
+            counts.started += number
+            counts.succeeded += number
+            counts.waited.merge(waited)
+            counts.ran.merge(ran)
 
     def failed(self, task: str) -> None:
         """Count a task that raised, or exceeded its time limit."""

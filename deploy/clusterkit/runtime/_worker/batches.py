@@ -17,8 +17,6 @@ A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery
 from __future__ import annotations
 
 import functools
-import itertools
-import marshal
 import math
 import mmap
 import os
@@ -65,8 +63,6 @@ _WEIGHT: Final = 0.3
 _MAX_BATCHES: Final = 256
 #: Bytes for the outcomes of one batch. A success takes 0.1 to 5 KB; a batch ends early when they run out.
 _JOURNAL_SIZE: Final = 128 * 1024
-#: Bytes of the length that precedes each outcome.
-_SIZE_BYTES: Final = 4
 #: Seconds that a task may wait before its arrival is logged and reported to Flower.
 _MAX_UNREPORTED: Final = 0.5
 
@@ -75,6 +71,9 @@ _MAX_UNREPORTED: Final = 0.5
 Outcome = tuple[bool, Any, lifecycle.Summary | None]
 #: A finished task: process id, start and end on the monotonic clock, outcome, and unwritten log lines.
 Record = tuple[int, float, float, Outcome, list[str]]
+#: The sum of a batch's records, if all are successes on the fast path: the totals, the unwritten log lines,
+#: the process id, and when the last of those tasks finished.
+Digest = tuple[lifecycle.Totals, str, int, float]
 
 
 class Progress:
@@ -101,23 +100,19 @@ class Progress:
         if first:
             self._journal.seek(0)
         try:
-            data = marshal.dumps(record)  # faster to load than a pickle, but only for built-in types
-        except ValueError:
-            data = marshal.dumps(pickle.dumps(record))
-        try:
-            self._journal.write(len(data).to_bytes(_SIZE_BYTES) + data)
+            self._journal.write(pickle.dumps(record))
         except ValueError:  # the journal is full, so this outcome becomes the job's result
             return False
         return self._tokens.acquire(block=False)
 
-    def stop(self) -> list[Record]:
-        """Keep the batch from starting more tasks. Return the outcome of each started task but the last."""
-        finished = self._issued - self._take_tokens()
+    def stop(self) -> int:
+        """Keep the batch from starting more tasks. Return how many have started, without the last."""
+        return self._issued - self._take_tokens()
+
+    def records(self, count: int) -> list[Record]:
+        """Return the outcomes of the first ``count`` tasks, where ``count`` is the result of `stop`."""
         self._journal.seek(0)
-        read = self._journal.read
-        # The records come from our own pool process.
-        records = [marshal.loads(read(int.from_bytes(read(_SIZE_BYTES)))) for _ in range(finished)]  # noqa: S302
-        return [pickle.loads(each) if type(each) is bytes else each for each in records]  # noqa: S301
+        return [pickle.load(self._journal) for _ in range(count)]  # noqa: S301 - from our own pool process
 
     def _take_tokens(self) -> int:
         taken = 0
@@ -138,21 +133,19 @@ def _job_of(request: Any) -> tuple[Any, ...]:
     return request.type, request.id, request.request_dict, decoded_body(request), None, None
 
 
-def _is_plain_success(finished: tuple[Any, Record]) -> bool:
-    request, (_, _, _, (_, _, summary), _) = finished
-    return type(request) is Delivery and summary is not None
-
-
 def run(
     slot: int | None, jobs: list[tuple[Any, ...]], shared: lifecycle.Shared | None
-) -> tuple[float, Outcome, list[str]]:
-    """Run ``jobs`` in a pool process. Return the elapsed seconds, and the last outcome and log lines.
+) -> tuple[float, Outcome, list[str], Digest | None]:
+    """Run ``jobs`` in a pool process. Return the seconds, the last outcome and log lines, and a digest.
 
     ``slot`` is the index of the shared `Progress` that records the other outcomes, or None for a single job.
+    The digest saves the main process from reading those records one by one.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
     outcome: Any
+    summaries: list[Any] = []
+    earlier_lines: list[str] = []
     for position, job in enumerate(lifecycle.parse(shared, jobs) if shared else jobs):
         lines: list[str] = []
         try:
@@ -178,8 +171,12 @@ def run(
         if not _progress[slot].advance((pid, started, now, outcome, lines), first=not position):
             break
         prefork.limits.tasks -= 1
+        summaries.append(None if type(outcome) is _Failure else outcome[2])
+        earlier_lines += lines
         started = now
-    return now - first_started, outcome, lines
+    is_plain = summaries and None not in summaries
+    digest = (lifecycle.total(summaries), "".join(earlier_lines), pid, started) if is_plain else None
+    return now - first_started, outcome, lines, digest
 
 
 class _Failure:
@@ -225,8 +222,8 @@ class Batch:
     """Index of its `Progress`, which the process writes to until the job finishes; None for a single task."""
     requests: list[Any]
     """The tasks that are not known to have finished, in order."""
-    finished: list[tuple[Any, Record]] = field(default_factory=list)
-    """The tasks that have finished and are not settled yet."""
+    finished: list[Any] = field(default_factory=list)
+    """The tasks that have finished and are not settled yet. Their records are in the `Progress`."""
     settled: list[str] = field(default_factory=list)
     """The names of the settled tasks."""
     since: float = math.inf
@@ -269,7 +266,7 @@ class Batching(requeue.Backlog, Settling, Protocol):
 
     batches: Batches | None
     fast_path: FastPath
-    settle_unparsed: Callable[[list[tuple[Delivery, lifecycle.Summary]]], int]
+    settle_unparsed: Callable[[list[Delivery], lifecycle.Totals], bool]
 
 
 class Batches:
@@ -449,8 +446,8 @@ class Batches:
             self._put_back(self._cut(batch))
             return len(batch.settled) + len(batch.finished) + 1
 
-        def finish(outcome: Outcome) -> None:
-            self._put_back(self._stop(batch))
+        def finish(outcome: Outcome, digest: Digest | None = None) -> None:
+            self._put_back(self._stop(batch, digest))
             self._running.pop(job, None)
             self._release(batch, at_once=outcome[0])
             batch.requests[0] = self._settle(batch.requests[0], batch.start, outcome)
@@ -458,8 +455,8 @@ class Batches:
             if not self._waiting and isinstance(tasks, TaskConsumer) and not tasks.fits:
                 resize.update_prefetch_soon(self._consumer)  # or the process would idle until the timer fires
 
-        def returned(result: tuple[float, Outcome, list[str]]) -> None:
-            finish(result[1])
+        def returned(result: tuple[float, Outcome, list[str], Digest | None]) -> None:
+            finish(result[1], result[3])
             task_log.write(result[2])
             self._record_duration([*batch.settled, batch.requests[0].type], result[0])
 
@@ -498,30 +495,27 @@ class Batches:
             return []
         # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
         requests, batch.requests = batch.requests, batch.requests[:1]
-        records = _progress[batch.slot].stop()
-        count = len(records)
-        batch.finished = list(zip(requests, records, strict=False))
+        count = _progress[batch.slot].stop()
+        batch.finished = requests[:count]
         batch.requests = [requests[count]]
         return requests[count + 1 :]
 
-    def _stop(self, batch: Batch) -> list[Any]:
+    def _stop(self, batch: Batch, digest: Digest | None = None) -> list[Any]:
         unstarted = self._cut(batch)
         finished, batch.finished = batch.finished, []
-        task_log.write([line for _, record in finished for line in record[-1]])
-        batch.settled += [request.type for request, _ in finished]
-        for is_plain, group in itertools.groupby(finished, _is_plain_success):
-            tasks = list(group)
-            count = (
-                self._consumer.settle_unparsed([(each, record[3][2]) for each, record in tasks])
-                if is_plain
-                else 0
-            )
-            for request, (pid, started, _, outcome, _) in tasks[count:]:
+        if not finished or batch.slot is None:
+            return unstarted
+        batch.settled += [request.type for request in finished]
+        if digest and self._consumer.settle_unparsed(finished, digest[0]):
+            task_log.write([digest[1]])
+            batch.start = digest[2:]
+        else:
+            records = _progress[batch.slot].records(len(finished))
+            task_log.write([line for record in records for line in record[-1]])
+            for request, (pid, started, finished_at, outcome, _) in zip(finished, records, strict=True):
                 self._settle(request, (pid, started), outcome)
-        if finished:
-            pid, _, finished_at, *_ = finished[-1][1]
-            batch.start = pid, finished_at
-            self._start(batch.requests[0], batch.start)
+                batch.start = pid, finished_at
+        self._start(batch.requests[0], batch.start)
         return unstarted
 
     def _start(self, request: Any, start: tuple[int, float] | None) -> None:
@@ -534,7 +528,11 @@ class Batches:
     def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> Any:
         """Report a task's outcome and settle its message. Return ``request``, parsed if that was needed."""
         returned, value, summary = outcome
-        if summary and type(request) is Delivery and self._consumer.settle_unparsed([(request, summary)]):
+        if (
+            summary
+            and type(request) is Delivery
+            and self._consumer.settle_unparsed([request], lifecycle.total([summary]))
+        ):
             return request
         if value is not None:  # otherwise the pool process has declined the message
             request = self._parsed(request)

@@ -37,7 +37,7 @@ from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.request import BaseRequest, was_revoked
 from clusterkit.runtime._config import size_limits
-from clusterkit.runtime._config.counters import SENT, counters
+from clusterkit.runtime._config.counters import SENT, Histogram, counters
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._worker import duplicates, failures, redelivery, requeue, revokes, validation
 
@@ -58,9 +58,10 @@ _LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
 #: The events of a successful task: received, started and succeeded.
 _EVENTS: Final = 3
 
-#: A success on the fast path: the task's display name, its seconds from publish to start (if known), its run
-#: time in seconds, and its events as JSON.
-Summary = tuple[str, float | None, float, str]
+
+#: A success on the fast path: the task's name and display name, its seconds from publish to start (if known),
+#: its run time in seconds, and its events as JSON.
+Summary = tuple[str, str, float | None, float, str]
 
 
 class Lifecycle(BaseConsumer):
@@ -252,25 +253,21 @@ class Lifecycle(BaseConsumer):
                 raise
             return self.boundary.abandon(request, error)
 
-    def settle_unparsed(self, successes: list[tuple[wire.Delivery, Summary]]) -> int:
-        """Acknowledge and report successes on the fast path. Return how many; the rest need a request."""
-        counts, events, totals = [], [], state.total_count
-        for delivery, (name, waited, seconds, encoded) in successes:
-            if not self.defer_ack(delivery):
-                break
-            totals[name] += 1
-            counts.append((delivery.type, waited, seconds))
-            if encoded:
-                events.append(encoded)
-        self.fast_path_count += len(counts)
-        state.all_total_count[0] += len(counts)
-        counters.ran_once(counts)
-        if events and self.event_dispatcher:
-            self.event_dispatcher.task_events += events
+    def settle_unparsed(self, deliveries: list[wire.Delivery], totals: Totals) -> bool:
+        """Acknowledge and report successes on the fast path. Return False if each needs a `Request`."""
+        if not self.acks or self._drain or not self.acks.add(*deliveries):
+            return False
+        self.fast_path_count += len(deliveries)
+        state.all_total_count[0] += len(deliveries)
+        state.total_count.update(totals.names)
+        for task, (waited, ran) in totals.durations.items():
+            counters.ran_once(task, waited, ran)
+        if totals.events and self.event_dispatcher:
+            self.event_dispatcher.task_events.append(totals.events)
             self.on_send_event_buffered()
-        return len(counts)
+        return True
 
-    def defer_ack(self, message: Message | wire.Delivery) -> bool:
+    def defer_ack(self, message: Message) -> bool:
         """Add ``message`` to the next group of acknowledgements, or return False if that is impossible."""
         return bool(self.acks and not self._drain and self.acks.add(message))
 
@@ -478,7 +475,37 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
             f"{received},{start}{started:.6f}}},"
             f'{success}{time.time():.6f},"result":{quoted(text)},"runtime":{seconds}}}'
         )
-    return result, (name, None if sent is None else max(started - sent, 0.0), seconds, events)
+    return result, (
+        headers["task"],
+        name,
+        None if sent is None else max(started - sent, 0.0),
+        seconds,
+        events,
+    )
+
+
+class Totals(NamedTuple):
+    """What the main process reports about several successes on the fast path."""
+
+    names: dict[str, int]
+    """The number of tasks by display name."""
+    durations: dict[str, tuple[Histogram, Histogram]]
+    """The waits and the run times by task name."""
+    events: str
+    """The events of all tasks, as JSON objects with commas between them."""
+
+
+def total(summaries: list[Summary]) -> Totals:
+    """Add up the ``summaries`` of a batch."""
+    names: dict[str, int] = {}
+    durations: dict[str, tuple[Histogram, Histogram]] = {}
+    for task, name, waited, seconds, _ in summaries:
+        names[name] = names.get(name, 0) + 1
+        waits, runs = durations.get(task) or durations.setdefault(task, (Histogram(), Histogram()))
+        runs.add(seconds)
+        if waited is not None:
+            waits.add(waited)
+    return Totals(names, durations, ",".join([events for *_, events in summaries if events]))
 
 
 def check_immediate(message: Any, name: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from amqp import spec
 from kombu import Queue
 
 from clusterkit.runtime._compat import prefetch
@@ -28,6 +29,10 @@ class Broker:
 
     def basic_qos(self, _size: int, count: int, _global: bool) -> None:
         self.next = count
+
+    def send_method(self, method: Any, _format: str, arguments: Any) -> None:
+        assert method == spec.Basic.Qos
+        self.basic_qos(*arguments)
 
     def basic_cancel(self, tag: str, nowait: bool = False) -> None:
         self.consumers.pop(tag, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import sys
 import time
@@ -376,7 +377,7 @@ def test_a_message_on_the_fast_path_crosses_at_most_seven_runtime_modules(
             deliver("b c d")
             worker.until(lambda: consumer.fast_path_count == 4)
             batches.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
-    assert len(consumer.event_dispatcher.task_events) == 4
+    assert len(json.loads(f"[{','.join(consumer.event_dispatcher.task_events)}]")) == 4 * 3
     assert crossed == MESSAGE_PATH
 
 
@@ -384,7 +385,7 @@ def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:
     progress = Progress()
     progress.open(3)
     assert not progress.advance((1, 0.0, 0.0, (True, "x" * batches._JOURNAL_SIZE, None), []), first=True)
-    assert progress.stop() == []
+    assert progress.stop() == 0
 
 
 def test_records_survive_the_process_that_wrote_them() -> None:
@@ -395,4 +396,4 @@ def test_records_survive_the_process_that_wrote_them() -> None:
             progress.advance(record, first=record is records[0])
         os._exit(1)
     os.waitpid(pid, 0)
-    assert progress.stop() == records
+    assert progress.records(progress.stop()) == records
