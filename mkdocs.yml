@@ -58,6 +58,7 @@ nav:
           - howto/testing.md
           - howto/django.md
           - howto/fastapi.md
+          - howto/async.md
           - howto/app-settings.md
           - howto/secrets.md
           - howto/producers.md

@@ -14,6 +14,10 @@
       release_archive: "{{ cluster_release.archives[inventory_hostname] }}"
       release_app: "{{ cluster.celery_app }}"
       release_queues: "{{ cluster_known_queues | default(cluster.queues | list) }}"
+      release_default_queue: "{{ cluster.default_queue }}"
+      release_green_queues: >-
+        {{ cluster.worker_nodes | selectattr('pool', 'in', ['gevent', 'eventlet'])
+        | map(attribute='queues') | flatten }}
       # The worker's file without passwords. The default queue gets a placeholder, because the manifest is cached.
       release_cluster_file: >-
         {{ cluster_files.worker | combine({

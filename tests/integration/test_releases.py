@@ -177,10 +177,10 @@ def test_up_refuses_async_and_generator_tasks(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:
     before = cluster.running()
-    tasks = ("async def fetch(): pass", "def pages(): yield")
+    tasks = ("async def fetch(): yield", "def pages(): yield")
     new_version(source, "broken", *(f"@app.task(ignore_result=True)\n{task}" for task in tasks))
     refused = cluster.make("cluster-up", code=8).stderr
-    assert "ledger.app.fetch: async def" in refused
+    assert "ledger.app.fetch: async generator" in refused
     assert "ledger.app.pages: generator" in refused
     assert cluster.running() == before
 

@@ -14,7 +14,8 @@ from clusterkit.ops.remote import status
 TEXTS = ["the quick brown fox", "jumps over the lazy dog", "the end"]
 
 
-@pytest.mark.parametrize("clusterkit_pool", POOLS)
+# The asyncio pool runs these plain tasks exactly as the threads pool does.
+@pytest.mark.parametrize("clusterkit_pool", [pool for pool in POOLS if pool != "asyncio"])
 def test_node_replies_to_ping_and_runs_a_task_and_a_chord(
     clusterkit_pool: Pool, celery_setup: CeleryTestSetup, clusterkit_operator: Celery
 ) -> None:

@@ -20,8 +20,10 @@ from clusterkit.runtime import configure
 #: The allowlist: {"functions": [...], "paths": [import paths]}.
 ALLOWED_FILE: Final = "comparison.json"
 CALL: Final = "comparison.call"
+AWAIT: Final = "comparison.await"
 
 app = Celery("comparison")
+app.conf.task_routes = {AWAIT: {"queue": "asyncio"}}
 
 
 @app.task(name=CALL)
@@ -29,6 +31,13 @@ def call(function: str, arguments: list[Any]) -> Any:
     """Call `function` (`module:function`), or raise `PermissionError` if it is not on the allowlist."""
     _allow(function)
     return comparison.invoke(function, arguments)
+
+
+@app.task(name=AWAIT)
+async def call_async(function: str, arguments: list[Any]) -> Any:
+    """Do the same as `call`, on the event loop."""
+    _allow(function)
+    return await comparison.invoke_async(function, arguments)
 
 
 @functools.cache

@@ -5,9 +5,11 @@ Only the standard library is imported, so that the measured memory is that of th
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import json
 import sys
+import urllib.parse
 import urllib.request
 from hashlib import sha256
 from html.parser import HTMLParser
@@ -43,6 +45,21 @@ def read_page(url: str) -> dict[str, Any]:
     return {"url": url, "title": reader.title, "links": reader.links}
 
 
+async def read_page_async(url: str) -> dict[str, Any]:
+    """Do the same as `read_page` with asyncio's streams. Only for the comparison's own site."""
+    import asyncio  # noqa: PLC0415 - it would add to the memory of the other systems
+
+    parts = urllib.parse.urlsplit(url)
+    async with asyncio.timeout(PAGE_TIMEOUT):
+        incoming, outgoing = await asyncio.open_connection(parts.hostname, parts.port)
+        with contextlib.closing(outgoing):
+            outgoing.write(f"GET {parts.path} HTTP/1.0\r\nHost: {parts.netloc}\r\n\r\n".encode())
+            response = await incoming.read()
+    reader = _Reader()
+    reader.feed(response.partition(b"\r\n\r\n")[2].decode())
+    return {"url": url, "title": reader.title, "links": reader.links}
+
+
 def resolve(name: str) -> Callable[..., Any]:
     """Import the function `name` (`module:function`). Raise `TypeError` if it is not callable."""
     module, _, path = name.partition(":")
@@ -57,6 +74,16 @@ def resolve(name: str) -> Callable[..., Any]:
 def invoke(name: str, arguments: Sequence[Any]) -> Any:
     """Call the function `name` (`module:function`) with `arguments`."""
     return resolve(name)(*arguments)
+
+
+async def invoke_async(name: str, arguments: Sequence[Any]) -> Any:
+    """Await the async version of the function `name`, or run the function in a thread if it has none."""
+    import asyncio  # noqa: PLC0415 - as in `read_page_async`
+
+    function = resolve(name)
+    if function is read_page:
+        return await read_page_async(*arguments)
+    return await asyncio.to_thread(function, *arguments)
 
 
 def add_paths(paths: Sequence[str]) -> None:

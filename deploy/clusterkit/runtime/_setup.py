@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import bootsteps
 
 from clusterkit.runtime._builtin import calls, drill, errbacks, probe, stock
-from clusterkit.runtime._compat import apps, registry, versions
+from clusterkit.runtime._compat import apps, async_tasks, registry, versions
 from clusterkit.runtime._compat.registry import Role
 from clusterkit.runtime._config import app_choices, json_log, schedule_keys
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
@@ -45,6 +45,17 @@ class PatchStep(bootsteps.Step):
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
         registry.apply(Role.WORKER)
+
+
+class AsyncStep(bootsteps.Step):
+    """Bootstep that prepares the app's `async def` tasks before the pool forks."""
+
+    def __init__(self, parent: Any, **options: Any) -> None:
+        super().__init__(parent, **options)
+        if any(async_tasks.is_async(task, decorated=True) for task in parent.app.tasks.values()):
+            from clusterkit.runtime._worker import coroutines  # noqa: PLC0415 - only these workers need it
+
+            coroutines.attach(parent.app, parent)
 
 
 def configure(app: Celery) -> Celery:
@@ -87,7 +98,7 @@ def protect(app: Celery) -> Celery:
     setting since `configure` was called, the user's value is kept.
     """
     registry.apply(Role.PRODUCER)
-    app.steps["worker"].add(PatchStep)
+    app.steps["worker"].update((PatchStep, AsyncStep))
     apps.replace(app, "amqp", DegradedAMQP if versions.DEGRADED else AMQP)
     apps.replace(app, "control", Control)
     now = apps.assigned(app)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -238,3 +239,18 @@ def test_failed_redelivery_is_reported(task_queue: TaskQueue) -> None:
 def test_unsuitable_state_is_refused(task_queue: TaskQueue, state: Any, message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         task_queue.assert_idempotent(insert.s(), state=state)
+
+
+@app.task(name="awaiting", bind=True)
+async def awaiting(self: Task) -> Any:
+    await asyncio.sleep(0)
+    if not self.request.retries:
+        raise self.retry()
+    await asyncio.to_thread(echo.delay, self.request.id)
+    return self.request.retries
+
+
+def test_runs_an_async_task_with_its_retries(task_queue: TaskQueue) -> None:
+    assert task_queue.run(awaiting.s()) == 1
+    retry, sent = task_queue.sent
+    assert (sent.name, sent.args) == ("echo", [retry.id])

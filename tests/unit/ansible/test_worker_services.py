@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from clusterkit.ops.config.role_values import RoleValues
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._config import profiles
+from clusterkit.runtime._config.node_name import pool_of
 
 ROOT = Path(__file__).parents[3]
 
@@ -51,6 +53,12 @@ def test_node_writable_directories_apply_to_its_service() -> None:
 def test_disabling_task_events_sets_an_environment_variable() -> None:
     assert profiles.NO_EVENTS_VARIABLE not in service_of()["environment"]
     assert profiles.NO_EVENTS_VARIABLE in service_of(task_events=False)["environment"]
+
+
+def test_the_asyncio_pool_is_celerys_custom_pool() -> None:
+    service = service_of(pool="asyncio", concurrency=7)
+    assert "--pool custom --concurrency 7" in " ".join(service["command"].split())
+    assert pool_of(resolve_name(service["environment"]["CELERY_CUSTOM_WORKER_POOL"]).__module__) == "asyncio"
 
 
 def test_max_wait_sets_an_environment_variable() -> None:

@@ -27,6 +27,15 @@ argument_specs:
         elements: str
         required: true
         description: The cluster's queues. Unless the list is empty, a release with tasks for another is refused.
+      release_default_queue:
+        type: str
+        default: ""
+        description: The queue of the tasks that name none.
+      release_green_queues:
+        type: list
+        elements: str
+        default: []
+        description: The queues of gevent and eventlet nodes. A release with async tasks for one of them is refused.
       release_cluster_file:
         type: dict
         required: true

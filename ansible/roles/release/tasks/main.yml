@@ -18,8 +18,10 @@
 - name: Check that the queues of the release's tasks exist
   ansible.builtin.assert:
     quiet: true
-    that: release_queues | length == 0 or __release_lacks | length == 0
-    fail_msg: "The release routes tasks to queues that do not exist: {{ __release_lacks | join(', ') }}."
+    that: release_queues | length == 0 or (__release_lacks + __release_misplaced) | length == 0
+    fail_msg: >-
+      The release routes tasks to queues that do not exist, or async tasks to gevent or eventlet nodes:
+      {{ (__release_lacks + __release_misplaced) | join(', ') }}.
   when: release_result.manifest is defined # check mode does not import the app
   tags: activation
 

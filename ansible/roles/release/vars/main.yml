@@ -6,3 +6,6 @@ __release_called: >-
   {{ [__release_offers.tasks, __release_offers.schedule | default({}), __release_offers.named | default({})]
   | map('dict2items') | flatten | map(attribute='value') }}
 __release_lacks: "{{ __release_called | select | unique | difference(release_queues) }}"
+__release_misplaced: >-
+  {{ __release_offers.get('async', {}).values() | map('default', release_default_queue, true) | list
+  | intersect(release_green_queues) }}

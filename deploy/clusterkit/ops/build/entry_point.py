@@ -17,13 +17,17 @@ if TYPE_CHECKING:
 
 def is_in(state_dir: Path, release_id: str) -> bool:
     """Return whether a release has `clusterkit.runtime.entry`. Assume so if the release has no archive."""
+    return _has(state_dir, release_id, "entry.py")
+
+
+def _has(state_dir: Path, release_id: str, module: str) -> bool:
     for archive in (state_dir / "builds").glob(f"{release_id}-cp*.tar"):
         with tarfile.open(archive) as tar:
             for member in tar:
                 name = member.name.partition("-")[0].replace("_", "-")
                 if name in RUNTIME_NAMES and (file := tar.extractfile(member)):
                     with zipfile.ZipFile(file) as wheel:
-                        return "clusterkit/runtime/entry.py" in wheel.namelist()
+                        return f"clusterkit/runtime/{module}" in wheel.namelist()
     return True
 
 
@@ -38,6 +42,13 @@ def check_keys(cluster: Cluster, release_id: str) -> None:
         "beat_scheduler": cluster.beat_scheduler == "app",
     }
     keys = ", ".join(key for key, is_set in used.items() if is_set)
+    has_pool = any(node.pool == "asyncio" for node in cluster.worker_nodes)
+    if has_pool and not _has(cluster.state_dir, release_id, "base/asyncio_pool.py"):
+        raise ReleaseError(
+            f"release {release_id} was built by a clusterkit version that has no asyncio pool",
+            next_step=f"run {cluster.make('cluster-release')} with APP_SOURCE= set to that version of the"
+            " app, or change the pool in the inventory",
+        )
     if keys and not is_in(cluster.state_dir, release_id):
         raise ReleaseError(
             f"release {release_id} was built by a clusterkit version that does not support {keys}",

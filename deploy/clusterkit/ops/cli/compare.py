@@ -36,12 +36,12 @@ def compare(
     cluster: OwnClusterName = "compare",
     as_json: Json = False,
 ) -> None:
-    """Benchmark nine ways to run a workload, such as Celery's pools.
+    """Benchmark ten ways to run a workload, such as Celery's pools.
 
     The systems are plain (a loop), threading, multiprocessing, ppft, and the Celery pools prefork, threads,
-    gevent, eventlet and solo. The pools run on a separate local cluster, which is stopped afterwards. Writes
-    a report to .cluster/compare/compare/. Exits with 15 if a system fails, or returns results that differ
-    from those of the loop.
+    asyncio, gevent, eventlet and solo. The pools run on a separate local cluster, which is stopped
+    afterwards. Writes a report to .cluster/compare/compare/. Exits with 15 if a system fails, or returns
+    results that differ from those of the loop.
 
     \b
     Examples:

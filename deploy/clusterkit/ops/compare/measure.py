@@ -8,7 +8,7 @@ import statistics
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.comparison.app import CALL
+from clusterkit.comparison.app import AWAIT, CALL
 from clusterkit.ops.compare import usage, workloads
 from clusterkit.ops.compare.child import Child, ChildError
 from clusterkit.ops.compare.measurements import Compared, Measurement
@@ -114,7 +114,7 @@ def _prepare(variant: Variant, work: Work, setting: Setting, stack: contextlib.E
         "at_once": variant.at_once(setting.cores, setting.concurrency),
         "paths": setting.paths,
         "client_file": str(cluster.state_dir / "client.json"),
-        "task": CALL,
+        "task": AWAIT if variant.kind == "coroutines" else CALL,
         "queue": variant.name,
     }
     child.send(json.dumps(job))

@@ -12,7 +12,7 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-Kind = Literal["one at a time", "processes", "threads", "greenlets"]
+Kind = Literal["one at a time", "processes", "threads", "coroutines", "greenlets"]
 
 #: The baseline variant.
 PLAIN: Final = "plain"
@@ -39,6 +39,7 @@ class Variant:
 _POOL_KINDS: Final[dict[Pool, Kind]] = {
     "prefork": "processes",
     "threads": "threads",
+    "asyncio": "coroutines",
     "gevent": "greenlets",
     "eventlet": "greenlets",
     "solo": "one at a time",

@@ -38,6 +38,7 @@ _DATA: Final = "data"
 BROKER_VARIANTS: Final[dict[int, str]] = {1: "", 3: "brokers-3"}
 #: A variant can set these variables, which the worker container's command expands.
 POOL_VARIABLE: Final = "CLUSTERKIT_POOL"
+_ASYNCIO_POOL: Final = "clusterkit.runtime.base.asyncio_pool:TaskPool"
 CONCURRENCY_VARIABLE: Final = "CLUSTERKIT_CONCURRENCY"
 #: Containers listen on all interfaces, because their address in the project's network is not known.
 _ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104 - published on loopback only, by compose.yaml
@@ -249,6 +250,8 @@ class _Renderer:
         )
         slots = str(node.concurrency_on(self.cores))
         chosen = {POOL_VARIABLE: node.pool, CONCURRENCY_VARIABLE: slots}
+        if node.pool == "asyncio":  # as in the worker role, which sees only the placeholder
+            chosen |= {POOL_VARIABLE: "custom", "CELERY_CUSTOM_WORKER_POOL": _ASYNCIO_POOL}
         return replace(service, environment=service.environment | chosen)
 
     def _service(self, name: str, role: str, host: str, **own: Any) -> Service:

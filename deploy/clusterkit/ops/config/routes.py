@@ -22,13 +22,13 @@ CORRECT_APP: Final = (
 
 
 def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
-    """Return an error if the app routes tasks to queues that ``cluster`` lacks, otherwise None.
+    """Return an error if the app routes tasks to queues that ``cluster`` lacks or cannot run, otherwise None.
 
     ``manifest`` lists the app's tasks, schedule and queues, as printed by `clusterkit.runtime.manifest`.
     """
     unroutable = {what: one for what, one in _uses(cluster, manifest).items() if one not in cluster.queues}
     if not unroutable:
-        return None
+        return _async_refusal(cluster, manifest)
     missing = ", ".join(sorted(set(unroutable.values())))
     if not cluster.derivation:
         problem = "are not in the inventory"
@@ -47,6 +47,23 @@ def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
             ]
         ),
         next_step=f"{remedy}, or change the queue in the app",
+    )
+
+
+def _async_refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
+    found = [
+        f"{task}: queue {queue}, worker node {node.name} ({node.pool})"
+        for task, routed in manifest.get("async", {}).items()
+        for node in cluster.worker_nodes
+        if node.pool in {"gevent", "eventlet"}
+        and (queue := routed or _default_queue(cluster, manifest)) in node.queues
+    ]
+    if not found:
+        return None
+    return ReleaseError(
+        "\n  ".join(["nothing was changed: gevent and eventlet cannot run these async tasks:", *found]),
+        next_step=f"set `pool: asyncio` for that node and run {cluster.make('cluster-up')}, or route the"
+        " tasks to another queue: docs/howto/async.md",
     )
 
 

@@ -51,10 +51,20 @@ def pool_child(context: FaultContext) -> Iterator[None]:
     yield
 
 
+def worker_node(context: FaultContext) -> AbstractContextManager[None]:
+    """Inject a fault: kill all processes of a random prefork node with SIGKILL."""
+    return _node_killed(context, *context.node())
+
+
+def asyncio_node(context: FaultContext) -> AbstractContextManager[None]:
+    """Inject a fault: kill a random worker node that has the asyncio pool with SIGKILL."""
+    nodes = [node for node in context.cluster.worker_nodes if node.pool == "asyncio"]
+    node = context.chance.choice(nodes)
+    return _node_killed(context, context.chance.choice(node.hosts), node)
+
+
 @contextlib.contextmanager
-def worker_node(context: FaultContext) -> Iterator[None]:
-    """Inject a fault: kill all processes of a random worker node with SIGKILL."""
-    host, node = context.node()
+def _node_killed(context: FaultContext, host: str, node: WorkerNode) -> Iterator[None]:
     context.log(f"kill -9 of all processes of {node.name}@{host}")
     _at_once(context, context.hosts.run({host: context.hosts.kill(f"worker-{node.name}")}))
     yield

@@ -75,6 +75,10 @@ def _prefork(cluster: Cluster) -> str:
     return "" if context.prefork_queue(cluster) else "needs a queue that only prefork nodes consume"
 
 
+def _asyncio(cluster: Cluster) -> str:
+    return "" if any(node.pool == "asyncio" for node in cluster.worker_nodes) else "needs an asyncio node"
+
+
 def _no_loss(cluster: Cluster) -> str:
     return "needs the kit's settings, not Celery's own" if cluster.stock else ""
 
@@ -110,6 +114,13 @@ class Fault(Enum):
         "its messages are requeued at once; the node restarts within seconds",
         fault_actions.worker_node,
         obstacle=_prefork,
+    )
+    ASYNCIO_NODE = Spec(
+        "asyncio-killed",
+        "kill -9 of a worker node with the asyncio pool",
+        "the tasks on its event loop are redelivered; the node restarts within seconds",
+        fault_actions.asyncio_node,
+        obstacle=_asyncio,
     )
     WORKER_HOST_STOPPED = Spec(
         "worker-host-stopped",

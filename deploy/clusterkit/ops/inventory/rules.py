@@ -34,6 +34,7 @@ Finding = tuple["KeyPath", str]
 _ENFORCED_LIMITS: Final[dict[str, tuple[str, ...]]] = {
     "prefork": ("time_limit", "soft_time_limit"),
     "gevent": ("time_limit",),
+    "asyncio": ("time_limit", "soft_time_limit"),  # for the async tasks that it is meant for
 }
 #: Eventlet 0.41 warns at every start, and `celery[eventlet]` installs nothing on Python 3.10 or later.
 _EVENTLET: Final = (
@@ -106,10 +107,11 @@ def warnings(written: RawSettings) -> Iterator[Finding]:
 
 def _no_effect(pool: str, key: str) -> str:
     if key == "soft_time_limit":
-        return f"has no effect with the {pool} pool; only prefork enforces it"
+        return f"has no effect with the {pool} pool; only prefork enforces it for plain functions"
     return (
         f"is not enforced by the {pool} pool (only by prefork and gevent), so a hung task keeps its slot."
         " It still determines the broker's consumer_timeout"
+        + ("" if pool == "eventlet" else ", and applies to async tasks")
     )
 
 
@@ -248,8 +250,8 @@ def _options_suit_the_pool(written: RawSettings) -> Iterator[Finding]:
                 yield (*path, key), f"requires the prefork pool, but this node uses {pool}"
         if pool == "solo" and node.get("concurrency", "auto") not in ("auto", 1):
             yield (*path, "concurrency"), "must be 1 or auto: the solo pool runs one task at a time"
-        if pool == "threads" and isinstance(node.get("concurrency"), dict):
-            yield (*path, "concurrency"), "the threads pool cannot be resized: use a number or auto"
+        if pool in {"threads", "asyncio"} and isinstance(node.get("concurrency"), dict):
+            yield (*path, "concurrency"), f"the {pool} pool cannot be resized: use a number or auto"
 
 
 def _variables_are_either_secret_or_not(written: RawSettings) -> Iterator[Finding]:

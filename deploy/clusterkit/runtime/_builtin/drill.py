@@ -8,6 +8,7 @@ The task can kill its own process, so it is registered only if the inventory has
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from celery.exceptions import Reject
 
+from clusterkit.runtime._compat import event_loop
 from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime._store.connection import NotConfirmedError, RetryPolicy, store_client
 
@@ -79,6 +81,16 @@ class ExecutionLog:
             raise NotConfirmedError("no replica of the result store confirmed the execution record")
 
 
+def _sleep(seconds: float) -> None:
+    """Sleep on the asyncio event loop if this process has one, as its async tasks do."""
+    if not event_loop.running():
+        time.sleep(seconds)
+        return
+    waiter = event_loop.Waiter(asyncio.sleep(seconds), DRILL)
+    waiter.start()
+    waiter.wait()
+
+
 def register(app: Celery) -> None:
     """Register the task `clusterkit.drill` with `app`."""
     log = ExecutionLog(app)
@@ -104,7 +116,7 @@ def register(app: Celery) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         if kind == "os_exit":
             os._exit(1)
-        time.sleep(milliseconds / 1_000)
+        _sleep(milliseconds / 1_000)
         log.write(drill_id, {**record, "what": "end", "at": time.time()}, replicated=True)
         if kind in _RAISED:
             raise _RAISED[kind](ON_PURPOSE)

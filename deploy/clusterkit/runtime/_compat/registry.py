@@ -24,6 +24,7 @@ class Role(enum.Flag):
     WORKER = enum.auto()
     CONSUMER = enum.auto()  # a worker with clusterkit's consumer; drills also run Celery's own
     GEVENT_WORKER = enum.auto()
+    ASYNC_TASKS = enum.auto()  # a worker or a test that runs an `async def` task
     DEAD_LETTER_READER = enum.auto()
     APP_LAUNCHER = enum.auto()  # a service's entry point, a release hook, or a pytest fixture
 
@@ -171,6 +172,24 @@ PATCHES: Final = (
         roles=Role.GEVENT_WORKER,
         requires=("gevent.subprocess:fork",),
         test="test_no_greenlet_runs_between_fork_and_exec",
+    ),
+    Patch(
+        "async_tasks:patch_task_stack",
+        fixes="`current_task` and `self.request` belong to a thread, so the coroutine of an `async def` task"
+        " would not see them.",
+        versions="Celery 5.7",
+        roles=Role.ASYNC_TASKS,
+        requires=("celery._state:_task_stack.stack", "celery.utils.threads:LocalStack.top"),
+        test="test_the_request_follows_the_coroutine_into_child_tasks_and_threads",
+    ),
+    Patch(
+        "async_tasks:patch_pydantic_wrapper",
+        fixes="With `pydantic=True`, the model that an `async def` task returns would not be serialized.",
+        versions="Celery 5.7",
+        roles=Role.PRODUCER | Role.APP_LAUNCHER,
+        requires=("celery.app.base:pydantic_wrapper(app, task_fun)",),
+        test="test_pydantic_converts_the_argument_and_the_result",
+        needed=not DEGRADED,
     ),
     Patch(
         "apps:patch_creation",

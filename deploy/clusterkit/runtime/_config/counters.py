@@ -95,6 +95,8 @@ class Counters:
     def __init__(self) -> None:
         self._tasks: dict[str, Counts] = {}
         self._lock = threading.Lock()
+        #: Seconds for which tasks have blocked this process's asyncio event loop; None if it has no loop.
+        self.blocked: float | None = None
 
     def expect(self, tasks: Iterable[str]) -> None:
         """Create a zero counter for each task name in ``tasks``, unless there are over `MAX_NAMES` names.
@@ -150,6 +152,10 @@ class Counters:
         with self._lock:
             self._of(task).retried += 1
 
+    def loop_blocked(self, seconds: float) -> None:
+        """Count ``seconds`` in which a task blocked the asyncio event loop."""
+        self.blocked = (self.blocked or 0.0) + seconds
+
     def ran(self) -> tuple[int, float]:
         """Return the number of successful tasks and their total run time in seconds."""
         with self._lock:
@@ -184,6 +190,8 @@ class Report:
     """With autosizing: `need` (slots wanted), `CAPACITY` (slots possible), `since` (last resize time)."""
     host: dict[str, float] | None = None
     """The host's free capacity (`_util.host_capacity`)."""
+    blocked: float | None = None
+    """The seconds for which async tasks have blocked the event loop of the main process, if it has one."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -22,4 +22,4 @@ def logical(name: str) -> str:
 def pool_of(implementation: str) -> str:
     """Return the short name of a Celery pool class: "prefork" for celery.concurrency.prefork:TaskPool."""
     module = implementation.partition(":")[0].rpartition(".")[2]
-    return {"thread": "threads", "asynpool": "prefork"}.get(module, module)
+    return {"thread": "threads", "asynpool": "prefork", "asyncio_pool": "asyncio"}.get(module, module)

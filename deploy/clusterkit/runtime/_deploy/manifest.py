@@ -21,7 +21,7 @@ from celery.app.defaults import DEFAULTS
 from celery.app.trace import task_has_custom
 
 from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._compat import apps, versions
+from clusterkit.runtime._compat import apps, async_tasks, versions
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
 from clusterkit.runtime._config import overridden_settings, queues
 from clusterkit.runtime._config.no_loss import NO_LOSS
@@ -51,10 +51,10 @@ def manifest(app: Celery) -> dict[str, Any]:
     their queues, and `named` maps `task_routes` patterns to their queues. `urgent` lists the tasks that have
     a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
     `declared` lists the app's own `task_queues`, and `default_queue` is its own `task_default_queue`.
-    `choices` is the result of `choices.of`.
+    `choices` is the result of `choices.of`. `async` maps the `async def` tasks to their queues.
 
     Raises:
-        BadInputError: The app has no tasks, an async or generator task, or a task for several queues.
+        BadInputError: The app has no tasks, a task that cannot run, or a task for several queues.
     """
     app.loader.import_default_modules()
     app.finalize()
@@ -88,6 +88,7 @@ def manifest(app: Celery) -> dict[str, Any]:
         "default_queue": own.task_default_queue if own.task_default_queue != DEFAULT else None,
         "degraded": versions.degradation(),
         "urgent": [name for name in tasks if _has_priority(app, name)],
+        "async": {name: queue for name, queue in tasks.items() if async_tasks.is_async(app.tasks[name])},
         "choices": choices.of(app),
         "memory": resident(os.getpid()),
     }
@@ -103,9 +104,8 @@ def _check(app: Celery) -> None:
 
 
 def _check_bodies_run(app: Celery) -> None:
-    """Refuse tasks whose call only creates a coroutine or a generator: Celery never runs their bodies."""
+    """Refuse tasks whose call only creates a generator, or a coroutine that a worker would not await."""
     kinds = {
-        "async def": inspect.iscoroutinefunction,
         "async generator": inspect.isasyncgenfunction,
         "generator": inspect.isgeneratorfunction,
     }
@@ -115,10 +115,26 @@ def _check_bodies_run(app: Celery) -> None:
         for kind, matches in kinds.items()
         if matches(_entry_point(task))
     ]
+    found += [
+        f"{name}: async def __call__"
+        for name, task in sorted(app.tasks.items())
+        if inspect.iscoroutinefunction(type(task).__call__)
+    ]
     if found:
         raise BadInputError(
             "\n  ".join(["Celery would never run the body of these tasks:", *found]),
-            next_step="make each task a plain function: call asyncio.run(...) in it, or return a list",
+            next_step="return a list instead of yielding, and make `run` async instead of `__call__`",
+        )
+    names = [name for name, task in sorted(app.tasks.items()) if async_tasks.is_async(task)]
+    if names and versions.DEGRADED:
+        raise BadInputError(
+            f"async tasks need a tested version of Celery (docs/versions.md): {', '.join(names)}",
+            next_step="change the app's Celery version, or call asyncio.run(...) in plain functions",
+        )
+    if early := [name for name in names if not async_tasks.is_replaceable(app.tasks[name])]:
+        raise BadInputError(
+            f"these async Pydantic tasks were built before the app was configured: {', '.join(early)}",
+            next_step="call clusterkit.runtime.configure(app) right after creating the app",
         )
 
 

@@ -31,7 +31,7 @@ REFUSED: Final = {
     "pool_restart": "restart the node with cluster-restart, which loses no task",
     "shutdown": "the node would be restarted; stop a host with cluster-drain, or all with cluster-down",
 }
-#: The pools that support hard and soft time limits.
+#: The pools that support hard and soft time limits for every task. `coroutines` adds both for async tasks.
 _HARD_LIMITS: Final = {"prefork", "gevent"}
 _SOFT_LIMITS: Final = {"prefork"}
 
@@ -85,7 +85,7 @@ def time_limit(
             continue
         if isinstance(limit, bool) or not isinstance(limit, int | float) or limit <= 0:
             return _refused(f"a {kind} time limit must be a number of seconds above 0, not {limit!r}")
-        if _pool(state) not in pools:
+        if _pool(state) not in pools and not hasattr(state.app.tasks[task_name].Request, "default_limits"):
             return _refused(f"the pool {_pool(state)} does not support {kind} time limits")
     task = state.app.tasks[task_name]
     task.time_limit, task.soft_time_limit = hard, soft

@@ -330,6 +330,7 @@ class Consumer(Lifecycle):
         """Cancel the running tasks for a cold shutdown, after reporting the finished tasks of each batch."""
         if self.batches:
             self.batches.withdraw()
+        self.boundary.withdraw()  # or they would start in the threads of the cancelled async tasks
         super().cancel_active_requests()
 
     def stop(self) -> None:

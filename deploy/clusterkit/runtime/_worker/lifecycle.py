@@ -228,7 +228,7 @@ class Lifecycle(BaseConsumer):
             if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
                 raise TypeError(
                     f"the task returned {result!r}, which Celery does not run;"
-                    " call asyncio.run(...) in the task, or return a list"
+                    " await it in an `async def` task, or return a list"
                 )
             return result
 

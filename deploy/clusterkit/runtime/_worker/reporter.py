@@ -95,5 +95,6 @@ class Reporter:
             final=final,
             tasks=counters.tasks(),
             sizing=self.sizing,
+            blocked=counters.blocked,
             host=host_capacity.measure(),
         )

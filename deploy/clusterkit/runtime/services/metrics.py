@@ -86,6 +86,12 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_worker_resized_timestamp_seconds": Metric(
         "gauge", _WORKER, "Unix time at which an autoscaling worker last changed its number of slots."
     ),
+    "clusterkit_worker_loop_blocked_seconds_total": Metric(
+        "counter",
+        _WORKER,
+        "Time for which async tasks blocked a worker's event loop, sampled every 0.25 s. The worker's log"
+        " names the tasks. Not reported for the prefork pool, where a blocked loop delays no other task.",
+    ),
     "clusterkit_tasks_started_total": Metric("counter", _TASK, "Number of tasks started."),
     "clusterkit_tasks_redelivered_total": Metric(
         "counter",
@@ -310,6 +316,8 @@ def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
         if report.sizing:
             yield "clusterkit_worker_needed_slots", worker, (report.sizing["need"],)
             yield "clusterkit_worker_resized_timestamp_seconds", worker, (report.sizing["since"],)
+    if report.blocked is not None:
+        yield "clusterkit_worker_loop_blocked_seconds_total", worker, (report.blocked,)
     for task, counted in report.tasks.items():
         labels = (*worker, task)
         for what in ("started", "redelivered", "succeeded", "failed", "retried"):

@@ -11,8 +11,9 @@ from celery import Signature, states
 from celery.app import trace
 from celery.result import denied_join_result
 
-from clusterkit.runtime._compat import apps, redirect
+from clusterkit.runtime._compat import apps, event_loop, redirect
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime._worker import coroutines
 from clusterkit.runtime.testing import _memory
 
 if TYPE_CHECKING:
@@ -213,6 +214,8 @@ def _deliver(message: Message, *, redelivered: bool = False, propagate: bool = T
     request = {**message.request(), "hostname": _NODE, "is_eager": False}
     request["delivery_info"]["redelivered"] = redelivered
     task = _find(request["task"], message.app)
+    if coroutines.prepare(task):
+        event_loop.get().call_soon(task.app.set_current)  # for `@shared_task`; it is set per thread
     tracer = trace.build_tracer(task.name, task, hostname=_NODE, app=task.app)
     with denied_join_result():  # a prefork worker refuses get() inside a task
         value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)

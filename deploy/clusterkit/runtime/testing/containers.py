@@ -66,7 +66,7 @@ _TIMEOUT: Final = 300
 
 @pytest.fixture
 def clusterkit_pool() -> str:
-    """Return the nodes' pool. Parametrize it with prefork (default), threads, gevent, eventlet or solo."""
+    """Return the nodes' pool. Parametrize it: prefork (default), threads, asyncio, gevent, eventlet, solo."""
     return "prefork"
 
 

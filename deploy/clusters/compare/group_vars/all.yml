@@ -10,6 +10,7 @@ default_queue: prefork
 queues:
   prefork: {}
   threads: {}
+  asyncio: {}
   gevent: {}
   eventlet: {}
   solo: {}
@@ -18,6 +19,7 @@ queues:
 worker_nodes:
   - {name: prefork, pool: prefork, queues: [prefork]}
   - {name: threads, pool: threads, queues: [threads]}
+  - {name: asyncio, pool: asyncio, queues: [asyncio]}
   - {name: gevent, pool: gevent, queues: [gevent]}
   - {name: eventlet, pool: eventlet, queues: [eventlet]}
   - {name: solo, pool: solo, queues: [solo]}

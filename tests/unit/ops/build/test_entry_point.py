@@ -43,3 +43,13 @@ def test_refuses_an_old_release_that_would_ignore_a_key(inventory: Inventory, li
     entry_point.check_keys(plain, "r1")
     with pytest.raises(ReleaseError, match=f"does not support {key}\n"):
         entry_point.check_keys(inventory.load(), "r1")
+
+
+def test_refuses_an_old_release_for_the_asyncio_pool(inventory: Inventory) -> None:
+    inventory.nodes("name: n, pool: asyncio")
+    cluster = inventory.load()
+    write_release(cluster.state_dir, "base/asyncio_pool")
+    entry_point.check_keys(cluster, "r1")
+    write_release(cluster.state_dir, "entry")
+    with pytest.raises(ReleaseError, match="has no asyncio pool"):
+        entry_point.check_keys(cluster, "r1")

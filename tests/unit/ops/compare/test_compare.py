@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import json
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 from clusterkit.comparison import app as comparison_app
 from clusterkit.comparison import calls as comparison
 from clusterkit.ops.compare import chart, measure, report, summary, tables, workloads
+from clusterkit.ops.compare.child import Child
 from clusterkit.ops.compare.measurements import Compared, Comparison, Measurement
 from clusterkit.ops.compare.site import page
 from clusterkit.ops.compare.variants import VARIANTS, chosen
@@ -100,6 +102,7 @@ def test_concurrency_is_auto_unless_given() -> None:
         "ppft": 2,
         "prefork": 2,
         "threads": 10,
+        "asyncio": 100,
         "gevent": 100,
         "eventlet": 100,
         "solo": 1,
@@ -205,3 +208,10 @@ def test_the_worker_calls_nothing_that_make_compare_has_not_allowed(
     with pytest.raises(PermissionError):
         comparison_app.call("os:getcwd", [])
     comparison_app._allow.cache_clear()
+
+
+def test_the_async_versions_of_the_workloads_return_the_same_results() -> None:
+    with Child("site", "0", "3") as site:
+        for work in (workloads.crawl(site.read_line(120), 3), workloads.cpu_works(1)[0]):
+            call = work.function, work.calls[0]
+            assert asyncio.run(comparison.invoke_async(*call)) == comparison.invoke(*call)

@@ -173,6 +173,13 @@ def test_other_pools_drop_prefork_options(cluster: Cluster, passwords: Secrets) 
     assert (varied["CLUSTERKIT_POOL"], varied["CLUSTERKIT_CONCURRENCY"]) == ("gevent", "100")
 
 
+def test_the_asyncio_pool_is_celerys_custom_pool(cluster: Cluster, passwords: Secrets) -> None:
+    nodes = tuple(node.model_copy(update={"pool": "asyncio"}) for node in cluster.worker_nodes)
+    found = plan(cluster.model_copy(update={"worker_nodes": nodes}), passwords)["worker-io"].environment
+    assert found["CLUSTERKIT_POOL"] == "custom"
+    assert found["CELERY_CUSTOM_WORKER_POOL"] == "clusterkit.runtime.base.asyncio_pool:TaskPool"
+
+
 def test_services_use_host_names_and_one_name_for_all_brokers(planned: dict[str, Service]) -> None:
     for name, role in (("worker-io", "worker"), ("scheduler", "scheduler"), ("flower", "flower")):
         file = planned[name].files[f"{role}/cluster.json"]

@@ -38,6 +38,20 @@ def test_error_lists_unknown_and_available_queues() -> None:
     assert "add compute, nights, others to the inventory's queues (default, cpu, io)" in refused.next_step
 
 
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_refuses_async_tasks_for_the_queues_of_a_greenlet_pool(pool: str) -> None:
+    green = CLUSTER.worker_nodes[0].model_copy(
+        update={"name": "n", "pool": pool, "queues": ("default", "io")}
+    )
+    cluster = CLUSTER.model_copy(update={"worker_nodes": (*CLUSTER.worker_nodes, green)})
+    tasks = {"a": None, "b": "cpu", "c": "io"}
+    assert refusal(CLUSTER, {"tasks": tasks, "async": tasks}) is None
+    assert str(refusal(cluster, {"tasks": tasks, "async": tasks})).splitlines()[1:] == [
+        f"  a: queue default, worker node n ({pool})",
+        f"  c: queue io, worker node n ({pool})",
+    ]
+
+
 def test_lists_overridden_settings_in_one_message() -> None:
     settings = {
         "task_default_queue": ["default", "that of the inventory"],

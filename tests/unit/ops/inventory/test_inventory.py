@@ -268,7 +268,8 @@ def test_home_is_relative_to_the_checkout(inventory: Inventory) -> None:
 
 
 @pytest.mark.parametrize(
-    ("pool", "auto"), [("prefork", 4), ("threads", 20), ("gevent", 100), ("eventlet", 100), ("solo", 1)]
+    ("pool", "auto"),
+    [("prefork", 4), ("threads", 20), ("asyncio", 100), ("gevent", 100), ("eventlet", 100), ("solo", 1)],
 )
 def test_auto_concurrency_depends_on_the_pool(inventory: Inventory, pool: str, auto: int) -> None:
     inventory.nodes(f"name: n, pool: {pool}, queues: [cpu, io, default], concurrency: auto")
@@ -788,11 +789,14 @@ NODE_MISTAKES = {
     ),
     "a misspelt pool": (
         f"name: n, {NODE}, pool: geven",
-        "pool: must be one of prefork, threads, gevent, eventlet, solo; got 'geven'. Did you mean 'gevent'?",
+        (
+            "pool: must be one of prefork, threads, asyncio, gevent, eventlet, solo; got 'geven'."
+            " Did you mean 'gevent'?"
+        ),
     ),
     "a pool that Celery does not have": (
         f"name: n, {NODE}, pool: xyz",
-        "pool: must be one of prefork, threads, gevent, eventlet, solo; got 'xyz'",
+        "pool: must be one of prefork, threads, asyncio, gevent, eventlet, solo; got 'xyz'",
     ),
     "a bad name": (
         f"name: my node, {NODE}",

@@ -261,9 +261,7 @@ async def stream(_: int = 0) -> AsyncIterator[None]:
     yield
 
 
-@pytest.mark.parametrize(
-    ("function", "kind"), [(fetch, "async def"), (pages, "generator"), (stream, "async generator")]
-)
+@pytest.mark.parametrize(("function", "kind"), [(pages, "generator"), (stream, "async generator")])
 def test_tasks_whose_body_would_never_run_are_refused_by_name(app: Celery, function: Any, kind: str) -> None:
     retry = {"autoretry_for": (OSError,)}
     variants: dict[str, dict[str, Any]] = {
@@ -283,6 +281,32 @@ def test_tasks_whose_body_would_never_run_are_refused_by_name(app: Celery, funct
     assert named == [f"{name}: {kind}" for name in sorted([*variants, "class", "call"])]
 
 
+def test_async_tasks_are_listed_with_their_queues(app: Celery) -> None:
+    app.task(name="plain", shared=False)(fetch)
+    app.task(name="wrapped", shared=False, queue="io", pydantic=True, autoretry_for=(OSError,))(fetch)
+    app.task(name="sync", shared=False)(work)
+    assert manifest(app)["async"] == {"plain": None, "wrapped": "io"}
+
+
+def test_an_async_pydantic_task_that_was_built_too_early_is_refused(app: Celery) -> None:
+    del app.task(name="early", shared=False, pydantic=True)(fetch).run.around
+    with pytest.raises(BadInputError, match="before the app was configured: early"):
+        manifest(app)
+
+
+def test_an_async_call_method_is_refused(app: Celery) -> None:
+    app.register_task(type("Own", (Task,), {"name": "call", "run": work, "__call__": fetch}))
+    with pytest.raises(BadInputError, match="call: async def __call__"):
+        manifest(app)
+
+
+def test_async_tasks_are_refused_in_degraded_mode(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    app.task(name="waits", shared=False)(fetch)
+    monkeypatch.setattr("clusterkit.runtime._compat.versions.DEGRADED", True)
+    with pytest.raises(BadInputError, match=r"need a tested version of Celery.*: waits"):
+        manifest(app)
+
+
 def test_wrappers_that_run_the_coroutine_are_accepted(app: Celery) -> None:
     @functools.wraps(fetch)
     def wrapper() -> None:
@@ -293,3 +317,4 @@ def test_wrappers_that_run_the_coroutine_are_accepted(app: Celery) -> None:
     app.task(name="asgiref", shared=False)(functools.wraps(fetch)(async_to_sync(fetch)))
     app.task(name="base", shared=False, base=base)(fetch)
     assert manifest(app)["tasks"].keys() >= {"wrapper", "asgiref", "base"}
+    assert not manifest(app)["async"]

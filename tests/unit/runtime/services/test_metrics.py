@@ -96,6 +96,13 @@ def test_reports_a_node_that_is_down_or_misses_a_queue(monkeypatch: pytest.Monke
     assert found["clusterkit_node_consuming", ("io@h1",)] == 0
 
 
+def test_reports_the_blocked_time_only_of_a_node_with_an_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_loop = Report("asyncio", "r1", 4, 0, ("io",), final=False, tasks={}, blocked=1.5)
+    found = samples(monkeypatch, {"io@h1": with_loop, "cpu@h1": report(0, "cpu")})
+    blocked = {labels[0]: value for (name, labels), value in found.items() if "loop_blocked" in name}
+    assert blocked == {"io@h1": 1.5}
+
+
 def test_buckets_add_up_to_the_count(monkeypatch: pytest.MonkeyPatch) -> None:
     found = samples(monkeypatch, {"io@h1": report(3, "io")})
     labels, name = ("io@h1", "io@h1", "shop.pay"), "clusterkit_task_wait_seconds"

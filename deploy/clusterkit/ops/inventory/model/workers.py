@@ -15,7 +15,7 @@ from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.inventory.yaml_source import describe_value
 from clusterkit.runtime._config.profiles import PROFILES
 
-Pool = Literal["prefork", "threads", "gevent", "eventlet", "solo"]
+Pool = Literal["prefork", "threads", "asyncio", "gevent", "eventlet", "solo"]
 POOLS: Final[tuple[Pool, ...]] = get_args(Pool)
 ProfileName = Literal["default", "throughput", "long-tasks"]
 DEFAULT_PROFILE: Final[ProfileName] = "default"
@@ -97,10 +97,11 @@ class AutoConcurrency(Model):
 
 
 #: Prefork: one process per core. Threads: five per core, the default of ThreadPoolExecutor in Python 3.5
-#: to 3.7. Greenlets are I/O-bound, so their number does not depend on the cores.
+#: to 3.7. Coroutines and greenlets are I/O-bound, so their number does not depend on the cores.
 AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
     "prefork": AutoConcurrency(per_core=1, plus=0),
     "threads": AutoConcurrency(per_core=5, plus=0),
+    "asyncio": AutoConcurrency(per_core=0, plus=100),
     "gevent": AutoConcurrency(per_core=0, plus=100),
     "eventlet": AutoConcurrency(per_core=0, plus=100),
     "solo": AutoConcurrency(per_core=0, plus=1),
@@ -118,16 +119,17 @@ class WorkerNode(Model):
     """Node name. The Celery node name is `name@host`."""
 
     pool: Pool = "prefork"
-    """Celery execution pool: `prefork` (processes), `threads`, `gevent` (greenlets), `eventlet` (deprecated)
-    or `solo` (one task at a time, in the main process)."""
+    """Celery execution pool: `prefork` (processes), `threads`, `asyncio` (many `async def` tasks on one event
+    loop), `gevent` (greenlets), `eventlet` (deprecated) or `solo` (one task at a time, in the main
+    process)."""
 
     queues: Names = Field(default=(), min_length=1)
     """Queues to consume from. Each must be defined in the top-level `queues`, if any. Default: all."""
 
     concurrency: Concurrency = "auto"
     """Number of concurrent tasks (slots) on each host. `auto` means one per core for prefork, five per core
-    for threads and 100 for gevent and eventlet, regardless of memory. The solo pool always has one. With
-    limits such as `{min: 2, max: 16, target_wait: 5}`, the node adjusts its own concurrency."""
+    for threads and 100 for asyncio, gevent and eventlet, regardless of memory. The solo pool always has one.
+    With limits such as `{min: 2, max: 16, target_wait: 5}`, the node adjusts its own concurrency."""
 
     hosts: Names = Field(default=(), min_length=1)
     """Hosts to run the node on, from the `workers` group. Default: all of them."""
@@ -143,12 +145,13 @@ class WorkerNode(Model):
     values spread tasks more evenly; higher values save broker round trips. Prefork only. Default: 0.1."""
 
     time_limit: int = Field(default=3_600, ge=1)
-    """Hard time limit per task, in seconds. Only prefork and gevent enforce it. RabbitMQ's `consumer_timeout`
-    is derived from this limit. Default: 3600 (60 with the `throughput` profile, 86400 with `long-tasks`)."""
+    """Hard time limit per task, in seconds. Only prefork and gevent enforce it for every task; the other
+    pools enforce it for `async def` tasks. RabbitMQ's `consumer_timeout` is derived from this limit. Default:
+    3600 (60 with the `throughput` profile, 86400 with `long-tasks`)."""
 
     soft_time_limit: int | None = Field(default=None, ge=1)
     """Seconds after which `SoftTimeLimitExceeded` is raised in a task, so that it can clean up. Must be less
-    than `time_limit`. Only prefork enforces it."""
+    than `time_limit`. Only prefork enforces it for every task; other pools cancel `async def` tasks."""
 
     task_events: bool = True
     """Send task events, which Flower and `make cluster-tune` need. Turning them off speeds up short tasks;

@@ -1,0 +1,197 @@
+"""The one asyncio event loop of a process. It runs in its own thread, and other threads wait for it.
+
+A second thread reports a task that blocks the loop. That needs asyncio's private ``Handle._context``, which
+has no public accessor before Python 3.12.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import queue
+import sys
+import threading
+import time
+import traceback
+from collections import deque
+from contextvars import ContextVar, copy_context
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.utils.log import get_logger
+
+from clusterkit.runtime._config.counters import counters
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from types import FrameType
+
+logger = get_logger(__name__)
+
+#: Seconds between checks of the loop, and between samples of a loop that does not answer. A callback is
+#: reported if two samples in a row find it, so every block of a second is.
+_CHECK_INTERVAL, _SAMPLE_INTERVAL = 0.4, 0.25
+#: The innermost frames that are logged for a blocked loop.
+_FRAMES: Final = 8
+#: The task that the current context belongs to, as ``name[id]``.
+_owner: Final[ContextVar[str]] = ContextVar("clusterkit_owner")
+
+
+class EventLoop:
+    """A running event loop. Use `get` instead of creating one."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.new_event_loop()
+        self._calls: deque[Callable[[], Any]] = deque()
+        self._is_woken = False
+        self._blocked_since: float | None = None
+        self._thread = threading.Thread(target=self._run, name="asyncio", daemon=True)
+        counters.loop_blocked(0)  # Prometheus misses the first increase of a counter that it has not seen
+        self._thread.start()
+        threading.Thread(target=self._watch, name="asyncio-watcher", daemon=True).start()
+
+    @property
+    def is_current_thread(self) -> bool:
+        """Whether the caller runs on this loop."""
+        return threading.current_thread() is self._thread
+
+    @property
+    def blocked_for(self) -> float:
+        """The seconds for which the loop has not answered; 0 if it answers."""
+        since = self._blocked_since
+        return 0.0 if since is None else time.monotonic() - since
+
+    def call_soon(self, function: Callable[[], Any]) -> None:
+        """Call ``function`` on the loop, in order. A burst of calls wakes the loop only once."""
+        self._calls.append(function)
+        if not self._is_woken:
+            try:
+                self._is_woken = True
+                self.loop.call_soon_threadsafe(self._call_all)
+            except BaseException:  # from a signal handler, as at a soft time limit
+                self._is_woken = False
+                raise
+
+    def _call_all(self) -> None:
+        self._is_woken = False
+        for _ in range(len(self._calls)):
+            self._calls.popleft()()
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        while not self.loop.is_closed():
+            # asyncio stops the loop when a task raises one of these. The task still gets the exception.
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                self.loop.run_forever()
+
+    def _watch(self) -> None:
+        while True:
+            answer, asked = threading.Event(), time.monotonic()
+            self.call_soon(answer.set)
+            previous = reported = None
+            while not answer.wait(_SAMPLE_INTERVAL):
+                self._blocked_since = asked
+                callback, innermost = self._sample()
+                if callback is not None and callback is previous:  # or the loop is merely busy
+                    counters.loop_blocked(_SAMPLE_INTERVAL)
+                    if callback is not reported:
+                        _report(callback, innermost)
+                        reported = callback
+                previous = callback
+            self._blocked_since = callback = innermost = previous = reported = None  # frames hold task data
+            time.sleep(_CHECK_INTERVAL)
+
+    def _sample(self) -> tuple[FrameType | None, FrameType | None]:
+        """Return the frame in which the loop called its current callback, and the innermost frame."""
+        collects = gc.isenabled()
+        gc.disable()  # a collection inside the next call can deadlock (cpython #106883)
+        try:
+            frame = innermost = sys._current_frames().get(self._thread.ident or 0)
+        finally:
+            if collects:
+                gc.enable()
+        while frame is not None and frame.f_code is not asyncio.Handle._run.__code__:
+            frame = frame.f_back
+        return frame, innermost
+
+
+def _report(callback: FrameType, innermost: FrameType | None) -> None:
+    context = getattr(callback.f_locals.get("self"), "_context", {})
+    logger.warning(
+        "%s blocks the event loop, so no other async task of this process can run;"
+        " await the call, or move it into asyncio.to_thread():\n%s",
+        f"Task {context[_owner]}" if _owner in context else "A callback",
+        "".join(traceback.format_stack(innermost, _FRAMES)).rstrip(),
+    )
+
+
+#: Process id -> its loop. A child keeps its parent's loop: closing it would change the parent's epoll.
+_loops: Final[dict[int, EventLoop]] = {}
+_locks: Final[dict[int, threading.Lock]] = {}
+
+
+def running() -> EventLoop | None:
+    """Return this process's event loop, if it has been started."""
+    return _loops.get(os.getpid())
+
+
+def get() -> EventLoop:
+    """Return this process's event loop. The first call in each process starts it."""
+    pid = os.getpid()
+    if pid not in _loops:
+        with _locks.setdefault(pid, threading.Lock()):
+            if pid not in _loops:
+                _loops[pid] = EventLoop()
+    return _loops[pid]
+
+
+def is_in_coroutine() -> bool:
+    """Return whether any event loop is running in the caller's thread."""
+    return asyncio._get_running_loop() is not None
+
+
+class Waiter:
+    """Runs one ``coroutine`` on the loop, in a copy of the caller's context, for a thread that waits for it.
+
+    ``owner`` names the task in the log. Putting anything into ``wakeups`` ends a `wait` early.
+    """
+
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Any], owner: str, wakeups: queue.SimpleQueue[Any] | None = None
+    ) -> None:
+        self.context = copy_context()
+        self.context.run(_owner.set, owner)
+        self.is_done = False
+        self._coroutine, self._wakeups, self._loop = coroutine, wakeups or queue.SimpleQueue(), get()
+        self._task: asyncio.Task[Any] | None = None
+
+    def start(self) -> None:
+        """Schedule the coroutine."""
+        self._loop.call_soon(self._create_task)
+
+    def _create_task(self) -> None:
+        self._task = self._loop.loop.create_task(self._coroutine, context=self.context)
+        self._task.add_done_callback(self._finish)
+
+    def _finish(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled():
+            task.exception()  # if the waiting thread has given up, asyncio would log it as never retrieved
+        self.is_done = True
+        self._wakeups.put(None)
+
+    def cancel(self, reason: str) -> None:
+        """Raise ``CancelledError(reason)`` in the coroutine, at the earliest at its first ``await``."""
+        self._loop.call_soon(lambda: self._task and self._loop.loop.call_soon(self._task.cancel, reason))
+
+    def wait(self, seconds: float | None = None) -> bool:
+        """Wait for up to ``seconds`` (None: without limit), and return whether the coroutine has ended."""
+        if not self.is_done:
+            with contextlib.suppress(queue.Empty):
+                self._wakeups.get(timeout=None if seconds is None else max(seconds, 0))
+        return self.is_done
+
+    def result(self) -> Any:
+        """Return the result of the finished coroutine, or raise its exception."""
+        assert self._task is not None  # noqa: S101 - it has ended
+        return self._task.result()

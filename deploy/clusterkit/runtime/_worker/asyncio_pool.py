@@ -1,0 +1,73 @@
+"""The pool `asyncio`: one event loop for hundreds of async tasks, each with a thread that waits for it."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any
+
+from celery.concurrency import thread
+
+from clusterkit.runtime._compat import event_loop, task_log
+from clusterkit.runtime._config.app_choices import KEPT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class TaskPool(thread.TaskPool):
+    """Celery's thread pool, tuned for many threads. `coroutines` runs the tasks on the loop.
+
+    Each system call hands the GIL to another thread, which costs more than the call. The "received" and
+    "succeeded" log lines are therefore collected, and written once per iteration of the worker's main loop.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._received: list[str] = []
+        self._succeeded: list[str] = []
+        self._lock = threading.Lock()
+        # Otherwise Celery creates a backend and a connection for each thread.
+        if "result_backend" not in self.app.conf.get(KEPT, ()):
+            self.app.conf.result_backend_thread_safe = True
+
+    def on_start(self) -> None:
+        """Start all threads and the event loop. ``asyncio.to_thread`` may use one more thread per slot."""
+        super().on_start()
+        # Now, because starting a thread blocks the main loop, and may exceed the host's limit of threads.
+        started = threading.Event()
+        try:
+            for _ in range(self.limit):
+                self.executor.submit(started.wait)
+        finally:
+            started.set()
+        event_loop.get().loop.set_default_executor(ThreadPoolExecutor(self.limit, "to_thread"))
+
+    def register_with_event_loop(self, hub: Any) -> None:
+        """Start collecting log lines, which the worker's main loop ``hub`` writes."""
+        task_log.received.held, task_log.succeeded.held = self._received, self._succeeded
+        hub.on_tick.add(self._write_all)
+
+    def on_apply(self, target: Callable[..., Any], args: Any = (), *more: Any, **options: Any) -> Any:
+        """Queue a task for the next free thread."""
+        return super().on_apply(self._run, (target, *args), *more, **options)
+
+    def on_close(self) -> None:
+        """Stop collecting log lines, because the main loop does not run during a shutdown."""
+        task_log.received.held = task_log.succeeded.held = None
+        self._write_all()
+
+    def _run(self, target: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._write(self._received)  # before the task can log anything, or crash the process
+        return target(*args, **kwargs)
+
+    def _write_all(self) -> None:
+        self._write(self._received)
+        self._write(self._succeeded)
+
+    def _write(self, held: list[str]) -> None:
+        if held:
+            with self._lock:
+                lines = held.copy()
+                del held[: len(lines)]  # other threads may have added more
+            task_log.write(lines)

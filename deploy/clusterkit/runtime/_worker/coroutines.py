@@ -1,0 +1,294 @@
+"""Runs `async def` tasks (docs/howto/async.md, docs/decisions/0027).
+
+Celery's tracer runs in a process or thread of the pool, as for any task. Only the coroutine runs on the
+process's event loop, and the tracer waits for it. Signal receivers, task handlers and result writes may
+therefore block without delaying other coroutines.
+
+The prefork pool enforces time limits and terminates tasks with signals, which interrupt the wait. On the
+other pools, `Request` and `Job` do the same without signals.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+import os
+import queue
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Final
+
+import celery.worker.request
+from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded, TaskPredicate
+from celery.utils.log import get_logger
+from kombu.utils.imports import symbol_by_name
+
+from clusterkit.runtime._compat import apps, async_tasks, event_loop, registry, versions
+from clusterkit.runtime._compat.internals import exception_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from billiard.einfo import ExceptionInfo
+    from celery import Celery
+    from celery.worker import WorkController
+
+logger = get_logger(__name__)
+
+#: Seconds that a coroutine gets to clean up after its hard time limit, or after it was terminated.
+GRACE: Final = 5.0
+#: Seconds of a blocked loop after which a hard time limit ends the process; as for the watchdog.
+HUNG_AFTER: Final = 40.0
+_HARD_LIMIT: Final = "hard time limit exceeded"
+_TERMINATED: Final = "terminated"
+
+#: The run that the current context belongs to.
+_current: Final[ContextVar[_Run]] = ContextVar("clusterkit_run")
+#: The attribute ``job`` is the latest `Job` of this pool thread.
+_thread: Final = threading.local()
+
+
+def attach(app: Celery, worker: WorkController) -> None:
+    """Prepare the async tasks of ``app`` for the pool of ``worker``. Call this before the pool starts."""
+    pool = worker.pool_cls
+    for task in app.tasks.values():
+        if prepare(task, is_green=pool.is_green) and not (pool.uses_semaphore or pool.is_green):
+            limits = {"default_limits": (worker.time_limit, worker.soft_time_limit)}
+            own = symbol_by_name(task.Request)
+            task.Request = type(own.__name__, (apps.with_own(own, Request),), limits)
+
+
+def prepare(task: Any, *, is_green: bool = False) -> bool:
+    """Make Celery's tracer run the coroutine of ``task``. Return whether the task has one.
+
+    A direct call, as in ``await task(1)``, still returns the coroutine.
+    """
+    if hasattr(task, "clusterkit_awaits"):
+        return True
+    if versions.DEGRADED or not async_tasks.is_async(task, decorated=True):
+        return False
+    if not async_tasks.is_replaceable(task):  # a release with such a task is refused
+        return False
+    registry.apply(registry.Role.ASYNC_TASKS)
+    async_tasks.share_requests(task)
+    async_tasks.replace_function(task, _awaiting(task, async_tasks.function_of(task), is_green=is_green))
+    task.run, task.retry = _reporting_stops(task.run), _deferring(task, task.retry)
+    task.clusterkit_awaits = True
+    return True
+
+
+class _Stop(BaseException):
+    """Carries the end of a stopped task past ``autoretry_for``, which may catch any ``Exception``."""
+
+
+class StoppedError(Reject):
+    """Tells Celery's tracer to store no outcome for a task that was terminated or hit its hard limit."""
+
+
+def _reporting_stops(run: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(run)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return run(*args, **kwargs)
+        except _Stop as stop:
+            raise StoppedError(str(stop), requeue=True) from None
+
+    return call
+
+
+def _awaiting(task: Any, function: Callable[..., Any], *, is_green: bool) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        result = function(*args, **kwargs)
+        request, outer = task.request, _current.get(None)
+        is_recursive = outer is not None and outer.request.id == request.id
+        if type(result) is not CoroutineType or request.called_directly or is_recursive:
+            return result
+        if is_green:
+            result.close()
+            raise TypeError(
+                f"{task.name} is an async task, which the gevent and eventlet pools cannot run;"
+                " send it to a queue of a node with `pool: asyncio`"
+            )
+        return _Run(task, request).complete(result)
+
+    return call
+
+
+def _deferring(task: Any, retry: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap ``task.retry`` so that the pool's thread publishes the retry, and the loop need not wait."""
+
+    @functools.wraps(retry)
+    def call(*args: Any, **options: Any) -> Any:
+        request, run = task.request, _current.get(None)
+        if request.is_eager or not (run and run.request is request and run.may_defer()):
+            return retry(*args, **options)
+        request.is_eager = True  # Celery then prepares the message, but does not publish it
+        try:
+            return run.defer(retry(*args, **options))
+        except Retry as error:
+            run.defer(error)
+            raise
+        finally:
+            request.is_eager = False
+
+    return call
+
+
+class Job:
+    """The time limits of one task in a thread, in seconds, and the means to stop its coroutine."""
+
+    def __init__(self, task_id: str, hard: float | None = None, soft: float | None = None) -> None:
+        now = time.monotonic()
+        self.id, self.hard, self.soft = task_id, hard, soft
+        self.hard_at, self.soft_at = now + (hard or math.inf), now + (soft or math.inf)
+        #: Why the task must stop, if it must.
+        self.stop = ""
+        self.wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    def terminate(self) -> None:
+        """Make the waiting thread cancel the coroutine."""
+        self.stop = _TERMINATED
+        self.wakeups.put(None)
+
+
+class _Run:
+    """One execution of an async task."""
+
+    def __init__(self, task: Any, request: Any) -> None:
+        self.request, self._task, self._name = request, task, f"{task.name}[{request.id}]"
+        job = getattr(_thread, "job", None)
+        self._job: Job = job if job and job.id == request.id and not request.is_eager else Job(request.id)
+        self._retries: list[Any] = []
+        self._is_waiting = False
+
+    def may_defer(self) -> bool:
+        return self._is_waiting and event_loop.get().is_current_thread
+
+    def defer(self, retry: Retry) -> Retry:
+        if retry.is_eager:
+            retry.is_eager = False
+            self._retries.append(retry.sig)
+        return retry
+
+    def _enter(self) -> None:
+        _current.set(self)
+        async_tasks.inherit(self._task)
+
+    def complete(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run ``coroutine``, publish the retry that it asked for, and return or raise its outcome."""
+        if event_loop.is_in_coroutine():  # as with `apply()` in an async task: a loop cannot wait for itself
+            context = copy_context()
+            context.run(self._enter)
+            with ThreadPoolExecutor(1) as other:
+                return other.submit(context.run, asyncio.run, coroutine).result()
+        if self._job.stop:
+            coroutine.close()
+            raise _Stop(self._job.stop)
+        waiter = event_loop.Waiter(coroutine, self._name, self._job.wakeups)
+        waiter.context.run(self._enter)
+        self._is_waiting = True
+        try:
+            soft_limit = self._wait(waiter)
+        finally:
+            self._is_waiting = False
+        for signature in self._retries:
+            try:
+                signature.apply_async()
+            except Exception as error:
+                raise Reject(error, requeue=False) from error  # as in `Task.retry`
+        try:
+            return waiter.result()
+        except asyncio.CancelledError as error:
+            if soft_limit:
+                raise soft_limit from error
+            raise
+        except ExceptionGroup as group:  # a TaskGroup wraps the Retry, Ignore or Reject of its child
+            if all(isinstance(one, TaskPredicate) for one in group.exceptions):
+                raise group.exceptions[0] from None
+            raise
+
+    def _wait(self, waiter: event_loop.Waiter) -> SoftTimeLimitExceeded | None:
+        """Start the coroutine and wait for its end. Return the error of a soft time limit that expired."""
+        job = self._job
+        try:
+            try:
+                waiter.start()
+                self._wait_until(waiter, min(job.soft_at, job.hard_at))
+                if not waiter.is_done:
+                    logger.warning("Soft time limit (%ss) exceeded for %s", job.soft, self._name)
+                    raise SoftTimeLimitExceeded(job.soft)  # noqa: TRY301 - prefork raises it from a signal
+            except SoftTimeLimitExceeded as error:
+                waiter.cancel("soft time limit exceeded")
+                self._wait_until(waiter, job.hard_at)
+                return error
+        except BaseException as error:  # also the SystemExit of a pool process that is terminated
+            waiter.cancel(job.stop or _TERMINATED)
+            self._wait_for_cleanup(waiter, is_hard_limit=isinstance(error, _Stop) and job.stop == _HARD_LIMIT)
+            raise
+        return None
+
+    def _wait_until(self, waiter: event_loop.Waiter, deadline: float) -> None:
+        job = self._job
+        while not (job.stop or waiter.is_done) and (left := deadline - time.monotonic()) > 0:
+            waiter.wait(min(left, threading.TIMEOUT_MAX) if left < math.inf else None)
+        if not (job.stop or waiter.is_done) and deadline == job.hard_at:
+            job.stop = _HARD_LIMIT
+        if job.stop:
+            raise _Stop(job.stop)
+
+    def _wait_for_cleanup(self, waiter: event_loop.Waiter, *, is_hard_limit: bool) -> None:
+        loop, deadline = event_loop.get(), time.monotonic() + GRACE
+        while not waiter.wait(min(GRACE, 1.0)):
+            if is_hard_limit and loop.blocked_for > HUNG_AFTER:
+                # Otherwise every later task would time out too, until it is dead-lettered.
+                logger.critical("Task %s cannot be cancelled: the event loop hangs; exiting", self._name)
+                os._exit(os.EX_SOFTWARE)
+            if time.monotonic() > deadline and not (is_hard_limit and loop.blocked_for):
+                logger.warning("Task %s is still running %g s after it was cancelled", self._name, GRACE)
+                return
+
+
+class Request(celery.worker.request.Request):
+    """The request of an async task on the asyncio, threads or solo pool. It can cancel the coroutine."""
+
+    #: The node's hard and soft time limit.
+    default_limits: tuple[float | None, float | None] = (None, None)
+    _job: Job | None = None
+
+    def on_accepted(self, pid: int, time_accepted: float) -> None:
+        """Start the time limits. The pool calls this in the thread that is about to run the task."""
+        of_task = self.task.time_limit, self.task.soft_time_limit
+        hard, soft = (
+            call or task or node
+            for call, task, node in zip(self.time_limits, of_task, self.default_limits, strict=True)
+        )
+        self._job = _thread.job = Job(self.id, hard, soft)
+        super().on_accepted(pid, time_accepted)
+
+    def terminate(self, pool: Any, *args: Any, **options: Any) -> None:
+        """Cancel the coroutine, now or when it starts, and report the task as revoked."""
+        del pool
+        super().terminate(self, *args, **options)
+
+    def cancel(self, pool: Any, *args: Any, **options: Any) -> None:
+        """Cancel the coroutine, because its message is redelivered."""
+        del pool
+        super().cancel(self, *args, **options)
+
+    def terminate_job(self, _pid: int, _signal: int | None = None) -> None:
+        """Stop the running task. Celery calls this on the object that it takes to be the pool."""
+        if self._job:
+            self._job.terminate()
+
+    def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
+        """Handle a failed task. A terminated task has already been reported."""
+        if not (self._job and isinstance(exception_of(exc_info), StoppedError)):
+            return super().on_failure(exc_info, *args, **options)
+        if self._job.stop == _HARD_LIMIT:
+            self.on_timeout(False, self._job.hard)  # noqa: FBT003 - Celery's signature
+        return None

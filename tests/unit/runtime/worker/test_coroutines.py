@@ -1,0 +1,375 @@
+"""`async def` tasks on the pools that run tasks in the main process. `test_async.py` covers prefork."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+import time
+import uuid
+from contextlib import ExitStack
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+import celery
+import celery.worker.consumer
+import pytest
+from celery import Celery, current_task
+from celery.concurrency import gevent, solo, thread
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.worker import state
+from fuzz import Fuzzed
+from kombu.transport import memory, virtual
+from pydantic import BaseModel
+from workernode import Node
+
+from clusterkit.runtime._compat import event_loop
+from clusterkit.runtime._config.counters import counters
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._worker import asyncio_pool, coroutines
+from clusterkit.runtime._worker.consumer import Consumer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+TIMEOUT = 60
+POOLS = {"asyncio": asyncio_pool.TaskPool, "threads": thread.TaskPool, "solo": solo.TaskPool}
+every_pool = pytest.mark.parametrize("pool", POOLS)
+
+
+class Worker:
+    """Starts a node whose only task is a given function."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self.app = protect(
+            Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False)
+        )
+
+    def start(self, function: Any, pool: str = "asyncio", slots: int = 2, **options: Any) -> Worker:
+        consumer = options.pop("consumer", Consumer)
+        self.task = self.app.task(function, name="unit.own", shared=False, **options)
+        self.node = Node(self.app, POOLS[pool], consumer, slots)
+        self._stack.enter_context(self.node.activated())
+        return self
+
+    def send(self, *args: Any, **headers: Any) -> str:
+        task_id = str(uuid.uuid4())
+        body = json.dumps([args, {}, {}]).encode()
+        self.node.receive(Fuzzed({"task": "unit.own", "id": task_id, **headers}, body))
+        return task_id
+
+    def run(self, *args: Any, **headers: Any) -> tuple[str, Any]:
+        """Run the task; return how its message was settled, and its result or exception."""
+        task_id = self.send(*args, **headers)
+        return self.node.outcome(self.node.number), self.app.AsyncResult(task_id).result
+
+
+@pytest.fixture
+def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
+    monkeypatch.setattr(memory.Transport, "global_state", virtual.BrokerState())
+    monkeypatch.setattr(counters, "blocked", 0.0)
+    with ExitStack() as stack:
+        stack.callback(state.reset_state)
+        yield Worker(stack)
+
+
+@pytest.fixture
+def published(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
+    """For each published retry: its number, and whether the event loop had to wait for the publish."""
+    found: list[tuple[int, bool]] = []
+
+    def publish(*_: Any, retries: int, **__: Any) -> None:
+        found.append((retries, event_loop.is_in_coroutine()))
+
+    monkeypatch.setattr(celery.Task, "apply_async", publish)
+    return found
+
+
+class Hang:
+    """A coroutine function, `run`, that waits until it is cancelled."""
+
+    def __init__(self) -> None:
+        self.started, self.cancelled = threading.Event(), threading.Event()
+
+        async def run() -> None:
+            self.started.set()
+            try:
+                await asyncio.sleep(TIMEOUT)
+            except asyncio.CancelledError:
+                self.cancelled.set()
+                raise
+
+        self.run = run
+
+
+def until(condition: Callable[[], Any]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+@every_pool
+def test_tasks_share_one_loop(worker: Worker, pool: str) -> None:
+    async def loop_id() -> int:
+        await asyncio.sleep(0)
+        return id(asyncio.get_running_loop())
+
+    worker.start(loop_id, pool)
+    assert worker.run() == worker.run() == ("ack", id(event_loop.get().loop))
+
+
+def test_the_request_follows_the_coroutine_into_child_tasks_and_threads(worker: Worker) -> None:
+    count = 50
+    everyone = asyncio.Barrier(count)
+
+    async def ids(task: Any) -> list[str]:
+        async def child() -> Any:
+            return task.request.id
+
+        await everyone.wait()
+        found = await asyncio.gather(child(), asyncio.to_thread(lambda: current_task.request.id))
+        return [task.request.id, *found]
+
+    worker.start(ids, slots=count, bind=True)
+    sent = [worker.send() for _ in range(count)]
+    assert {worker.node.outcome(number + 1) for number in range(count)} == {"ack"}
+    assert [worker.app.AsyncResult(one).result for one in sent] == [[one] * 3 for one in sent]
+    assert not current_task
+
+
+@pytest.mark.parametrize("way", ["retry", "child", "autoretry", "no throw"])
+def test_a_retry_is_published_once_and_not_on_the_loop(worker: Worker, published: Any, way: str) -> None:
+    async def retry(task: Any) -> None:
+        await asyncio.sleep(0)
+        if way == "autoretry":
+            raise OSError
+        task.retry(throw=way != "no throw")
+
+    async def parent(task: Any) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(retry(task))
+
+    worker.start(parent if way == "child" else retry, bind=True, autoretry_for=(OSError,))
+    task_id = worker.send()
+    assert worker.node.outcome(1) == "ack"
+    assert worker.app.AsyncResult(task_id).state == ("SUCCESS" if way == "no throw" else "RETRY")
+    assert published == [(1, False)]
+
+
+def test_the_last_retry_fails_with_the_tasks_error(worker: Worker, published: Any) -> None:
+    async def retry(task: Any) -> None:
+        raise task.retry(exc=OSError("down"))
+
+    _, error = worker.start(retry, bind=True, max_retries=1).run(retries=1)
+    assert (type(error), published) == (OSError, [])
+
+
+class Point(BaseModel):
+    """An argument and a result."""
+
+    x: int
+    y: int = 0
+
+
+@pytest.mark.parametrize("bind", [False, True])
+def test_pydantic_converts_the_argument_and_the_result(worker: Worker, bind: bool) -> None:
+    async def double(point: Point) -> Point:
+        return Point(x=2 * point.x)
+
+    async def bound(_: Any, point: Point) -> Point:
+        return await double(point)
+
+    options: dict[str, Any] = {"autoretry_for": (OSError,), "pydantic_dump_kwargs": {"exclude": {"y"}}}
+    worker.start(bound if bind else double, bind=bind, pydantic=True, **options)
+    assert worker.run({"x": 2}) == ("ack", {"x": 4})
+
+
+@pytest.mark.parametrize("error", [ValueError, SystemExit, KeyboardInterrupt, asyncio.CancelledError])
+def test_any_exception_fails_the_task_and_the_loop_survives(worker: Worker, error: Any) -> None:
+    async def fail(really: bool) -> str:
+        if really:
+            raise error
+        return "alive"
+
+    fate, result = worker.start(fail).run(True)
+    assert fate == "ack"
+    assert error.__name__ in repr(result)
+    assert worker.run(False) == ("ack", "alive")
+
+
+@every_pool
+def test_the_soft_limit_cancels_the_coroutine(worker: Worker, pool: str) -> None:
+    fate, error = worker.start(Hang().run, pool, soft_time_limit=0.05).run()
+    assert (fate, type(error)) == ("ack", SoftTimeLimitExceeded)
+
+
+def test_a_coroutine_may_return_a_result_after_its_soft_limit(worker: Worker) -> None:
+    async def partial() -> str:
+        try:
+            await asyncio.sleep(TIMEOUT)
+        except asyncio.CancelledError:
+            await asyncio.sleep(0)
+        return "partial"
+
+    assert worker.start(partial).run(timelimit=[None, 0.5]) == ("ack", "partial")
+
+
+@every_pool
+def test_the_hard_limit_requeues_the_message_without_a_retry(
+    worker: Worker, published: Any, pool: str
+) -> None:
+    task_id = worker.start(Hang().run, pool, time_limit=0.05, autoretry_for=(Exception,)).send()
+    assert (worker.node.outcome(1), published) == ("requeue", [])
+    until(lambda: isinstance(worker.app.AsyncResult(task_id).result, TimeLimitExceeded))
+
+
+def test_a_coroutine_that_ignores_cancellation_loses_its_slot(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(coroutines, "GRACE", 0.01)
+    release = asyncio.Event()
+
+    async def stubborn() -> None:
+        try:
+            await release.wait()
+        finally:
+            await release.wait()
+
+    assert worker.start(stubborn, time_limit=0.5).run()[0] == "requeue"
+    event_loop.get().call_soon(release.set)
+    assert "is still running" in caplog.text
+
+
+def test_the_node_exits_if_the_loop_hangs_past_a_hard_limit(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exited = threading.Event()
+    monkeypatch.setattr(coroutines, "HUNG_AFTER", 0.1)
+    monkeypatch.setattr("os._exit", lambda _: exited.set())
+
+    async def block() -> None:
+        exited.wait(TIMEOUT)
+
+    worker.start(block, time_limit=0.5).run()
+    assert exited.is_set()
+
+
+@pytest.mark.parametrize("pool", ["asyncio", "threads"])
+@pytest.mark.parametrize("consumer", [Consumer, celery.worker.consumer.Consumer], ids=["kit", "stock"])
+def test_terminate_cancels_the_coroutine(worker: Worker, pool: str, consumer: type) -> None:
+    hang = Hang()
+    task_id = worker.start(hang.run, pool, consumer=consumer).send()
+    assert hang.started.wait(TIMEOUT)
+    state.requests[task_id].terminate(worker.node.pool)
+    assert worker.node.outcome(1) == "ack"
+    worker.node.pool.stop()
+    assert hang.cancelled.is_set()
+    assert worker.app.AsyncResult(task_id).state == "REVOKED"
+
+
+def test_a_cold_shutdown_cancels_running_tasks_and_starts_no_others(worker: Worker) -> None:
+    hang = Hang()
+    worker.start(hang.run, slots=1).send()
+    waiting = state.requests[worker.send()]
+    assert hang.started.wait(TIMEOUT)
+    worker.node.consumer.cancel_active_requests()
+    assert hang.cancelled.wait(TIMEOUT)
+    worker.node.pool.executor.shutdown()
+    assert worker.node.outcome(1, within=0.01) == "nothing"  # the broker redelivers it
+    assert not waiting.time_start
+
+
+def test_a_task_that_blocks_the_loop_is_named_in_the_log(
+    worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def child() -> None:
+        until(lambda: "blocks the event loop" in caplog.text)
+
+    async def parent() -> None:
+        await asyncio.create_task(child())
+
+    task_id = worker.start(parent).send()
+    assert worker.node.outcome(1) == "ack"
+    assert f"Task unit.own[{task_id}] blocks the event loop" in caplog.text
+    assert "in child" in caplog.text
+    assert counters.blocked
+
+
+def test_a_blocking_handler_does_not_stall_other_coroutines(worker: Worker) -> None:
+    second_ran = threading.Event()
+
+    async def step(is_second: bool) -> None:
+        if is_second:
+            second_ran.set()
+
+    entered = threading.Event()
+
+    def on_success(*_: Any) -> None:
+        entered.set()
+        second_ran.wait(2 * TIMEOUT)
+
+    worker.start(step, on_success=on_success).send(False)
+    assert entered.wait(TIMEOUT)
+    worker.send(True)
+    assert second_ran.wait(TIMEOUT)
+
+
+def test_direct_calls_return_the_coroutine_and_eager_calls_run_it(worker: Worker) -> None:
+    async def count(task: Any, way: str) -> Any:
+        if way == "direct":
+            return [await task("done"), await task("done")]
+        return task.apply(("done",)).result if way == "eager" else way
+
+    worker.start(count, bind=True)
+    assert worker.run("direct") == ("ack", ["done", "done"])
+    assert worker.run("eager") == ("ack", "done")
+    assert asyncio.run(worker.task("done")) == worker.task.apply(("done",)).result == "done"
+
+
+context: ContextVar[str] = ContextVar("context", default="outside")
+
+
+class InContext(celery.Task):
+    """Enters a context around the task, as Flask's task class does."""
+
+    def __call__(self) -> Any:
+        """Run the task."""
+        token = context.set("inside")
+        try:
+            return self.run()
+        finally:
+            context.reset(token)
+
+
+class OwnLoop(celery.Task):
+    """The usual workaround for async tasks."""
+
+    def __call__(self) -> Any:
+        """Run the task."""
+        return asyncio.run(self.run())
+
+
+@pytest.mark.parametrize(("base", "expected"), [(InContext, "inside"), (OwnLoop, "outside")])
+def test_a_custom_call_method_keeps_working(worker: Worker, base: type, expected: str) -> None:
+    async def read() -> str:
+        return context.get()
+
+    assert worker.start(read, base=base).run() == ("ack", expected)
+
+
+def test_plain_tasks_are_left_alone(worker: Worker) -> None:
+    def plain() -> str:
+        return "plain"
+
+    assert worker.start(plain).run() == ("ack", "plain")
+    assert not vars(worker.task).keys() & {"run", "retry"}
+    assert not issubclass(worker.task.Request, coroutines.Request)
+
+
+def test_an_async_task_fails_on_a_greenlet_pool(worker: Worker) -> None:
+    task = worker.app.task(Hang().run, name="unit.own", shared=False)
+    controller: Any = type("Controller", (), {"pool_cls": gevent.TaskPool})
+    coroutines.attach(worker.app, controller)
+    assert "gevent and eventlet pools cannot run" in str(task.apply().result)
