@@ -20,6 +20,7 @@ from tests.benchmarks import machine, report, scene
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
 from tests.benchmarks.workloads import (
+    awaits,
     backlog,
     beside,
     broker,
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
     for module in (
-        *(publish, drain, stored, stream, waiting, slow, cpu, latency, mixed, beside, profiles),
+        *(publish, drain, stored, stream, waiting, awaits, slow, cpu, latency, mixed, beside, profiles),
         *(calls, cpumap, watching, steps, broker, nodes, backlog, idle),
     )
 }

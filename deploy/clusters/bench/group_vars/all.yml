@@ -11,6 +11,7 @@ queues:
   drain: {profile: throughput}
   waits: {profile: throughput}
   steady: {}
+  awaits: {}
   mixed: {}
   long: {profile: long-tasks}
 
@@ -23,6 +24,8 @@ worker_nodes:
   - {name: naps-2, pool: gevent, queues: [steady], concurrency: 100}
   - {name: slow-1, pool: gevent, queues: [steady], concurrency: 1000}
   - {name: slow-2, pool: gevent, queues: [steady], concurrency: 1000}
+  - {name: awaits-1, pool: asyncio, queues: [awaits], concurrency: 100}
+  - {name: awaits-2, pool: asyncio, queues: [awaits], concurrency: 100}
   - {name: mixed-1, queues: [mixed], concurrency: 1}
   - {name: mixed-2, queues: [mixed], concurrency: 1}
   - {name: fair-1, queues: [mixed], concurrency: 1, max_wait: 0.02}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from typing import TYPE_CHECKING, Any
@@ -34,6 +35,13 @@ def noop(number: int) -> None:
 def nap(number: int) -> None:
     """Wait 10 ms."""
     time.sleep(work.NAP)
+    marks.here().ran(number)
+
+
+@app.task(queue="awaits")
+async def nap_async(number: int) -> None:
+    """Wait 10 ms on the event loop."""
+    await asyncio.sleep(work.NAP)
     marks.here().ran(number)
 
 
@@ -80,11 +88,15 @@ class Sender:
 
     def one(self, task: str, *arguments: Any) -> None:
         """Publish one task."""
+        if os.environ.get("BENCH_WAY") == "async":
+            task += "_async"
         app.tasks[f"{__name__}.{task}"].apply_async(arguments, **self.options)
 
     def many(self, task: str, arguments: Sequence[tuple[Any, ...]]) -> None:
         """Publish a task for each of ``arguments``."""
         way = os.environ.get("BENCH_WAY")
+        if way == "async":
+            task += "_async"
         if way == "each":
             for each in arguments:
                 self.one(task, *each)
