@@ -14,8 +14,8 @@ from rich.text import Text
 from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.queues.dead_message import HIDDEN, DeadLetter, Reason, Selection, readable
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime._queues.dead_message import HIDDEN, DeadLetter, Reason, Selection, readable
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.drills.publish_log import id_prefix
-from clusterkit.ops.queues.dead_message import DeadLetter
 from clusterkit.ops.queues.transport import Reader, connected, wait_for_others
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime._queues.dead_message import DeadLetter
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

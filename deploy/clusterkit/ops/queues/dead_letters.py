@@ -5,16 +5,10 @@ A command leaves the messages unacknowledged until it has read them all, so that
 
 from __future__ import annotations
 
-import time
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Self
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
 
-import redis.exceptions
-
-from clusterkit.ops.queues.dead_message import DeadLetter, Selection
 from clusterkit.ops.queues.files import Writer
 from clusterkit.ops.queues.transport import (
     Message,
@@ -26,10 +20,9 @@ from clusterkit.ops.queues.transport import (
     wait_for_others,
 )
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, DEATHS, identity
-from clusterkit.runtime._store import rejections, settled
-from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime._queues.dead_message import DeadLetter, Selection
+from clusterkit.runtime._queues.replay import Destination, Report, Results, with_reasons
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -38,19 +31,14 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Iterator
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: The number of rejection records to fetch per request.
-_BATCH: Final = 200
 #: The number of messages to write to a file before acknowledging them.
 _SYNC_EVERY: Final = 500
-_STORE_TIMEOUT: Final = 2.0  # seconds
 _REPORT_EVERY: Final = 100
-
-Report = Callable[[str], None]
 
 
 @dataclass
@@ -79,60 +67,12 @@ def read(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tuple
         wait_for_others(connection, DEAD_LETTERS)
         with Reader(connection, DEAD_LETTERS) as reader:
             matching = filter(selection.matches, map(DeadLetter.of, reader.messages(reader.ready)))
-            for dead in _with_reasons(cluster, matching, warn):
+            for dead in with_reasons(_file(cluster), matching, warn):
                 yield reader.ready, dead
 
 
-def _with_reasons(cluster: Cluster, found: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
-    store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
-    available = True
-    try:
-        while batch := list(islice(found, _BATCH)):
-            records: dict[str, rejections.Rejection] = {}
-            if available:
-                try:
-                    records = rejections.read(store, (dead.fingerprint for dead in batch))
-                except redis.exceptions.RedisError as error:
-                    available = False
-                    warn(f"cannot show rejection details because the result store is not responding: {error}")
-            yield from (replace(dead, worker=records.get(dead.fingerprint)) for dead in batch)
-    finally:
-        store.close()
-
-
-@dataclass(frozen=True)
-class Destination:
-    """The target of a replay: the queue ``to``, or each message's original queue if ``to`` is empty.
-
-    ``force`` also replays expired tasks, unknown tasks and messages without a task name.
-    """
-
-    tasks: Collection[str]
-    """The task names in the deployed release."""
-    queues: Collection[str]
-    """The queues in the inventory."""
-    to: str = ""
-    force: bool = False
-
-    def queue(self, dead: DeadLetter) -> str:
-        """Return the queue to replay ``dead`` to."""
-        return self.to or dead.queue
-
-    def skip_reason(self, dead: DeadLetter) -> str:
-        """Return the reason to skip ``dead``, or an empty string if it can be replayed."""
-        if not self.queue(dead):
-            return "the original queue is unknown; pass --to QUEUE"
-        # The sender can forge the original queue, whereas --to comes from the operator.
-        if not self.to and dead.queue not in self.queues:
-            return f"queue {dead.queue} is not in the inventory; pass --to QUEUE"
-        if self.force:
-            return ""
-        if not dead.task:
-            return "the message has no task name, so a worker would reject it again"
-        if dead.task not in self.tasks and not dead.task.startswith("celery."):
-            return f"the deployed release has no task {dead.task!r}"
-        return "the task has expired, so a worker would discard it" if dead.has_expired else ""
+def _file(cluster: Cluster) -> ClusterFile:
+    return ClusterFile.load(cluster.state_dir / "operator.json")
 
 
 def survey(
@@ -193,14 +133,14 @@ def replay(
             was lost, a queue is full or missing, publishers are blocked, another command is reading, or
             Ctrl-C was pressed. The remaining messages stay in the dead-letter queue.
     """
-    tasks = ClusterFile.load(cluster.state_dir / "operator.json").tasks
-    destination = Destination(tasks, cluster.queues, to, force)
+    file = _file(cluster)
+    destination = Destination(file.tasks, cluster.queues, to, force)
     found = survey(cluster, selection, report, destination)
     if found.matched and found.matched == found.skipped.total():
         raise _all_skipped(found.skipped)
     replayed = Replayed()
     with (
-        _Results(cluster, report) as results,
+        Results(file, report) as results,
         connected(cluster) as connection,
         connected(cluster) as publishing,
     ):
@@ -221,60 +161,12 @@ def replay(
                     replayed.left[reason] += 1
                     continue
                 queue = destination.queue(dead)
-                before = results.result(dead)
-                publisher.publish(_for_replay(dead), queue)
-                reader.remove(dead.message)
-                results.reset(dead, before)
+                results.resend(dead, queue, publisher, reader)
                 replayed.queues[queue] += 1
                 report(f"{replayed.number} of {found.matched} replayed")
     if replayed.left and not replayed.queues:
         raise _all_skipped(replayed.left)
     return replayed
-
-
-class _Results:
-    """Clears the failure results of replayed tasks, so that callers can wait for the new results.
-
-    If the result store is unreachable, the replay continues, and the old result stays until the task reruns.
-    """
-
-    def __init__(self, cluster: Cluster, report: Report) -> None:
-        file = ClusterFile.load(cluster.state_dir / "operator.json")
-        self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
-        self._report = report
-        self._available = True
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._store.close()
-
-    def result(self, dead: DeadLetter) -> bytes | None:
-        return self._call(lambda: settled.result(self._store, dead.id)) if dead.id else None
-
-    def reset(self, dead: DeadLetter, before: bytes | None) -> None:
-
-        def forget() -> None:
-            death = settled.Death(dead.id, identity(dead.id, dead.message.headers), dead.times)
-            settled.replayed(self._store, death, before)
-            for follower in dead.followers:
-                settled.replayed(self._store, settled.Death(follower, follower, 0))
-
-        if dead.id:
-            self._call(forget)
-
-    def _call(self, request: Callable[[], Any]) -> Any:
-        if not self._available:
-            return None
-        try:
-            return request()
-        except redis.exceptions.RedisError as error:
-            self._available = False
-            self._report(
-                f"the result store is not responding, so old failures stay until tasks finish: {error}"
-            )
-            return None
 
 
 def _all_skipped(reasons: Counter[str]) -> UnknownTaskError:
@@ -288,16 +180,6 @@ def _all_skipped(reasons: Counter[str]) -> UnknownTaskError:
 
 def _is_selected(dead: DeadLetter, selection: Selection, found: Survey) -> bool:
     return selection.matches(dead) and (not selection.names or dead.name in found.names)
-
-
-def _for_replay(dead: DeadLetter) -> Message:
-    message = dead.message.without_deaths()
-    headers: dict[str, Any] = {DEATHS: dead.times}
-    if dead.has_expired:
-        headers["expires"] = None
-    if SENT in message.headers:
-        headers[SENT] = time.time()
-    return replace(message, headers=message.headers | headers)
 
 
 def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, report: Report) -> int:

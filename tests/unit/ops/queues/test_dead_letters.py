@@ -14,11 +14,11 @@ import pytest
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Replayed, Survey
-from clusterkit.ops.queues.dead_message import Selection
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS
+from clusterkit.runtime._queues.dead_message import Selection
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from clusterkit.ops.queues.dead_message import DeadLetter, Reason, Selection
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config.x_death import DEATHS
+from clusterkit.runtime._queues.dead_message import DeadLetter, Reason, Selection
 from clusterkit.runtime._store.rejections import Rejection
 from clusterkit.runtime.errors import BadInputError
 

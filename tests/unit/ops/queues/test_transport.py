@@ -9,8 +9,8 @@ from typing import Any
 import amqp
 import pytest
 
-from clusterkit.ops.queues import transport
-from clusterkit.ops.queues.transport import Reader
+from clusterkit.runtime._queues import messages
+from clusterkit.runtime._queues.messages import Reader
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 
@@ -54,7 +54,7 @@ class Broker:
 
 @pytest.fixture(autouse=True)
 def _short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "_DELIVERY_TIMEOUT", 0.01)
+    monkeypatch.setattr(messages, "_DELIVERY_TIMEOUT", 0.01)
 
 
 def reader(broker: Broker, window: int = 10) -> Reader:
@@ -80,6 +80,6 @@ def test_reports_a_broker_that_stops_delivering() -> None:
 def test_stops_at_the_prefetch_limit_without_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(transport, "_DELIVERY_TIMEOUT", 3600)
+    monkeypatch.setattr(messages, "_DELIVERY_TIMEOUT", 3600)
     with reader(Broker(3, 3), window=2) as found:
         assert [message.tag for message in found.messages(found.ready)] == [1, 2]

@@ -14,7 +14,7 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from clusterkit.ops.queues.transport import Message
+    from clusterkit.runtime._queues.messages import Message
     from clusterkit.runtime._store.rejections import Rejection
 
 #: The length of the fingerprint prefix that names a message without a task id.

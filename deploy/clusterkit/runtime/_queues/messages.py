@@ -1,0 +1,238 @@
+"""Consume and publish raw AMQP messages without decoding them.
+
+Messages that were read but not removed are requeued in their original position when the connection closes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+
+import amqp
+from amqp.exceptions import AMQPError, MessageNacked, NotFound
+from kombu.transport.native_delayed_delivery import calculate_routing_key
+
+from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE
+from clusterkit.runtime._publish import priorities
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, PublishTimeoutError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from kombu import Connection
+
+#: AMQP's maximum prefetch count. Reading a whole queue preserves its order on requeue; messages from a
+#: partial read would be requeued behind the rest (RabbitMQ 3.10, 4.0).
+_MAX_PREFETCH: Final = 65_535
+#: Seconds to wait for a publisher confirm.
+_CONFIRM_TIMEOUT: Final = 15.0
+#: Seconds to wait for the next delivery from a non-empty queue.
+_DELIVERY_TIMEOUT: Final = 5.0
+#: Seconds to wait for another reader to finish.
+_OTHER_READER_TIMEOUT: Final = 10.0
+#: Prefixes of the headers that RabbitMQ adds on dead-lettering and on delivery.
+_DEATH_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-")
+_DELIVERY_HEADERS: Final = ("x-delivery-count", "x-acquired-count")
+
+
+@dataclass(frozen=True)
+class Message:
+    """A raw AMQP message. ``tag`` is its delivery tag."""
+
+    body: bytes
+    properties: dict[str, Any]
+    """The AMQP properties except the headers, under py-amqp's names (content_type, correlation_id, ...)."""
+    headers: dict[str, Any]
+    exchange: str = ""
+    routing_key: str = ""
+    tag: int = 0
+
+    @classmethod
+    def received(cls, message: amqp.Message) -> Self:
+        """Create a message from a py-amqp delivery."""
+        found = dict(message.properties)
+        headers = found.pop("application_headers", None) or {}
+        info = message.delivery_info
+        body = message.body.encode() if isinstance(message.body, str) else bytes(message.body or b"")
+        return cls(body, found, headers, info["exchange"], info["routing_key"], info["delivery_tag"])
+
+    def without_deaths(self) -> Message:
+        """Return a copy without RabbitMQ's dead-letter headers."""
+        return Message(self.body, self.properties, _without(self.headers, _DEATH_HEADERS))
+
+    def to_publish(self) -> amqp.Message:
+        """Return a py-amqp message to republish, without the delivery count headers and `user_id`."""
+        kept = {key: value for key, value in self.properties.items() if key != "user_id"}
+        return amqp.Message(self.body, application_headers=_without(self.headers, _DELIVERY_HEADERS), **kept)
+
+
+def _without(headers: dict[str, Any], prefixes: tuple[str, ...]) -> dict[str, Any]:
+    return {key: value for key, value in headers.items() if not str(key).startswith(prefixes)}
+
+
+class Reader:
+    """A consumer that reads a queue, oldest first, and leaves messages unacknowledged until `remove`.
+
+    ``window`` is the prefetch count. ``ready`` is the queue length when reading started.
+    """
+
+    def __init__(self, connection: Connection, queue: str, window: int = _MAX_PREFETCH) -> None:
+        self._connection, self._queue, self._window = connection, queue, window
+        self._received: deque[amqp.Message] = deque()
+        self._held: set[int] = set()
+        self._channel: Any = None
+        self._tag = ""
+        self.ready = 0
+
+    def __enter__(self) -> Self:
+        """Start consuming. Raise `BadInputError` if the queue does not exist."""
+        self._channel = self._connection.channel()
+        self._channel.auto_decode = False
+        with _must_exist(self._queue):
+            self.ready = self.left()
+        self._channel.basic_qos(0, self._window, False)  # noqa: FBT003 - a_global is positional
+        self._tag = self._channel.basic_consume(self._queue, callback=self._keep)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        broken = kind is not None and issubclass(kind, (OSError, AMQPError, GeneratorExit, KeyboardInterrupt))
+        if not broken:
+            self._received = deque(maxlen=0)
+            # The broker replies after the queue has processed all earlier acks. Without this, it may lose
+            # some of more than 32 pending acks when the connection closes (rabbitmq-server issue 10327).
+            self._channel.basic_cancel(self._tag)
+        # Closing the connection requeues the unacknowledged messages.
+
+    def _keep(self, message: amqp.Message) -> None:
+        self._received.append(message)
+
+    def messages(self, number: int) -> Iterator[Message]:
+        """Yield the next ``number`` messages, or fewer if the prefetch limit is reached.
+
+        Raises:
+            ClusterUnreachableError: the broker stopped delivering, as it does during a leader election.
+        """
+        for count in range(number):
+            if len(self._held) >= self._window:
+                return
+            message = self.next(_DELIVERY_TIMEOUT)
+            if message is None:
+                raise ClusterUnreachableError(
+                    f"the broker delivered {count} of {number} messages from queue {self._queue}, then none"
+                    f" for {_DELIVERY_TIMEOUT:g} s; changes made so far are kept",
+                    next_step="check make cluster-status, then run the same command to resume",
+                )
+            yield message
+
+    def next(self, seconds: float) -> Message | None:
+        """Return the next message, or None if none arrives within ``seconds``."""
+        deadline = time.monotonic() + seconds
+        while not self._received:
+            try:
+                self._connection.drain_events(timeout=max(deadline - time.monotonic(), 0.01))
+            except TimeoutError:
+                return None
+        message = Message.received(self._received.popleft())
+        self._held.add(message.tag)
+        return message
+
+    def remove(self, message: Message, *, all_before: bool = False) -> None:
+        """Acknowledge ``message`` to remove it. With ``all_before``, acknowledge all earlier messages too."""
+        self._channel.basic_ack(message.tag, multiple=all_before)
+        self._held -= {tag for tag in self._held if tag <= message.tag} if all_before else {message.tag}
+
+    def left(self) -> int:
+        """Return the number of ready (undelivered) messages in the queue."""
+        return int(self._channel.queue_declare(self._queue, passive=True).message_count)
+
+
+def check_queue(connection: Connection, queue: str) -> None:
+    """Raise `BadInputError` if ``queue`` does not exist."""
+    with _must_exist(queue), connection.channel() as channel:
+        channel.queue_declare(queue, passive=True)
+
+
+def wait_for_others(connection: Connection, queue: str) -> None:
+    """Wait up to 10 seconds until ``queue`` has no other consumer, which could be holding messages.
+
+    Raises:
+        BadInputError: the queue does not exist or still has a consumer.
+    """
+    deadline = time.monotonic() + _OTHER_READER_TIMEOUT
+    with connection.channel() as channel, _must_exist(queue):
+        while channel.queue_declare(queue, passive=True).consumer_count:
+            if time.monotonic() > deadline:
+                raise BadInputError(
+                    f"another command is reading {queue}, and the messages that it holds are not visible",
+                    next_step="wait for that command to finish",
+                )
+            time.sleep(0.5)
+
+
+@contextlib.contextmanager
+def _must_exist(queue: str) -> Iterator[None]:
+    try:
+        yield
+    except NotFound:
+        raise BadInputError(
+            f"there is no queue {queue!r} on the broker",
+            next_step="run make cluster-status to list the queues",
+        ) from None
+
+
+class HasQueues(Protocol):
+    """A cluster's inventory or cluster file."""
+
+    @property
+    def queues(self) -> Collection[str]:
+        """The names of the task queues."""
+
+
+class Publisher:
+    """A publisher that waits for the broker to confirm each message."""
+
+    def __init__(self, connection: Connection, cluster: HasQueues) -> None:
+        self._channel: Any = connection.channel()
+        self._queues = cluster.queues
+
+    def publish(self, message: Message, queue: str, *, delay: int = 0) -> None:
+        """Publish ``message`` to ``queue``, delayed by ``delay`` seconds.
+
+        After an error, do not use this publisher again.
+
+        Raises:
+            PublishTimeoutError: the queue is full, or no confirm arrived (the message may be queued anyway).
+            BadInputError: the queue does not exist.
+        """
+        # Route like a producer. Queues outside the inventory have no binding to the task exchange.
+        exchange, key = EXCHANGE if queue in self._queues else "", queue
+        content = message.to_publish()
+        if delay:
+            exchange, key = DELAY_EXCHANGE, calculate_routing_key(delay, queue)
+            priority = content.properties.get("priority")
+            content.properties["priority"] = priorities.fitted(priority, self._channel.connection, key)
+        try:
+            self._channel.basic_publish_confirm(
+                content,
+                exchange,
+                key,
+                mandatory=True,
+                timeout=_CONFIRM_TIMEOUT,
+                confirm_timeout=_CONFIRM_TIMEOUT,
+            )
+        except MessageNacked:
+            raise PublishTimeoutError(
+                f"the broker refused a message: queue {queue} is full",
+                next_step="wait for the queue to shrink, then run the same command to resume",
+            ) from None
+        except amqp.exceptions.ChannelError as error:
+            raise BadInputError(f"the broker cannot route to queue {queue!r}: {error}") from error
+        except (TimeoutError, amqp.exceptions.ConnectionError) as error:
+            raise PublishTimeoutError(
+                f"the broker did not confirm a message within {_CONFIRM_TIMEOUT:g} s: an alarm is blocking"
+                f" publishers, or the broker cannot be reached. The message may have reached queue {queue}",
+                next_step="check make cluster-status, then run the same command to resume",
+            ) from error

@@ -1,0 +1,142 @@
+"""Republish a dead letter, and read and reset what the result store has about it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Self
+
+import redis.exceptions
+
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config.x_death import DEATHS, identity
+from clusterkit.runtime._store import rejections, settled
+from clusterkit.runtime._store.connection import store_client
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime._queues.dead_message import DeadLetter
+    from clusterkit.runtime._queues.messages import Message, Publisher, Reader
+
+#: The number of rejection records to fetch per request.
+_BATCH: Final = 200
+_STORE_TIMEOUT: Final = 2.0  # seconds
+
+Report = Callable[[str], None]
+
+
+def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
+    """Yield each dead letter with its rejection record. Call ``warn`` if the result store is unreachable."""
+    store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
+    available = True
+    try:
+        while batch := list(islice(found, _BATCH)):
+            records: dict[str, rejections.Rejection] = {}
+            if available:
+                try:
+                    records = rejections.read(store, (dead.fingerprint for dead in batch))
+                except redis.exceptions.RedisError as error:
+                    available = False
+                    warn(f"cannot show rejection details because the result store is not responding: {error}")
+            yield from (replace(dead, worker=records.get(dead.fingerprint)) for dead in batch)
+    finally:
+        store.close()
+
+
+@dataclass(frozen=True)
+class Destination:
+    """The target of a replay: the queue ``to``, or each message's original queue if ``to`` is empty.
+
+    ``force`` also replays expired tasks, unknown tasks and messages without a task name.
+    """
+
+    tasks: Collection[str]
+    """The task names in the deployed release."""
+    queues: Collection[str]
+    """The queues in the inventory."""
+    to: str = ""
+    force: bool = False
+
+    def queue(self, dead: DeadLetter) -> str:
+        """Return the queue to replay ``dead`` to."""
+        return self.to or dead.queue
+
+    def skip_reason(self, dead: DeadLetter) -> str:
+        """Return the reason to skip ``dead``, or an empty string if it can be replayed."""
+        if not self.queue(dead):
+            return "the original queue is unknown; pass --to QUEUE"
+        # The sender can forge the original queue, whereas --to comes from the operator.
+        if not self.to and dead.queue not in self.queues:
+            return f"queue {dead.queue} is not in the inventory; pass --to QUEUE"
+        if self.force:
+            return ""
+        if not dead.task:
+            return "the message has no task name, so a worker would reject it again"
+        if dead.task not in self.tasks and not dead.task.startswith("celery."):
+            return f"the deployed release has no task {dead.task!r}"
+        return "the task has expired, so a worker would discard it" if dead.has_expired else ""
+
+
+class Results:
+    """Clears the failure results of replayed tasks, so that callers can wait for the new results.
+
+    If the result store is unreachable, the replay continues, and the old result stays until the task reruns.
+    """
+
+    def __init__(self, file: ClusterFile, report: Report) -> None:
+        self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
+        self._report = report
+        self._available = True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._store.close()
+
+    def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> None:
+        """Publish ``dead`` to ``queue``, remove it from its ``reader``'s queue, and clear its failure."""
+        before = self._result(dead)
+        publisher.publish(_for_replay(dead), queue)
+        reader.remove(dead.message)
+        self._reset(dead, before)
+
+    def _result(self, dead: DeadLetter) -> bytes | None:
+        return self._call(lambda: settled.result(self._store, dead.id)) if dead.id else None
+
+    def _reset(self, dead: DeadLetter, before: bytes | None) -> None:
+
+        def forget() -> None:
+            death = settled.Death(dead.id, identity(dead.id, dead.message.headers), dead.times)
+            settled.replayed(self._store, death, before)
+            for follower in dead.followers:
+                settled.replayed(self._store, settled.Death(follower, follower, 0))
+
+        if dead.id:
+            self._call(forget)
+
+    def _call(self, request: Callable[[], Any]) -> Any:
+        if not self._available:
+            return None
+        try:
+            return request()
+        except redis.exceptions.RedisError as error:
+            self._available = False
+            self._report(
+                f"the result store is not responding, so old failures stay until tasks finish: {error}"
+            )
+            return None
+
+
+def _for_replay(dead: DeadLetter) -> Message:
+    message = dead.message.without_deaths()
+    headers: dict[str, Any] = {DEATHS: dead.times}
+    if dead.has_expired:
+        headers["expires"] = None
+    if SENT in message.headers:
+        headers[SENT] = time.time()
+    return replace(message, headers=message.headers | headers)
