@@ -18,6 +18,7 @@ COMMANDS := \
   cluster-drain cluster-undrain cluster-upgrade cluster-move cluster-backup cluster-restore cluster-audit \
   cluster-autoscale cluster-rotate cluster-takeover cluster-share cluster-down cluster-destroy \
   broker-restart broker-upgrade broker-remove broker-replace \
+  failed-list failed-show failed-retry failed-drop \
   dlq-list dlq-show dlq-replay dlq-drop queue-dump queue-load queue-remove secrets-list \
   producer-list producer-export producer-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \

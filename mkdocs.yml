@@ -88,6 +88,7 @@ nav:
           - howto/upgrade.md
       - Monitor and repair:
           - troubleshooting.md
+          - howto/failed-tasks.md
           - howto/dead-letters.md
           - howto/doctor.md
           - howto/metrics.md

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 NODE = "permissions@localhost"
-WITH_POLICY = {"default", "cpu", "idle", "celery.dead", "celery.dead.notices"}
+WITH_POLICY = {"default", "cpu", "idle", "celery.dead", "celery.dead.notices", "celery.failed"}
 
 HOSTS = "\n".join(
     f"{group}: {{hosts: {{here: {{ansible_connection: local}}}}}}"

@@ -1,6 +1,7 @@
 ---
 # Queries the queues directly, because the HTTP API is seconds behind. Retries for a minute while the count is low: a
-# queue may have no leader yet, or a delayed message may be between two queues. Skips control queues, which expire.
+# queue may have no leader yet, or a delayed message may be between two queues. Skips control queues, which expire,
+# and the failed tasks, which do too.
 - name: Count the messages of each queue
   ansible.builtin.command:
     argv:
@@ -10,6 +11,7 @@
       - >-
         Count = fun(Queue) -> case catch rabbit_amqqueue:stat(Queue) of {ok, Messages, _} -> Messages; _ -> 0 end end,
         Stays = fun(Queue) -> amqqueue:is_durable(Queue)
+        andalso element(4, amqqueue:get_name(Queue)) =/= <<"celery.failed">>
         andalso not lists:keymember(<<"x-expires">>, 1, amqqueue:get_arguments(Queue)) end,
         Poll = fun Again(Left) ->
         Found = [{Count(Queue), amqqueue:get_name(Queue)} || Queue <- rabbit_amqqueue:list(), Stays(Queue)],

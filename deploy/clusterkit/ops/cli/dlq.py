@@ -15,7 +15,15 @@ from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, 
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
-from clusterkit.runtime._queues.dead_message import HIDDEN, DeadLetter, Reason, Selection, readable
+from clusterkit.runtime._queues.dead_message import (
+    DEAD,
+    HIDDEN,
+    DeadLetter,
+    Reason,
+    Selection,
+    Source,
+    readable,
+)
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -34,6 +42,8 @@ Task = Annotated[str, typer.Option("--task", help="Filter by task name.")]
 Queue = Annotated[str, typer.Option("--queue", help="Filter by source queue.")]
 Why = Annotated[Reason | None, typer.Option("--reason", help="Filter by dead-letter reason.")]
 All = Annotated[bool, typer.Option("--all", help="Select all dead letters.")]
+To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")]
+Force = Annotated[bool, typer.Option("--force", help="Also replay expired and unregistered tasks.")]
 Redact = Annotated[bool, typer.Option("--redact", help="Hide arguments, results and other message content.")]
 
 
@@ -60,7 +70,7 @@ def list_dead_letters(
     from clusterkit.ops.queues import dead_letters
 
     loaded = load_deployed(cluster, containers=True)
-    found = dead_letters.read(loaded, Selection((), task, queue, reason), _warn)
+    found = dead_letters.read(loaded, Selection((), task, queue, reason), warn)
     shown = islice(found, limit or None)
     if as_json:
         _print_list(shown, redact=redact)
@@ -131,7 +141,7 @@ def show(
     """
     from clusterkit.ops.queues import dead_letters
 
-    found = dead_letters.show(load_deployed(cluster, containers=True), name, _warn)
+    found = dead_letters.show(load_deployed(cluster, containers=True), name, warn)
     if as_json:
         print_json({"dead_letters": [one.to_json(redact=redact, whole=True) for one in found]})
         return
@@ -173,10 +183,8 @@ def replay(
     queue: Queue = "",
     reason: Why = None,
     every: All = False,
-    to: Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")] = "",
-    force: Annotated[
-        bool, typer.Option("--force", help="Also replay expired and unregistered tasks.")
-    ] = False,
+    to: To = "",
+    force: Force = False,
     as_json: Json = False,
 ) -> None:
     """Republish dead letters to their original queues.
@@ -193,28 +201,32 @@ def replay(
       clusterkit dlq replay --task shop.orders.confirm
       clusterkit dlq replay --all --to default
     """
+    selection = _selected(names, task, queue, reason, every=every)
+    replay_selected(load_deployed(cluster, containers=True), selection, to=to, force=force, as_json=as_json)
+
+
+def replay_selected(loaded: Cluster, selection: Selection, *, to: str, force: bool, as_json: bool) -> None:
+    """Replay the selected dead letters or failed tasks, and print the result."""
     from clusterkit.ops.queues import dead_letters
     from clusterkit.ops.state.lock import audited
 
-    selection = _selected(names, task, queue, reason, every=every)
-    loaded = load_deployed(cluster, containers=True)
-    title = f"cluster {loaded.name}: replay dead letters"
+    title = f"cluster {loaded.name}: replay {selection.source.noun}s"
     with audited(loaded), Progress(title, ["Replay"], stderr) as progress:
         progress.start("Replay")
         done = dead_letters.replay(loaded, selection, to=to, force=force, report=progress.doing)
     if as_json:
         print_json({"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)})
     else:
-        _show_replayed(done)
+        _show_replayed(done, selection.source)
 
 
-def _show_replayed(done: Replayed) -> None:
+def _show_replayed(done: Replayed, source: Source = DEAD) -> None:
     for queue, number in sorted(done.queues.items()):
         print_line(f"{number} replayed to queue {queue}", markup=False)
     for why, number in done.left.items():
         print_line(f"{number} skipped: {why}", markup=False)
     if not done.queues and not done.left:
-        print_line("no dead letters match")
+        print_line(f"no {source.noun}s match")
 
 
 @commands.command()
@@ -238,19 +250,24 @@ def drop(
       clusterkit dlq drop --reason expired --yes
       clusterkit queue load .cluster/local/dropped/20260102-030405-678901.jsonl   # undo
     """
+    selection = _selected(names, task, queue, reason, every=every)
+    drop_selected(load_deployed(cluster, containers=True), selection, yes=yes, as_json=as_json)
+
+
+def drop_selected(loaded: Cluster, selection: Selection, *, yes: bool, as_json: bool) -> None:
+    """Drop the selected dead letters or failed tasks after a confirmation, and print the result."""
     from clusterkit.ops.queues import dead_letters
     from clusterkit.ops.state.lock import audited
 
-    selection = _selected(names, task, queue, reason, every=every)
-    loaded = load_deployed(cluster, containers=True)
+    source = selection.source
     found = dead_letters.survey(loaded, selection, lambda _: None)
     if found.matched:
-        _confirm_drop(loaded, found, yes=yes)
+        _confirm_drop(loaded, found, source, yes=yes)
     # Microseconds, because a script may run this command twice within a second.
     path = loaded.state_dir / "dropped" / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
     dropped = 0
     if found.matched:
-        title = f"cluster {loaded.name}: drop dead letters"
+        title = f"cluster {loaded.name}: drop {source.noun}s"
         with audited(loaded), Progress(title, ["Drop"], stderr) as progress:
             progress.start("Drop")
             dropped = dead_letters.drop(loaded, selection, found, path, progress.doing)
@@ -261,14 +278,15 @@ def drop(
             f"{dropped} dropped and saved in {path}. To restore them: {loaded.make('queue-load', FILE=path)}"
         )
     else:
-        print_line("no dead letters match")
+        print_line(f"no {source.noun}s match")
 
 
-def _confirm_drop(cluster: Cluster, found: Survey, *, yes: bool) -> None:
+def _confirm_drop(cluster: Cluster, found: Survey, source: Source = DEAD, *, yes: bool) -> None:
     if yes:
         return
-    question = f"Drop {found.matched} of {found.total} dead letters of cluster {cluster.name!r}?"
-    refusal = BadInputError(question, next_step=f"to confirm: {cluster.make('dlq-drop', YES='yes')}")
+    question = f"Drop {found.matched} of {found.total} {source.noun}s of cluster {cluster.name!r}?"
+    command = cluster.make(f"{source.command}-drop", YES="yes")
+    refusal = BadInputError(question, next_step=f"to confirm: {command}")
     confirm(question, refusal, "nothing was dropped")
 
 
@@ -283,5 +301,6 @@ def _selected(
     return Selection(tuple(names or ()), task, queue, reason)
 
 
-def _warn(text: str) -> None:
+def warn(text: str) -> None:
+    """Print a warning that does not stop the command."""
     stderr.print(Text(f"warning: {text}"), soft_wrap=True)

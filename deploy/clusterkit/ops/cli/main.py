@@ -28,6 +28,7 @@ from clusterkit.ops.cli import (
     dlq,
     drain,
     drills,
+    failed,
     fixture,
     init,
     lab,
@@ -130,6 +131,7 @@ cluster_commands = command_group("Deploy, inspect, scale and stop a cluster.")
 broker_commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
 app.add_typer(cluster_commands, name="cluster")
 app.add_typer(broker_commands, name="broker")
+app.add_typer(failed.commands, name="failed")
 app.add_typer(dlq.commands, name="dlq")
 app.add_typer(queue.commands, name="queue")
 app.add_typer(secrets.commands, name="secrets")

@@ -15,6 +15,7 @@ import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.node_name import SLOT_PATTERN
 from clusterkit.runtime._config.queues import REVOKES
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
@@ -66,6 +67,8 @@ _UUID = "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _DELAYED = "celery_delayed_([0-9]|1[0-9]|2[0-7]|delivery)"
 _NODE, _HOST = "[a-z][a-z0-9_-]*", "[A-Za-z0-9._-]+"
 _PIDBOX, _REPLIES, _EVENTS = r"celery\.pidbox", r"reply\.celery\.pidbox", "celeryev"
+#: The queues, and the exchanges of the same names, whose messages wait for an operator.
+_KEPT: Final = f"{re.escape(DEAD_LETTERS)}|{re.escape(FAILED)}"
 
 
 @dataclass(frozen=True)
@@ -120,11 +123,12 @@ def _worker(cluster: Cluster) -> Permissions:
     control = rf"{_NODE}{SLOT_PATTERN}@{_HOST}\.{_PIDBOX}"
     return Permissions(
         "worker",
-        "Used by worker nodes to consume and publish tasks, send events and answer control commands",
+        "Used by worker nodes to consume and publish tasks, keep failed tasks, send events and answer control"
+        " commands",
         configure=_names(EXCHANGE, queues, _DELAYED, _EVENTS, _PIDBOX, _REPLIES, control),
         # From RabbitMQ 4.3, checking that the dead-letter queue exists requires some permission on it
         # (rabbitmq-server #16272). `write` is the safest: it allows neither reading nor removing messages.
-        write=_names(EXCHANGE, queues, _DELAYED, _EVENTS, _REPLIES, control, re.escape(DEAD_LETTERS)),
+        write=_names(EXCHANGE, queues, _DELAYED, _EVENTS, _REPLIES, control, _KEPT),
         read=_names(EXCHANGE, queues, _DELAYED, _PIDBOX, control, re.escape(NOTIFICATIONS)),
         routing_keys={DEAD_LETTERS: _NO_KEY},  # the exchange has the queue's name
     )
@@ -197,14 +201,15 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
 def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
     """Return the exchanges, queues, bindings and policies of the definitions document."""
     return {
-        "exchanges": [_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, *_delay_exchanges())],
+        "exchanges": [_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())],
         "queues": [
             *(_classic_queue(name) if cluster.stock else _queue(name) for name in cluster.queues),
             _queue(DEAD_LETTERS),
             _queue(NOTIFICATIONS),
+            _queue(FAILED),
             *(_queue(_level(level), _delay_arguments(level)) for level in range(DELAY_BITS)),
         ],
-        "bindings": [*_task_bindings(cluster), *_delay_bindings()],
+        "bindings": [*_task_bindings(cluster), _binding(FAILED, FAILED, FAILED), *_delay_bindings()],
         "policies": [
             *(() if cluster.stock else (_queue_policy(cluster, name) for name in cluster.queues)),
             _policy(
@@ -225,6 +230,16 @@ def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
                     "delivery-limit": _NOTIFICATION_DELIVERY_LIMIT,
                     "max-length": DEAD_LETTERS_MAX_LENGTH,
                     "overflow": "reject-publish",
+                },
+            ),
+            _policy(
+                FAILED,
+                {
+                    "delivery-limit": _UNLIMITED_DELIVERIES,
+                    "message-ttl": cluster.failed_max_days * 86_400_000,
+                    "max-length": cluster.failed_max_length,
+                    "max-length-bytes": cluster.failed_max_mib * 2**20,
+                    "overflow": "drop-head",
                 },
             ),
         ],

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.doctor.rules import NEARLY, Severity, Symptom, rule
 from clusterkit.ops.remote import queue_problems
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ def foreign_policy(facts: Facts) -> Iterator[Symptom]:
     RabbitMQ applies only the matching policy with the highest priority. Operator policies are reported too:
     an operator policy applies in addition to the regular policy, and `make cluster-up` does not remove it.
     """
-    kept = (*facts.cluster.queues, DEAD_LETTERS, NOTIFICATIONS)
+    kept = (*facts.cluster.queues, DEAD_LETTERS, NOTIFICATIONS, FAILED)
     foreign: dict[tuple[str, str], list[str]] = {}
     for queue in facts.queues:
         name, policy = queue["name"], queue.get("policy")
@@ -96,6 +97,8 @@ def queue_nearly_full(facts: Facts) -> Iterator[Symptom]:
         limit = queue.get("effective_policy_definition", {}).get("max-length")
         ready = queue.get("messages_ready", 0)
         if not limit or not NEARLY * limit <= ready < limit:  # `cluster-status` reports a full queue.
+            continue
+        if queue["name"] == FAILED:  # it drops its oldest messages, and refuses none
             continue
         if queue["name"] == DEAD_LETTERS:
             fix = f"{facts.cluster.make('dlq-list')}, then dlq-replay or dlq-drop"

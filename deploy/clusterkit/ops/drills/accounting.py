@@ -115,11 +115,13 @@ def make(  # noqa: PLR0913 - one argument per data source
     window: Window,
     work: Callable[[int], float] = lambda _: 0.0,
     waiting: int = 0,
+    unkept: Iterable[int] = (),
 ) -> Account:
     """Return an `Account` that counts the completed, lost and repeated tasks of the drill ``drill``.
 
     ``dead_letters`` are task ids, and ``results`` maps task ids to stored results. ``work`` maps a task's
-    number to its run time in seconds. ``waiting`` is the number of messages left in the queues.
+    number to its run time in seconds. ``waiting`` is the number of messages left in the queues. ``unkept``
+    are the numbers of tasks that should be kept as failed tasks, but are not.
     """
     runs: dict[int, list[Execution]] = defaultdict(list)
     for execution in executions:
@@ -134,7 +136,7 @@ def make(  # noqa: PLR0913 - one argument per data source
     refused = {number for number, one in sent.items() if one.error}
     unknown = {number for number, one in sent.items() if one.answered is None}
     revoked = {number for number, one in sent.items() if one.revoked}
-    finished = completed.keys() | set(dead) | revoked
+    finished = (completed.keys() - set(unkept)) | set(dead) | revoked
     late_after = max(_LATE_AT_LEAST, _LATE_FACTOR * _delays(sent, runs, window)["before"].p95)
     recovery = _recovery(sent, runs, window, late_after, work)
     return Account(

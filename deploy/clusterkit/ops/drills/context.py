@@ -42,6 +42,8 @@ class FaultContext:
     sender: Sender
     report: Callable[[str], None]
     done: list[str] = field(default_factory=list)
+    failing: set[int] = field(default_factory=set)
+    """The numbers of the tasks that count as lost unless they are kept as failed tasks."""
     start: float | None = None
     end: float | None = None
 

@@ -1,11 +1,11 @@
-"""Find a drill's messages in the dead-letter queue by their task ids."""
+"""Find a drill's messages among the dead letters or the failed tasks by their task ids."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.drills.publish_log import id_prefix
-from clusterkit.ops.queues.transport import Reader, connected, wait_for_others
+from clusterkit.ops.queues.transport import SoleReader, connected
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._queues.dead_message import DeadLetter
 
@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 
-def take(cluster: Cluster, drill: str, *, keep: bool) -> set[str]:
-    """Return the ids of the drill's dead-lettered tasks. Delete their messages unless ``keep`` is true.
+def take(cluster: Cluster, drill: str, *, keep: bool, queue: str = DEAD_LETTERS) -> set[str]:
+    """Return the ids of the drill's tasks in ``queue``. Delete their messages unless ``keep`` is true.
 
     Other messages keep their place in the queue.
 
@@ -24,13 +24,11 @@ def take(cluster: Cluster, drill: str, *, keep: bool) -> set[str]:
     """
     found: set[str] = set()
     prefix = id_prefix(drill)
-    with connected(cluster) as connection:
-        wait_for_others(connection, DEAD_LETTERS)
-        with Reader(connection, DEAD_LETTERS) as reader:
-            for message in reader.messages(reader.ready):
-                task = DeadLetter.of(message).id
-                if task.startswith(prefix):
-                    found.add(task)
-                    if not keep:
-                        reader.remove(message)
+    with connected(cluster) as connection, SoleReader(connection, queue) as reader:
+        for message in reader.messages(reader.ready):
+            task = DeadLetter.of(message).id
+            if task.startswith(prefix):
+                found.add(task)
+                if not keep:
+                    reader.remove(message)
     return found

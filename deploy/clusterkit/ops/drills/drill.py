@@ -23,6 +23,7 @@ from clusterkit.ops.drills.load import Options, Sender, seconds
 from clusterkit.ops.drills.producer import Producer
 from clusterkit.ops.drills.publish_log import PublishLog
 from clusterkit.ops.remote import session
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.x_death import NOTIFICATIONS
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -139,6 +140,7 @@ def _account(  # noqa: PLR0913
     sent, executions = publish_log.read(Path(options.log)), store.executions()
     results = store.results([publish_log.task_id(context.drill, number) for number in sent])
     dead |= dead_letters.take(cluster, context.drill, keep=False)
+    failed = dead_letters.take(cluster, context.drill, keep=False, queue=FAILED)
     spec = fault.value
     kept = scheduler_checks.count(executions)
     return outcome.Outcome(
@@ -156,6 +158,7 @@ def _account(  # noqa: PLR0913
             window=window,
             work=functools.partial(seconds, options),
             waiting=waiting,
+            unkept={one for one in context.failing if publish_log.task_id(context.drill, one) not in failed},
         ),
         timeline=outcome.timeline(sent, executions),
         healthy=healthy,

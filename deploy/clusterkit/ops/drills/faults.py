@@ -252,6 +252,13 @@ class Fault(Enum):
         message_faults.task_exits,
         obstacle=_no_loss,
     )
+    FAILED_TASKS = Spec(
+        "failed-tasks",
+        "kill -9 of a broker node while tasks fail in each pool",
+        "every failed task is kept, or is dead-lettered if the broker did not take its copy",
+        message_faults.failed_tasks,
+        obstacle=_no_loss,
+    )
     POISON = Spec(
         "poison",
         "tasks kill -9 the process that runs them, each time",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.drills.context import pool_queues, prefork_queue
 from clusterkit.ops.drills.executions import Store
-from clusterkit.ops.drills.fault_actions import rolling_release
+from clusterkit.ops.drills.fault_actions import broker_node, rolling_release
 from clusterkit.ops.drills.malformed import KINDS, content
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
 from clusterkit.runtime._builtin.drill import DRILL
@@ -31,6 +31,8 @@ _MESSAGES: Final = 3
 _UNKNOWN: Final = "clusterkit.drill.unknown"
 #: How often the notifier is killed, and seconds between two dead letters meanwhile.
 _KILLS, _BETWEEN = 3, 0.05
+#: The most failing tasks of one drill. They count towards `failed_max_length` until the drill ends.
+_FAILING: Final = 200
 #: Revoked ids, delayed tasks among them, and their countdown in seconds.
 _REVOKED, _DELAYED, _DELAY = 100_000, 20, 60.0
 #: Task ids that are used twice, and seconds that their first use may take.
@@ -123,6 +125,30 @@ def task_exits(context: FaultContext) -> Iterator[None]:
         context.sender.send(number, queue, kind)
     context.mark_end()
     yield
+
+
+@contextlib.contextmanager
+def failed_tasks(context: FaultContext) -> Iterator[None]:
+    """Send failing tasks to each pool, and meanwhile kill a broker node."""
+    over = threading.Event()
+
+    def send() -> None:
+        queues = itertools.cycle(pool_queues(context.cluster).values())
+        for number in range(SPECIAL, SPECIAL + _FAILING):
+            context.failing.add(number)
+            context.sender.send(number, next(queues), "memory_error")
+            if over.wait(_BETWEEN):
+                break
+
+    context.log("tasks that fail, in each pool")
+    with ThreadPoolExecutor(1) as thread:
+        sending = thread.submit(send)
+        try:
+            with broker_node(context):
+                yield
+        finally:
+            over.set()
+    sending.result()
 
 
 @contextlib.contextmanager

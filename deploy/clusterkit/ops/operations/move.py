@@ -20,6 +20,7 @@ from clusterkit.ops.remote import playbook, queue_problems, session
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.schedule_keys import LOCK
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
@@ -216,9 +217,8 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
         shovel.run()
         progress.idle()
         progress.done(f"no messages left on {old.name}", changed=bool(shovel.waiting or shovel.delayed))
-    tasks = {
-        queue: count for queue, count in shovel.waiting.items() if queue not in {DEAD_LETTERS, NOTIFICATIONS}
-    }
+    own = {DEAD_LETTERS, NOTIFICATIONS, FAILED}
+    tasks = {queue: count for queue, count in shovel.waiting.items() if queue not in own}
     return Moved(entries, tasks, dict(shovel.delayed), shovel.waiting[DEAD_LETTERS], stored)
 
 

@@ -1,4 +1,4 @@
-"""List, replay and drop dead-lettered messages without losing any.
+"""List, replay and drop dead letters or failed tasks, as `Selection.source` says, without losing any.
 
 A command leaves the messages unacknowledged until it has read them all, so that requeueing keeps their order.
 """
@@ -14,14 +14,13 @@ from clusterkit.ops.queues.transport import (
     Message,
     Publisher,
     Reader,
+    SoleReader,
     check_queue,
     connected,
     interruptible,
-    wait_for_others,
 )
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
-from clusterkit.runtime._queues.dead_message import DeadLetter, Selection
+from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter, Selection, Source
 from clusterkit.runtime._queues.replay import Destination, Report, Results, with_reasons
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -63,12 +62,10 @@ def read(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tuple
     Raises:
         BadInputError: another command is reading the dead-letter queue.
     """
-    with connected(cluster) as connection:
-        wait_for_others(connection, DEAD_LETTERS)
-        with Reader(connection, DEAD_LETTERS) as reader:
-            matching = filter(selection.matches, map(DeadLetter.of, reader.messages(reader.ready)))
-            for dead in with_reasons(_file(cluster), matching, warn):
-                yield reader.ready, dead
+    with connected(cluster) as connection, SoleReader(connection, selection.source.queue) as reader:
+        matching = filter(selection.matches, map(DeadLetter.of, reader.messages(reader.ready)))
+        for dead in with_reasons(_file(cluster), matching, warn):
+            yield reader.ready, dead
 
 
 def _file(cluster: Cluster) -> ClusterFile:
@@ -84,21 +81,19 @@ def survey(
         BadInputError: a selected task id is unknown or ambiguous, or another command is reading the queue.
         ClusterUnreachableError: the broker is unreachable or stopped delivering.
     """
-    with connected(cluster) as connection:
-        wait_for_others(connection, DEAD_LETTERS)
-        with Reader(connection, DEAD_LETTERS) as reader:
-            found = Survey(reader.ready)
-            names: set[str] = set()
-            for number, dead in enumerate(map(DeadLetter.of, reader.messages(reader.ready)), 1):
-                if number % _REPORT_EVERY == 0:
-                    report(f"{number} of {reader.ready} checked")
-                if not selection.matches(dead):
-                    continue
-                if selection.names:
-                    names.add(dead.name)
-                found.matched += 1
-                if destination and (reason := destination.skip_reason(dead)):
-                    found.skipped[reason] += 1
+    with connected(cluster) as connection, SoleReader(connection, selection.source.queue) as reader:
+        found = Survey(reader.ready)
+        names: set[str] = set()
+        for number, dead in enumerate(map(DeadLetter.of, reader.messages(reader.ready)), 1):
+            if number % _REPORT_EVERY == 0:
+                report(f"{number} of {reader.ready} checked")
+            if not selection.matches(dead):
+                continue
+            if selection.names:
+                names.add(dead.name)
+            found.matched += 1
+            if destination and (reason := destination.skip_reason(dead)):
+                found.skipped[reason] += 1
     selection.check(names)
     found.names = selection.exact(names)
     return found
@@ -137,7 +132,7 @@ def replay(
     destination = Destination(file.tasks, cluster.queues, to, force)
     found = survey(cluster, selection, report, destination)
     if found.matched and found.matched == found.skipped.total():
-        raise _all_skipped(found.skipped)
+        raise _all_skipped(found.skipped, selection.source)
     replayed = Replayed()
     with (
         Results(file, report) as results,
@@ -147,12 +142,12 @@ def replay(
         publisher = Publisher(publishing, cluster)
         if to:
             check_queue(publishing, to)
-        wait_for_others(connection, DEAD_LETTERS)
-        with Reader(connection, DEAD_LETTERS) as reader, interruptible() as interrupted:
+        with SoleReader(connection, selection.source.queue) as reader, interruptible() as interrupted:
             for dead in map(DeadLetter.of, reader.messages(reader.ready)):
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"replayed {replayed.number} of {found.matched} dead letters; the rest were kept",
+                        f"replayed {replayed.number} of {found.matched} {selection.source.noun}s;"
+                        " the rest were kept",
                         next_step="run the same command to resume",
                     )
                 if not _is_selected(dead, selection, found):
@@ -165,14 +160,14 @@ def replay(
                 replayed.queues[queue] += 1
                 report(f"{replayed.number} of {found.matched} replayed")
     if replayed.left and not replayed.queues:
-        raise _all_skipped(replayed.left)
+        raise _all_skipped(replayed.left, selection.source)
     return replayed
 
 
-def _all_skipped(reasons: Counter[str]) -> UnknownTaskError:
+def _all_skipped(reasons: Counter[str], source: Source) -> UnknownTaskError:
     summary = "; ".join(f"{count} x {reason}" for reason, count in reasons.most_common())
     return UnknownTaskError(
-        f"{reasons.total()} dead letters not replayed: {summary}",
+        f"{reasons.total()} {source.noun}s not replayed: {summary}",
         next_step="deploy a release that has the task, or pass --to QUEUE; --force replays unknown and"
         " expired tasks anyway, and clears `expires`",
     )
@@ -195,26 +190,25 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
     dropped = 0
     written: list[Message] = []
     try:
-        with connected(cluster) as connection:
-            wait_for_others(connection, DEAD_LETTERS)
-            with (
-                Writer(path, cluster.name, DEAD_LETTERS) as file,
-                Reader(connection, DEAD_LETTERS) as reader,
-                interruptible() as interrupted,
-            ):
-                for dead in map(DeadLetter.of, reader.messages(reader.ready)):
-                    if interrupted():
-                        break
-                    if _is_selected(dead, selection, found):
-                        file.add(dead.message)
-                        written.append(dead.message)
-                        dropped += 1
-                    if len(written) >= _SYNC_EVERY:
-                        _remove(reader, file, written)
-                        report(f"{dropped} of {found.matched} dropped")
-                    if dropped == found.matched:
-                        break  # the operator did not confirm dropping messages that arrived after the survey
-                _remove(reader, file, written)
+        with (
+            connected(cluster) as connection,
+            Writer(path, cluster.name, selection.source.queue) as file,
+            SoleReader(connection, selection.source.queue) as reader,
+            interruptible() as interrupted,
+        ):
+            for dead in map(DeadLetter.of, reader.messages(reader.ready)):
+                if interrupted():
+                    break
+                if _is_selected(dead, selection, found):
+                    file.add(dead.message)
+                    written.append(dead.message)
+                    dropped += 1
+                if len(written) >= _SYNC_EVERY:
+                    _remove(reader, file, written)
+                    report(f"{dropped} of {found.matched} dropped")
+                if dropped == found.matched:
+                    break  # the operator did not confirm dropping messages that arrived after the survey
+            _remove(reader, file, written)
     except (BadInputError, ClusterUnreachableError) as error:
         if not dropped:
             raise
@@ -224,7 +218,8 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
         ) from error
     if interrupted() and dropped < found.matched:
         raise InterruptedByUserError(
-            f"dropped {dropped} of {found.matched} dead letters (saved in {path}); the rest were kept",
+            f"dropped {dropped} of {found.matched} {selection.source.noun}s (saved in {path});"
+            " the rest were kept",
             next_step="run the same command to drop the rest; to undo, run"
             f" {cluster.make('queue-load', FILE=path)}",
         )
@@ -238,13 +233,13 @@ def _remove(reader: Reader, file: Writer, written: list[Message]) -> None:
     written.clear()
 
 
-def show(cluster: Cluster, name: str, warn: Report) -> list[DeadLetter]:
+def show(cluster: Cluster, name: str, warn: Report, source: Source = DEAD) -> list[DeadLetter]:
     """Return the dead letters whose task id (or content hash) is ``name`` or starts with ``name``.
 
     Raises:
         BadInputError: ``name`` matches no dead letter, or is a prefix of several different ids.
     """
-    selection = Selection(names=(name,))
+    selection = Selection(names=(name,), source=source)
     found = [dead for _, dead in read(cluster, selection, warn)]
     selection.check(dead.name for dead in found)
     exact = selection.exact(dead.name for dead in found)

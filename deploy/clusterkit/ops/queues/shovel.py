@@ -19,6 +19,7 @@ from kombu.transport.native_delayed_delivery import level_name
 from clusterkit.ops.config.topology import DELAY_BITS, EXCHANGE
 from clusterkit.ops.queues.transport import Publisher, Reader, connected, interruptible
 from clusterkit.ops.remote import queue_problems, session
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.queues import DELAY
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime._worker.rates import TURN
@@ -100,9 +101,8 @@ class Shovel:
         with session.administrator(self._old) as broker:
             self._routes = _routes(broker.declared()["bindings"])
             queues = broker.queues()
-            names = [
-                name for name in (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTIFICATIONS) if name in queues
-            ]
+            wanted = (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTIFICATIONS, FAILED)
+            names = [name for name in wanted if name in queues]
             self._empty(names)
             moved_at = time.monotonic()
             # A message in transit between two queues shows up only in the broker's counts.

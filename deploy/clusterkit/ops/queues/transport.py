@@ -19,7 +19,7 @@ from kombu.exceptions import OperationalError
 from clusterkit.runtime import configure
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._queues.messages import Message, Publisher, Reader, check_queue, wait_for_others
+from clusterkit.runtime._queues.messages import Message, Publisher, Reader, SoleReader, check_queue
 from clusterkit.runtime._setup import join
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-__all__ = ["Message", "Publisher", "Reader", "check_queue", "connected", "interruptible", "wait_for_others"]
+__all__ = ["Message", "Publisher", "Reader", "SoleReader", "check_queue", "connected", "interruptible"]
 
 #: Seconds to wait for a connection to one broker.
 _CONNECT_TIMEOUT: Final = 5.0

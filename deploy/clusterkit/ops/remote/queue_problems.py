@@ -13,6 +13,7 @@ from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.problems import Problem, list_names, restart, restart_broker, up
 from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime._util.quorum_members import UNKNOWN
 from clusterkit.runtime.errors import ClusterUnreachableError
@@ -23,8 +24,10 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.management import Broker, Contents, Queue
 
-#: Celery's queues for delays, control commands and events, and the queue of dead-letter notifications.
-INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_|celeryev|.*pidbox|" + re.escape(NOTIFICATIONS))
+#: Celery's queues for delays, control commands and events, dead-letter notifications, and failed tasks.
+INTERNAL_QUEUES: Final = re.compile(
+    rf"celery_delayed_|celeryev|.*pidbox|{re.escape(NOTIFICATIONS)}|{re.escape(FAILED)}$"
+)
 #: Seconds to wait for fresh queue statistics; RabbitMQ updates them every 5 s.
 STATS_DELAY: Final = 6.0
 

@@ -72,3 +72,13 @@ class BaseRequest(_Request):
 def replace_execution(request: BaseRequest, execute: Any) -> None:
     """Make the worker call ``execute(pool)`` instead of running the task of ``request``."""
     request.execute_using_pool = execute
+
+
+def send_ack(request: BaseRequest) -> None:
+    """Acknowledge the message of a ``request`` that already counts as acknowledged."""
+    request._on_ack(celery.worker.request.logger, request._connection_errors)
+
+
+def send_reject(request: BaseRequest) -> None:
+    """Dead-letter the message of a ``request`` that already counts as acknowledged."""
+    request._on_reject(celery.worker.request.logger, request._connection_errors, False)  # noqa: FBT003 - requeue

@@ -31,6 +31,7 @@ SUSPENDED: Final = (
     "chords and groups finish despite Ignore or ignore_result",
     "a node leaves an unresponsive broker within seconds",
     "a daylight saving time change skips no scheduled task",
+    "failed tasks are kept",
     "pools resize without a restart, and task metrics are complete",
 )
 

@@ -1,4 +1,4 @@
-"""Parse dead-lettered messages, and select them by task id, task name, queue or reason."""
+"""Parse dead letters and the kept messages of failed tasks, and select and count them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime._config import x_death
+from clusterkit.runtime._config.failure_record import FAILED, Failure
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -23,6 +24,22 @@ HIDDEN: Final = "(hidden)"
 #: Headers that contain task arguments, and must be redacted.
 _ARGUMENT_HEADERS: Final = ("argsrepr", "kwargsrepr")
 _BODY_PARTS: Final = 3
+#: Characters shown of arguments that their sender did not describe: Celery's limit for a description.
+_LONGEST_ARGUMENTS: Final = 1_024
+
+
+@dataclass(frozen=True)
+class Source:
+    """A queue of messages that wait for an operator, and the words that commands use for it."""
+
+    queue: str
+    noun: str
+    command: str
+    """The first part of the names of its make targets."""
+
+
+DEAD: Final = Source(x_death.DEAD_LETTERS, "dead letter", "dlq")
+FAILURES: Final = Source(FAILED, "failed task", "failed")
 
 
 class Reason(StrEnum):
@@ -57,7 +74,7 @@ _X_DEATH_REASONS: Final = {
 
 @dataclass(frozen=True)
 class DeadLetter:
-    """A parsed dead-lettered message. Fields that the message lacks are empty."""
+    """A parsed dead letter or failed task. Fields that the message lacks are empty."""
 
     message: Message
     name: str
@@ -75,10 +92,12 @@ class DeadLetter:
     expires: datetime | None
     worker: Rejection | None = None
     """The record of the worker that rejected the message, if the result store still has it."""
+    failure: Failure | None = None
+    """The worker's record of a failed task; None for a dead letter."""
 
     @classmethod
     def of(cls, message: Message) -> Self:
-        """Parse a message from the dead-letter queue. Malformed messages are accepted."""
+        """Parse a message from either `Source`. Malformed messages are accepted."""
         # Every command imports this module for its options, and importing Celery is slow.
         from kombu import Message as KombuMessage  # noqa: PLC0415
 
@@ -95,7 +114,8 @@ class DeadLetter:
         old = payload if isinstance(payload, dict) and "task" in payload else {}  # message protocol 1
         headers = message.headers
         fingerprint = rejections.fingerprint(decoded)
-        death = x_death.last_death(headers)
+        failure = Failure.of(headers)
+        death = {"queue": failure.queue, "time": failure.time} if failure else x_death.last_death(headers)
         task_id = _text(headers.get("id", old.get("id")))
         return cls(
             message=message,
@@ -109,7 +129,38 @@ class DeadLetter:
             times=x_death.times(headers),
             arguments=_described_arguments(message) or _arguments(payload, decoded.body),
             expires=_datetime(headers.get("expires", old.get("expires"))),
+            failure=failure,
         )
+
+    @property
+    def kind(self) -> str:
+        """The class name of the error, or else why the message was dead-lettered."""
+        record = self.failure or self.worker
+        return record.kind if record else self.reason.description
+
+    @property
+    def error(self) -> str:
+        """The error with its message, which may contain message data."""
+        return self.failure.error if self.failure else self.why()
+
+    @property
+    def traceback(self) -> str:
+        """The traceback of a failed task. A dead letter has none."""
+        return self.failure.traceback if self.failure else ""
+
+    @property
+    def node(self) -> str:
+        """The worker node that ran or rejected the message, if known."""
+        record = self.failure or self.worker
+        return record.node if record else ""
+
+    @property
+    def shown_arguments(self) -> str:
+        """The arguments as the sender described them for logs and Flower, so hidden ones stay hidden."""
+        shown = [self.message.headers.get(name) for name in _ARGUMENT_HEADERS]
+        if shown == [None, None]:
+            return self.arguments[:_LONGEST_ARGUMENTS]
+        return readable(" ".join(_text(one) for one in shown if one not in ("()", "[]", "{}")).strip())
 
     @property
     def has_expired(self) -> bool:
@@ -244,13 +295,18 @@ def _json_value(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class Selection:
-    """A filter for dead letters. A message must match all fields that are set."""
+    """A filter for the messages in ``source``. A message must match all fields that are set."""
 
     names: tuple[str, ...] = ()
     """Full names or name prefixes."""
     task: str = ""
     queue: str = ""
     reason: Reason | None = None
+    error: str = ""
+    """Text in the error's class name or message, in any case."""
+    since: datetime | None = None
+    until: datetime | None = None
+    source: Source = DEAD
 
     def matches(self, dead: DeadLetter) -> bool:
         """Return whether ``dead`` matches the filter."""
@@ -259,20 +315,24 @@ class Selection:
             and self.task in ("", dead.task)
             and self.queue in ("", dead.queue)
             and self.reason in (None, dead.reason)
+            and (not self.error or self.error.casefold() in f"{dead.kind} {dead.error}".casefold())
+            and (not self.since or (dead.died is not None and dead.died >= self.since))
+            and (not self.until or (dead.died is not None and dead.died <= self.until))
         )
 
     def check(self, found: Iterable[str]) -> None:
         """Raise `BadInputError` unless each requested id or id prefix identifies one id in ``found``."""
-        found = sorted(set(found))
+        found, noun = sorted(set(found)), self.source.noun
         for name in self.names:
             hits = [candidate for candidate in found if candidate.startswith(name)]
             if not hits:
                 raise BadInputError(
-                    f"there is no dead letter {name!r}", next_step="run make dlq-list to list dead letters"
+                    f"there is no {noun} {name!r}",
+                    next_step=f"run make {self.source.command}-list to list {noun}s",
                 )
             if len(hits) > 1 and name not in hits:
                 raise BadInputError(
-                    f"the prefix {name!r} matches {len(hits)} dead letters: {', '.join(hits[:5])}",
+                    f"the prefix {name!r} matches {len(hits)} {noun}s: {', '.join(hits[:5])}",
                     next_step="use a longer prefix or the full name",
                 )
 
@@ -285,3 +345,33 @@ class Selection:
             for name in self.names
             if candidate == name or (candidate.startswith(name) and name not in found)
         )
+
+
+@dataclass(frozen=True)
+class Group:
+    """The messages of one task with one kind of error. ``error`` and ``last`` (ISO 8601) are the newest's."""
+
+    count: int
+    kind: str
+    task: str
+    error: str
+    last: str
+
+
+class Groups:
+    """Counts messages by kind of error and task."""
+
+    def __init__(self) -> None:
+        self._groups: dict[tuple[str, str], Group] = {}
+        self.total = 0
+
+    def add(self, dead: DeadLetter) -> None:
+        """Count ``dead``. Add the messages oldest first."""
+        key = dead.kind, dead.task
+        count = self._groups[key].count if key in self._groups else 0
+        self._groups[key] = Group(count + 1, *key, dead.error, dead.died.isoformat() if dead.died else "")
+        self.total += 1
+
+    def largest_first(self) -> list[Group]:
+        """Return the groups."""
+        return sorted(self._groups.values(), key=lambda group: -group.count)

@@ -6,6 +6,7 @@ Messages that were read but not removed are requeued in their original position 
 from __future__ import annotations
 
 import contextlib
+import random
 import time
 from collections import deque
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ import amqp
 from amqp.exceptions import AMQPError, MessageNacked, NotFound
 from kombu.transport.native_delayed_delivery import calculate_routing_key
 
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, PublishTimeoutError
@@ -89,13 +91,19 @@ class Reader:
 
     def __enter__(self) -> Self:
         """Start consuming. Raise `BadInputError` if the queue does not exist."""
-        self._channel = self._connection.channel()
-        self._channel.auto_decode = False
+        self._open()
         with _must_exist(self._queue):
             self.ready = self.left()
+        self._consume()
+        return self
+
+    def _open(self) -> None:
+        self._channel = self._connection.channel()
+        self._channel.auto_decode = False
+
+    def _consume(self) -> None:
         self._channel.basic_qos(0, self._window, False)  # noqa: FBT003 - a_global is positional
         self._tag = self._channel.basic_consume(self._queue, callback=self._keep)
-        return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         broken = kind is not None and issubclass(kind, (OSError, AMQPError, GeneratorExit, KeyboardInterrupt))
@@ -149,27 +157,43 @@ class Reader:
         return int(self._channel.queue_declare(self._queue, passive=True).message_count)
 
 
+class SoleReader(Reader):
+    """A `Reader` that waits up to 10 s for other readers, because it would not see the messages they hold."""
+
+    def __enter__(self) -> Self:
+        """Start consuming. Raise `BadInputError` if the queue does not exist or still has another reader."""
+        deadline = time.monotonic() + _OTHER_READER_TIMEOUT
+        self._open()
+        while not self._take_turn():
+            if time.monotonic() > deadline:
+                raise BadInputError(
+                    f"another command is reading {self._queue}, and the messages that it holds are not"
+                    " visible",
+                    next_step="wait for that command to finish",
+                )
+            time.sleep(random.uniform(0.05, 0.5))  # noqa: S311 - so that two readers do not collide again
+        return self
+
+    def _take_turn(self) -> bool:
+        """Start consuming, and give way if another reader has started too. Quorum queues have no lock."""
+        with _must_exist(self._queue):
+            before = self._channel.queue_declare(self._queue, passive=True)
+        if before.consumer_count:
+            return False
+        self._consume()
+        if self._channel.queue_declare(self._queue, passive=True).consumer_count <= 1:
+            self.ready = before.message_count
+            return True
+        self._channel.close()
+        self._received.clear()
+        self._open()
+        return False
+
+
 def check_queue(connection: Connection, queue: str) -> None:
     """Raise `BadInputError` if ``queue`` does not exist."""
     with _must_exist(queue), connection.channel() as channel:
         channel.queue_declare(queue, passive=True)
-
-
-def wait_for_others(connection: Connection, queue: str) -> None:
-    """Wait up to 10 seconds until ``queue`` has no other consumer, which could be holding messages.
-
-    Raises:
-        BadInputError: the queue does not exist or still has a consumer.
-    """
-    deadline = time.monotonic() + _OTHER_READER_TIMEOUT
-    with connection.channel() as channel, _must_exist(queue):
-        while channel.queue_declare(queue, passive=True).consumer_count:
-            if time.monotonic() > deadline:
-                raise BadInputError(
-                    f"another command is reading {queue}, and the messages that it holds are not visible",
-                    next_step="wait for that command to finish",
-                )
-            time.sleep(0.5)
 
 
 @contextlib.contextmanager
@@ -179,7 +203,9 @@ def _must_exist(queue: str) -> Iterator[None]:
     except NotFound:
         raise BadInputError(
             f"there is no queue {queue!r} on the broker",
-            next_step="run make cluster-status to list the queues",
+            next_step="run make cluster-up to declare it"
+            if queue == FAILED
+            else "run make cluster-status to list the queues",
         ) from None
 
 

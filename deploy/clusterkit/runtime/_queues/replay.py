@@ -1,15 +1,17 @@
-"""Republish a dead letter, and read and reset what the result store has about it."""
+"""Republish a dead letter or a failed task, and read and reset what the result store has about it."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
+from clusterkit.runtime._config import failure_record
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS, identity
 from clusterkit.runtime._store import rejections, settled
@@ -36,7 +38,7 @@ def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -
     try:
         while batch := list(islice(found, _BATCH)):
             records: dict[str, rejections.Rejection] = {}
-            if available:
+            if available and not all(dead.failure for dead in batch):
                 try:
                     records = rejections.read(store, (dead.fingerprint for dead in batch))
                 except redis.exceptions.RedisError as error:
@@ -91,6 +93,7 @@ class Results:
         self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
         self._report = report
         self._available = True
+        self._sent: set[tuple[str, str]] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -99,25 +102,23 @@ class Results:
         self._store.close()
 
     def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> None:
-        """Publish ``dead`` to ``queue``, remove it from its ``reader``'s queue, and clear its failure."""
-        before = self._result(dead)
+        """Publish ``dead`` to ``queue``, remove it from its ``reader``'s queue, and clear its failure.
+
+        A task that failed again because its acknowledgement was lost has two copies. Only the first is sent.
+        """
+        headers = dead.message.headers
+        call = dead.id, str(headers.get(SENT))
+        if dead.failure and SENT in headers and call in self._sent:
+            reader.remove(dead.message)
+            return
+        deaths = [settled.Death(dead.id, identity(dead.id, headers), dead.times)] if dead.id else []
+        deaths += [settled.Death(follower, follower, 0) for follower in dead.followers if dead.id]
+        before = [self._call(partial(settled.result, self._store, death.task_id)) for death in deaths]
         publisher.publish(_for_replay(dead), queue)
         reader.remove(dead.message)
-        self._reset(dead, before)
-
-    def _result(self, dead: DeadLetter) -> bytes | None:
-        return self._call(lambda: settled.result(self._store, dead.id)) if dead.id else None
-
-    def _reset(self, dead: DeadLetter, before: bytes | None) -> None:
-
-        def forget() -> None:
-            death = settled.Death(dead.id, identity(dead.id, dead.message.headers), dead.times)
-            settled.replayed(self._store, death, before)
-            for follower in dead.followers:
-                settled.replayed(self._store, settled.Death(follower, follower, 0))
-
-        if dead.id:
-            self._call(forget)
+        self._sent.add(call)
+        for death, result in zip(deaths, before, strict=True):
+            self._call(partial(settled.replayed, self._store, death, result))
 
     def _call(self, request: Callable[[], Any]) -> Any:
         if not self._available:
@@ -134,9 +135,10 @@ class Results:
 
 def _for_replay(dead: DeadLetter) -> Message:
     message = dead.message.without_deaths()
-    headers: dict[str, Any] = {DEATHS: dead.times}
+    kept = {name: value for name, value in message.headers.items() if name != failure_record.HEADER}
+    headers: dict[str, Any] = {} if dead.failure else {DEATHS: dead.times}
     if dead.has_expired:
         headers["expires"] = None
     if SENT in message.headers:
         headers[SENT] = time.time()
-    return replace(message, headers=message.headers | headers)
+    return replace(message, headers=kept | headers)

@@ -30,7 +30,7 @@ from clusterkit.runtime._config.node_name import pool_of
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._util.watchdog import INTERVAL as WATCHDOG_INTERVAL
 from clusterkit.runtime._util.watchdog import watchdog
-from clusterkit.runtime._worker import broker_liveness, resize
+from clusterkit.runtime._worker import broker_liveness, failed_tasks, resize
 from clusterkit.runtime._worker.adaptive_prefetch import AdaptivePrefetch
 from clusterkit.runtime._worker.batches import Batches
 from clusterkit.runtime._worker.drain import Drain
@@ -94,6 +94,8 @@ class Consumer(Lifecycle):
         self._last_timer_tick = time.monotonic()
         self._rejections = rejections.recorder(self.app, self.hostname)
         self._notifier = Notifier(self.hostname)
+        self._keeper = failed_tasks.keeper(self.app, self.hostname)
+        self._keeper.adapt_to(self.pool)
         self.boundary = ErrorBoundary(self, self._rejections)
         self.reporter = Reporter(self)
         self.depths = QueueDepths(self)
@@ -335,8 +337,9 @@ class Consumer(Lifecycle):
 
     def stop(self) -> None:
         """Stop consuming and requeue the tasks that have not started."""
-        self._drain = Drain(self)
         watchdog.stopping()
+        self._keeper.finish()
+        self._drain = Drain(self)
         if self.event_dispatcher:
             # During a memory or disk alarm the broker does not even reply to connection.close.
             set_socket_timeout(self.event_dispatcher.connection, CLOSE_TIMEOUT)

@@ -35,11 +35,12 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._compat import apps, task_log, tracer, wire
 from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
-from clusterkit.runtime._compat.request import BaseRequest, was_revoked
+from clusterkit.runtime._compat.request import was_revoked
 from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._config.counters import SENT, Histogram, counters
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._worker import duplicates, failures, redelivery, requeue, revokes, validation
+from clusterkit.runtime._worker.failed_tasks import KeptRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -310,7 +311,7 @@ class Lifecycle(BaseConsumer):
         message.reject_log_error(logger, self.connection_errors)
 
 
-class Request(BaseRequest):
+class Request(KeptRequest):
     """The request class of every task. It groups acknowledgements and counts task metrics.
 
     A task's custom ``Request`` class becomes a subclass of this one.
@@ -351,6 +352,7 @@ class Request(BaseRequest):
         if type == "task-started":
             self._count_start()
         elif type == "task-failed":
+            self.has_failed = True
             counters.failed(self.type)
         elif type == "task-retried":
             counters.retried(self.type)

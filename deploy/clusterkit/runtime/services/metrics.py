@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from redis.exceptions import NoPermissionError
 
 from clusterkit.runtime._config import counters, schedule_keys
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, REASONS
 from clusterkit.runtime._util import quorum_members
@@ -159,6 +160,9 @@ METRICS: Final[dict[str, Metric]] = {
         "Number of dead-lettered messages, by original queue. The `reason` label is `rejected`,"
         " `delivery_limit`, `expired` or `maxlen`.",
     ),
+    "clusterkit_failed_tasks_kept": Metric(
+        "gauge", (), "Number of failed tasks that are kept, and that `make failed-retry` can run again."
+    ),
     "clusterkit_scheduler_up": Metric("gauge", (), "1 if a scheduler is active."),
     "clusterkit_certificate_expiry_timestamp_seconds": Metric(
         "gauge",
@@ -275,6 +279,9 @@ class Metrics:
                 if isinstance(value := node.get(key), int):  # a stopped node has no values
                     yield metric, (node["name"],), (value,)
         for queue in queues:
+            if queue["name"] == FAILED:  # a reader holds the messages unacknowledged
+                kept = queue.get("messages_ready", 0) + queue.get("messages_unacknowledged", 0)
+                yield "clusterkit_failed_tasks_kept", (), (kept,)
             if queue["name"] in self._names:
                 labels = (queue["name"],)
                 # Failed messages that wait for redelivery (RabbitMQ 4.3) count as ready.

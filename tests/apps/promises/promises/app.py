@@ -152,3 +152,23 @@ def fail(task: celery.Task, what: str) -> None:
 
 app.task(bind=True, name="promises.app.fail")(fail)
 app.task(bind=True, name="promises.app.fail_in_own_class", base=OwnTask)(fail)
+
+
+def fail_until(task: celery.Task, gate: str, values: list[str]) -> list[str]:
+    """Return ``values`` if the key ``gate`` is in the result store. Otherwise empty that list, and fail."""
+    record_run(task)
+    if task.backend.client.exists(f"clusterkit:executions:{gate}"):
+        return values
+    values.clear()
+    raise LookupError(f"closed: {gate}")
+
+
+for name, options in {
+    "fail_until": {},
+    "fail_until_acked_early": {"acks_late": False},
+    "fail_until_ignored": {"ignore_result": True},
+    "fail_until_retried": {"autoretry_for": (LookupError,), "max_retries": 1, "default_retry_delay": 0},
+    "fail_until_expected": {"throws": (LookupError,)},
+    "fail_until_dead": {"acks_on_failure": False},
+}.items():
+    app.task(bind=True, name=f"promises.app.{name}", **options)(fail_until)

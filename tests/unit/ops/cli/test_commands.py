@@ -48,6 +48,10 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
 @pytest.mark.parametrize(
     "command",
     [
+        "failed list",
+        "failed show 1adc",
+        "failed retry --all",
+        "failed drop --all --yes",
         "dlq list",
         "dlq show 1adc",
         "dlq replay --all",
@@ -85,6 +89,20 @@ def test_commands_reject_undeployed_cluster_without_creating_secrets(
 def test_dlq_commands_require_a_selection(command: str, call: Call) -> None:
     error = refused(call("dlq", command), BadInputError)
     assert "--all for all of them" in error.next_step
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("retry", "no failed tasks selected"),
+        ("drop", "no failed tasks selected"),
+        ("retry --since yesterday", "--since 'yesterday' is neither an age nor a time"),
+    ],
+)
+def test_failed_commands_refuse_a_missing_or_invalid_selection(
+    arguments: str, message: str, call: Call
+) -> None:
+    assert message in str(refused(call("failed", *arguments.split()), BadInputError))
 
 
 def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:

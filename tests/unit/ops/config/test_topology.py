@@ -96,11 +96,15 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
     celery = declared_by_celery(["default", "cpu", "io"])
     assert {kind: celery[kind] - ours[kind] for kind in celery} == {kind: set() for kind in celery}
     assert {kind: ours[kind] - celery[kind] for kind in celery} == {
-        "exchanges": {("celery.dead", "topic", True)},
+        "exchanges": {("celery.dead", "topic", True), ("celery.failed", "topic", True)},
         "queues": {
-            (name, True, '{"x-queue-type": "quorum"}') for name in ("celery.dead", "celery.dead.notices")
+            (name, True, '{"x-queue-type": "quorum"}')
+            for name in ("celery.dead", "celery.dead.notices", "celery.failed")
         },
-        "bindings": {("queue", "celery.dead", name, "#") for name in ("celery.dead", "celery.dead.notices")},
+        "bindings": {
+            *(("queue", "celery.dead", name, "#") for name in ("celery.dead", "celery.dead.notices")),
+            ("queue", "celery.failed", "celery.failed", "celery.failed"),
+        },
     }
     assert EXCHANGE in {one["name"] for one in document["exchanges"]}
 
@@ -117,7 +121,13 @@ def test_definitions_are_deterministic(cluster: Cluster, document: dict[str, Any
 
 def test_each_task_queue_has_one_policy_with_its_limits(document: dict[str, Any]) -> None:
     policies = {policy["name"]: policy for policy in document["policies"]}
-    assert set(policies) == {"default", "cpu", "io", "celery.dead", "celery.dead.notices"}
+    assert set(policies) == {"default", "cpu", "io", "celery.dead", "celery.dead.notices", "celery.failed"}
+    assert policies["celery.failed"]["definition"].items() >= {
+        ("message-ttl", 14 * 24 * 3600 * 1000),
+        ("max-length", 10_000),
+        ("max-length-bytes", 256 * 2**20),
+        ("overflow", "drop-head"),
+    }
     assert policies["cpu"]["definition"] == {
         "dead-letter-exchange": "celery.dead",
         "dead-letter-strategy": "at-least-once",
@@ -198,7 +208,14 @@ FORBIDDEN = {
         "cpu.bc@h1.celery.pidbox",
     ],
     ("worker", "write"): ["celery.dead.notices", "celery.pidbox", "amq.default", "amq.topic"],
-    ("worker", "read"): ["celery.dead", "celeryev", "xcpu", "cpux", "cpu@h1.celery.pidbox.x"],
+    ("worker", "read"): [
+        "celery.dead",
+        "celery.failed",
+        "celeryev",
+        "xcpu",
+        "cpux",
+        "cpu@h1.celery.pidbox.x",
+    ],
     ("producer", "configure"): ["celery", "cpu", "amq.gen-1"],
     ("producer", "write"): ["amq.default", "celery.pidbox", "celery.dead", "cpu", "celery_delayed_2"],
     ("producer", "read"): ["cpu", "celery", "amq.gen-1"],

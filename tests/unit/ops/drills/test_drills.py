@@ -157,6 +157,7 @@ def test_skips_drills_of_features_that_stock_settings_lack(inventory: Inventory)
     stock = runs.obstacles(inventory.load())
     assert stock.keys() - impossible.keys() == {
         Fault.TASK_EXITS,
+        Fault.FAILED_TASKS,
         Fault.NOTIFIER,
         Fault.REVOKES,
         Fault.REUSED_IDS,
@@ -168,7 +169,11 @@ def test_stock_settings_have_classic_queues_without_dead_letters_and_a_warning(i
     cluster = inventory.load()
     document = definitions(cluster, SECRETS)
     assert [queue["arguments"] for queue in document["queues"] if queue["name"] in cluster.queues] == [{}] * 3
-    assert [policy["name"] for policy in document["policies"]] == ["celery.dead", "celery.dead.notices"]
+    assert [policy["name"] for policy in document["policies"]] == [
+        "celery.dead",
+        "celery.dead.notices",
+        "celery.failed",
+    ]
     assert any("LOSES" in warning for warning in cluster.warnings)
 
 

@@ -731,7 +731,9 @@ def test_rejects_queue_whose_tasks_another_queue_would_receive(inventory: Invent
     assert "queue 'default' would also receive the tasks of 'mail.default'" in problem
 
 
-@pytest.mark.parametrize("name", ["celeryev", "celery.dead", "celery_delayed_3", "celery_delayed_delivery"])
+@pytest.mark.parametrize(
+    "name", ["celeryev", "celery.dead", "celery.failed", "celery_delayed_3", "celery_delayed_delivery"]
+)
 def test_rejects_queue_name_reserved_by_celery(inventory: Inventory, name: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{}}, io: {{}}, {name}: {{}}}}")
     assert (

@@ -80,9 +80,8 @@ def cluster(inventory: Inventory) -> Cluster:
 def dead(monkeypatch: pytest.MonkeyPatch) -> DeadLetters:
     found = DeadLetters()
     monkeypatch.setattr(dead_letters, "connected", lambda _: contextlib.nullcontext())
-    monkeypatch.setattr(dead_letters, "wait_for_others", lambda *_: None)
     monkeypatch.setattr(dead_letters, "check_queue", lambda *_: None)
-    monkeypatch.setattr(dead_letters, "Reader", lambda *_: found)
+    monkeypatch.setattr(dead_letters, "SoleReader", lambda *_: found)
     monkeypatch.setattr(dead_letters, "Publisher", lambda *_: found)
     monkeypatch.setattr(ClusterFile, "load", lambda _: FILE)
     return found

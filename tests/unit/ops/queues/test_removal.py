@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     [
         ("cpu", "default", "'cpu' while it is in the inventory", "make cluster-up CLUSTER=test, then repeat"),
         ("celery.dead", "default", "Celery or clusterkit needs it", ""),
+        ("celery.failed", "default", "Celery or clusterkit needs it", ""),
         ("celery.dead.notices", "default", "Celery or clusterkit needs it", ""),
         ("celery_delayed_3", "default", "Celery or clusterkit needs it", ""),
         ("old", "defualt", "no queue 'defualt'", "Did you mean 'default'"),

@@ -34,7 +34,7 @@ _MAIL_SERVER = re.compile(r"[\w.-]+:\d{1,5}")
 _CPU_LIST = re.compile(r"\d+(-\d+)?(,\d+(-\d+)?)*")
 #: Names that Celery, RabbitMQ and clusterkit use for their own queues, exchanges and routing keys.
 _RESERVED_QUEUES = re.compile(
-    r"(celeryev|celery\.dead)(\..*)?|celery_delayed_.*|.*\.pidbox|(amq|clusterkit)\..*"
+    r"(celeryev|celery\.dead)(\..*)?|celery\.failed|celery_delayed_.*|.*\.pidbox|(amq|clusterkit)\..*"
 )
 
 

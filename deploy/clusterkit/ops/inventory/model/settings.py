@@ -145,6 +145,15 @@ class Settings(Model):
     result_expires: int = Field(default=86_400, ge=1)
     """Seconds to keep a task result."""
 
+    failed_max_days: int = Field(default=14, ge=1, le=365)
+    """Days to keep a [failed task](../howto/failed-tasks.md)."""
+
+    failed_max_length: int = Field(default=10_000, ge=1, le=60_000)
+    """Number of failed tasks to keep. The oldest are dropped first."""
+
+    failed_max_mib: int = Field(default=256, ge=32)
+    """Total size of the message bodies of the failed tasks to keep, in MiB. The oldest are dropped first."""
+
     outbox: Outbox = ""
     """Database of the transactional outbox: `django`, or the import path of a SQLAlchemy engine, such as
     `mycompany.database:engine`. The scheduler hosts publish the tasks stored there. If unset, outbox tasks

@@ -1,0 +1,38 @@
+"""The queue of failed tasks, and the header in which a worker describes a failure (docs/decisions/0028)."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Final, Self
+
+#: The name of the exchange and of the queue that keep a copy of each failed task's message.
+FAILED: Final = "celery.failed"
+#: The header of such a copy. Its value is a table with the fields of `Failure`.
+HEADER: Final = "clusterkit-failure"
+
+
+@dataclass(frozen=True)
+class Failure:
+    """How a task failed. The field names are keys of the header: do not rename them."""
+
+    kind: str
+    """The exception's class name. Contains no message data."""
+    error: str
+    """The exception's ``repr``."""
+    traceback: str
+    node: str
+    queue: str
+    time: str
+    """In ISO 8601, by the worker's clock."""
+
+    def to_header(self) -> dict[str, str]:
+        """Return the value of `HEADER`. Characters that UTF-8 cannot encode are escaped."""
+        return {name: text.encode(errors="backslashreplace").decode() for name, text in asdict(self).items()}
+
+    @classmethod
+    def of(cls, headers: dict[str, Any]) -> Self | None:
+        """Return the failure in a message's ``headers``, or None. A dead letter has none."""
+        found = headers.get(HEADER)
+        if not isinstance(found, dict) or "x-death" in headers:
+            return None
+        return cls(**{one.name: str(found.get(one.name) or "") for one in fields(cls)})

@@ -1,0 +1,318 @@
+"""Copies the message of a finally failed task to the queue `celery.failed` before it is acknowledged.
+
+The main process does this, because only it has the original body: a task can change its decoded arguments. A
+thread (on gevent and eventlet, a greenlet) waits for the confirm, and then settles the original. If the
+broker does not take the copy, the original is dead-lettered, which works even during an alarm. It is never
+requeued, so a failed task does not run again by itself (docs/decisions/0028).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import threading
+import time
+from collections import deque
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import amqp
+from amqp.exceptions import AccessRefused, NotFound
+from celery.concurrency import solo
+from celery.exceptions import Ignore, Retry, TimeLimitExceeded
+from celery.utils.log import get_logger
+from celery.worker import state
+from kombu.compression import compress
+from kombu.utils.encoding import safe_repr
+
+from clusterkit.runtime._builtin.calls import CALL
+from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._compat.internals import exception_of
+from clusterkit.runtime._compat.request import BaseRequest, send_ack, send_reject
+from clusterkit.runtime._config import size_limits, x_death
+from clusterkit.runtime._config.failure_record import FAILED, HEADER, Failure
+from clusterkit.runtime._config.queues import named
+from clusterkit.runtime._publish import connecting
+from clusterkit.runtime._store import rejections
+from clusterkit.runtime._util.backoff import Backoff
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from billiard.einfo import ExceptionInfo
+    from celery import Celery
+    from kombu import Connection, Message
+
+logger = get_logger(__name__)
+
+#: Seconds for connecting, publishing one copy and getting its confirm, as for a producer's publish.
+TIMEOUT: Final = 15.0
+#: Seconds without a failure after which the connection is closed: it has no heartbeats.
+_IDLE: Final = 30.0
+#: Seconds that a fork waits for the thread. A thread that takes longer is waiting for the network.
+_FORK_WAIT: Final = 0.1
+#: Characters kept of an exception's ``repr``. All headers must fit in one frame of 128 KiB.
+_LONGEST_ERROR: Final = 1_000
+#: Nobody would receive the result of a second run of these tasks.
+_NOT_KEPT: Final = frozenset({CALL, PROBE})
+#: `expiration` would remove the copy early, and the broker checks `user_id` against the publishing user.
+_NOT_COPIED: Final = frozenset({"application_headers", "expiration", "user_id"})
+_BROKER_HEADERS: Final = x_death.HEADERS | {"x-delivery-count", "x-acquired-count"}
+
+
+class BlockedError(Exception):
+    """The broker cannot take a copy for now."""
+
+
+class KeptRequest(BaseRequest):
+    """A request that leaves the acknowledgement of a finally failed task to the `Keeper`."""
+
+    defer_ack: Callable[[Message], bool]
+    #: Whether Celery has reported a failure, rather than a retry or a success that was already stored.
+    has_failed: bool = False
+    _is_kept: bool = False
+
+    def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
+        """Handle an exception of the task or of its pool process."""
+        error = exception_of(exc_info)
+        if options.get("return_ok") and not isinstance(error, Retry | Ignore):
+            self.has_failed = True  # a cold shutdown reports no failure
+        with self._keeping(error, exc_info.traceback):
+            return super().on_failure(exc_info, *args, **options)
+
+    def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
+        """Handle a time limit. The hard limit is a final failure only if the message is not requeued."""
+        with self._keeping(TimeLimitExceeded(timeout), ""):
+            super().on_timeout(soft, timeout)
+
+    @contextlib.contextmanager
+    def _keeping(self, error: BaseException, traceback: str) -> Iterator[None]:
+        """Hold back an acknowledgement in the block, because Celery says only afterwards why it was sent."""
+        if not (isinstance(self.message.channel, amqp.Channel) and self._is_wanted(error)):
+            yield
+            return
+        held: list[Message] = []
+
+        def hold(message: Message) -> bool:
+            held.append(message)
+            return True
+
+        defer_ack, self.defer_ack = self.defer_ack, hold
+        try:
+            yield
+        finally:
+            self.defer_ack = defer_ack
+            if self.has_failed and not self._is_kept and (held or not self.task.acks_late):
+                self._is_kept = True
+                failure = self._describe(error, traceback)
+                keeper(self.app, self.hostname).keep(_Entry(self, error, failure, is_held=bool(held)))
+            elif held:
+                self.release()
+
+    def _is_wanted(self, error: BaseException) -> bool:
+        is_expected = isinstance(error, tuple(self.task.throws or ()))
+        return bool(self.app.conf.get("clusterkit_cluster_file")) and not (
+            is_expected or self.type in _NOT_KEPT
+        )
+
+    def _describe(self, error: BaseException, traceback: str) -> Failure:
+        return Failure(
+            # Celery wraps an exception that cannot be pickled.
+            kind=str(getattr(error, "exc_cls_name", type(error).__name__)),
+            error=safe_repr(error)[:_LONGEST_ERROR],
+            traceback=size_limits.shortened(str(traceback or "")),
+            node=self.hostname,
+            queue=named(self.delivery_info) or "",
+            time=datetime.now(UTC).isoformat(),
+        )
+
+    def release(self) -> None:
+        """Send the acknowledgement that was held back."""
+        if not self.defer_ack(self.message):
+            send_ack(self)
+
+
+@dataclass(frozen=True)
+class _Entry:
+    request: KeptRequest
+    error: BaseException
+    failure: Failure
+    is_held: bool
+    """Whether the message is still unacknowledged. It is not for a task with ``acks_late=False``."""
+
+
+def copy_of(message: Message, failure: Failure) -> amqp.Message:
+    """Return ``message`` as it was published, with ``failure`` in a header. The body does not grow."""
+    headers = {name: value for name, value in message.headers.items() if name not in _BROKER_HEADERS}
+    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
+    body = message.body
+    if headers.get("compression"):  # kombu has decompressed it
+        body, _ = compress(body, headers["compression"])
+    return amqp.Message(
+        body, application_headers=headers | {HEADER: failure.to_header()}, **properties | {"delivery_mode": 2}
+    )
+
+
+class Keeper:
+    """Stores the failures of the worker node ``node`` in order. The first failure starts its thread."""
+
+    def __init__(self, app: Celery, node: str) -> None:
+        self._app, self._node = app, node
+        #: Whether `keep` returns only after the message is settled, because no event loop would send the ack.
+        self._waits = False
+        self._forks = False
+        self._entries: deque[_Entry] = deque()
+        self._changed = threading.Condition()
+        self._working = threading.RLock()
+        self._thread: threading.Thread | None = None
+        self._connection: Connection | None = None
+        self._is_blocked = False
+        self._backoff = Backoff()
+
+    def adapt_to(self, pool: Any) -> None:
+        """Prepare for the worker's ``pool``. Call this before its first task."""
+        self._waits = isinstance(pool, solo.TaskPool)  # the next task would block the event loop
+        self._forks = pool.uses_semaphore
+
+    def keep(self, entry: _Entry) -> None:
+        """Store a copy of a failed task's message, then acknowledge or dead-letter the original."""
+        with self._changed:
+            self._entries.append(entry)
+            self._changed.notify_all()
+            if self._thread is None:
+                if self._forks:
+                    os.register_at_fork(before=self._pause, after_in_parent=self._resume)
+                self._thread = threading.Thread(target=self._run, name="failed-tasks", daemon=True)
+                self._thread.start()
+        if self._waits or state.should_terminate:
+            self._wait()
+
+    def finish(self) -> None:
+        """Wait for the pending failures, and from now on for each new one. For a stopping worker."""
+        self._waits = True
+        self._wait()
+
+    def _pause(self) -> None:
+        """Keep the thread out of library code during a fork: the child would inherit a lock that it holds."""
+        self._working.acquire(timeout=_FORK_WAIT)
+
+    def _resume(self) -> None:
+        with contextlib.suppress(RuntimeError):  # `_pause` timed out
+            self._working.release()
+
+    def _wait(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._entries, TIMEOUT + 1)
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                idle = _IDLE if self._connection and not self._is_blocked else None
+                has_work = self._changed.wait_for(lambda: self._entries, idle)
+            with self._working:
+                if not has_work:
+                    self._close()
+                    continue
+                try:
+                    self._settle(self._entries[0])
+                except Exception:  # the connection is lost, so the broker redelivers the message
+                    logger.exception("cannot settle the message of a failed task")
+            with self._changed:
+                self._entries.popleft()
+                self._changed.notify_all()
+
+    def _settle(self, entry: _Entry) -> None:
+        request = entry.request
+        if entry.is_held and not request.message.channel.is_open:
+            return  # the broker redelivers the message, and the next failure is kept
+        task = f"{request.name}[{request.id}]"
+        try:
+            self._store(copy_of(request.message, entry.failure))
+        except (AccessRefused, NotFound) as error:  # a release on a cluster with older definitions
+            logger.error("Failed task %s is not kept: %s; run make cluster-up", task, error)  # noqa: TRY400
+        except Exception as error:  # noqa: BLE001 - must affect only this message
+            fate = "dead-lettered" if entry.is_held else "not kept"
+            logger.warning("Failed task %s is %s: cannot copy it to %s: %r", task, fate, FAILED, error)
+            if entry.is_held:
+                self._dead_letter(entry)
+                return
+        if entry.is_held:
+            request.release()
+
+    def _dead_letter(self, entry: _Entry) -> None:
+        try:
+            rejections.recorder(self._app, self._node).write(entry.request.message, entry.error, ran=True)
+        finally:
+            send_reject(entry.request)
+
+    def _store(self, copy: amqp.Message) -> None:
+        if self._is_still_blocked():
+            raise BlockedError("the broker has a memory or disk alarm")
+        if not self._backoff.is_over():
+            raise BlockedError("the broker has just timed out")
+        give_up_at = time.monotonic() + TIMEOUT
+        for is_last in (self._connection is None, True):  # an idle connection may be dead
+            try:
+                self._publish(copy, give_up_at)
+            except BlockedError:
+                raise  # the connection stays open to learn when the alarm ends
+            except Exception:
+                self._close()
+                if time.monotonic() >= give_up_at:
+                    self._backoff.start()
+                    raise
+                if is_last:
+                    raise
+            else:
+                self._backoff.reset()
+                return
+
+    def _publish(self, copy: amqp.Message, give_up_at: float) -> None:
+        if self._connection is None:
+            self._connection = self._app.connection_for_write(heartbeat=0)
+            connecting.connect(self._connection, give_up_at - time.monotonic())
+            self._connection.connection.on_blocked = self._on_blocked
+            self._connection.connection.on_unblocked = self._on_unblocked
+        with connecting.until(self._connection, give_up_at):
+            self._connection.default_channel.basic_publish_confirm(
+                copy, FAILED, FAILED, mandatory=True, timeout=TIMEOUT, confirm_timeout=TIMEOUT
+            )
+
+    def _on_blocked(self, _reason: str) -> None:
+        self._is_blocked = True
+        raise BlockedError("the broker has a memory or disk alarm")
+
+    def _on_unblocked(self) -> None:
+        self._is_blocked = False
+
+    def _is_still_blocked(self) -> bool:
+        if not (self._is_blocked and self._connection):
+            return False
+        try:
+            while self._is_blocked:
+                self._connection.drain_events(timeout=0.01)
+        except TimeoutError:
+            return True
+        except Exception:  # noqa: BLE001, S110 - a new connection shows whether there is an alarm
+            pass
+        self._close()  # its late confirm must not count for the next copy
+        return False
+
+    def _close(self) -> None:
+        connection, self._connection, self._is_blocked = self._connection, None, False
+        if connection is None:
+            return
+        with contextlib.suppress(Exception):
+            if connection.connected:
+                with connecting.until(connection, time.monotonic() + 1):
+                    connection.connection.close()
+        with contextlib.suppress(Exception):
+            connection.collect()
+
+
+@functools.cache
+def keeper(app: Celery, node: str) -> Keeper:
+    """Return the `Keeper` of the worker node ``node``, creating it on first use."""
+    return Keeper(app, node)

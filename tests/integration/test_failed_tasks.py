@@ -1,0 +1,279 @@
+"""Failed tasks are kept on every pool, and the `failed` commands list, retry and drop them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import threading
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import everypool
+import pytest
+from celery import Celery
+from celery.result import AsyncResult
+from everypool import POOLS
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from labcluster import MEASUREMENTS
+
+from clusterkit.ops.config import topology
+from clusterkit.ops.queues import dead_letters, transport
+from clusterkit.ops.remote import session
+from clusterkit.ops.state import audit
+from clusterkit.runtime._config.failure_record import FAILED
+from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
+from clusterkit.runtime._worker.fast_path import STATS
+from clusterkit.runtime.bulk import submit_many
+
+SETTINGS = everypool.SETTINGS
+TASK = "promises.app.fail_until"
+
+
+@pytest.fixture(scope="module")
+def store(cluster: LocalCluster) -> Any:
+    return session.operator_app(cluster.model).backend.client
+
+
+@pytest.fixture
+def gate() -> str:
+    """The key without which the tasks fail. It is in their error, so it also selects one test's failures."""
+    return str(uuid.uuid4())
+
+
+def open_gate(store: Any, gate: str) -> None:
+    store.set(f"clusterkit:executions:{gate}", 1, ex=3_600)
+
+
+def runs(store: Any, result: AsyncResult) -> int:
+    return int(store.llen(f"clusterkit:executions:{result.id}"))
+
+
+def kept(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> list[DeadLetter]:
+    found = dead_letters.read(cluster.model, Selection(source=source), print)
+    return [one for _, one in found if gate in one.error]
+
+
+def wait_for(cluster: LocalCluster, gate: str, number: int, source: Source = FAILURES) -> list[DeadLetter]:
+    eventually(lambda: len(kept(cluster, gate, source)) >= number, what=f"{number} are kept", cluster=cluster)
+    return kept(cluster, gate, source)
+
+
+def retry(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> int:
+    selection = Selection(tuple(one.name for one in kept(cluster, gate, source)), source=source)
+    return dead_letters.replay(cluster.model, selection, report=print).number
+
+
+def test_failures_on_every_pool_are_kept_and_a_retry_runs_each_once(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    sent = {
+        (task, queue): app.send_task(task, [gate, [queue]], queue=queue)
+        for task in (TASK, f"{TASK}_acked_early")
+        for queue in POOLS
+    }
+    found = wait_for(cluster, gate, len(sent))
+    assert Counter((one.task, one.queue, one.id) for one in found) == Counter(
+        (*key, result.id) for key, result in sent.items()
+    )
+    assert {one.kind for one in found} == {"LookupError"}
+    assert all("in fail_until" in one.traceback for one in found)
+    open_gate(store, gate)
+    done = json.loads(cluster.make("failed-retry", f"ERROR={gate}", "SINCE=1d", "JSON=1").stdout)
+    assert done["replayed"] == len(sent)
+    for (_, queue), result in sent.items():
+        assert result.get(timeout=WAIT_TIMEOUT) == [queue], "the arguments are those that were sent"
+        assert runs(store, result) == 2
+    assert not kept(cluster, gate)
+    assert audit.entries(cluster.model, 1)[0].command.startswith("failed retry")
+
+
+def test_keeps_only_final_unexpected_failures_that_are_not_dead_letters(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    def send(kind: str, **options: Any) -> AsyncResult:
+        return app.send_task(f"{TASK}_{kind}", [gate, []], queue="solo", **options)
+
+    # The solo node settles in order, so the first two are settled when the others are listed.
+    _, dead = send("expected"), send("dead")
+    ignored, retried = send("ignored", ignore_result=True), send("retried")
+    found = wait_for(cluster, gate, 2)
+    assert [(one.id, one.message.headers["retries"]) for one in found] == [(ignored.id, 0), (retried.id, 1)]
+    assert [one.id for one in wait_for(cluster, gate, 1, DEAD)] == [dead.id]
+    assert retry(cluster, gate) == 2
+    wait_for(cluster, gate, 2)
+    assert (runs(store, ignored), runs(store, retried)) == (2, 3), "a retry by an operator is one run"
+    open_gate(store, gate)
+    retry(cluster, gate, DEAD)
+
+
+def test_a_retry_resets_the_failures_of_a_chain_and_continues_it(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    first = app.signature(TASK, [gate, ["passed on"]], queue="default")
+    last = (first | app.signature("promises.app.hold", [f"{gate}-end"], queue="threads", immutable=True))()
+    wait_for(cluster, gate, 1)
+    assert app.backend.get_task_meta(last.id, cache=False)["status"] == "FAILURE"
+    open_gate(store, gate)
+    try:
+        retry(cluster, gate)
+        assert app.backend.get_task_meta(last.id, cache=False)["status"] == "PENDING"
+    finally:
+        open_gate(store, f"{gate}-end")
+    assert last.get(timeout=WAIT_TIMEOUT) == "finished"
+
+
+def test_two_copies_of_a_compressed_call_are_retried_once(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    result = app.send_task(TASK, [gate, ["x"]], queue="solo", compression="zlib", expires=3_600)
+    (failed,) = wait_for(cluster, gate, 1)
+    assert "expiration" not in failed.message.properties
+    with transport.connected(cluster.model) as connection:  # as after a crash before the acknowledgement
+        transport.Publisher(connection, cluster.model).publish(failed.message, FAILED)
+    open_gate(store, gate)
+    retry(cluster, gate)
+    app.send_task("promises.app.echo", queue="solo").get(timeout=WAIT_TIMEOUT)
+    assert (result.get(timeout=WAIT_TIMEOUT), runs(store, result), kept(cluster, gate)) == (["x"], 2, [])
+
+
+def test_commands_group_show_and_drop_without_revealing_hidden_arguments(
+    cluster: LocalCluster, app: Celery, gate: str
+) -> None:
+    sent = [app.send_task(f"{TASK}_retried", [gate, ["s3cret"]], argsrepr="(***)") for _ in range(2)]
+    wait_for(cluster, gate, 2)
+    listed = cluster.make("failed-list", f"ERROR={gate}", "LIMIT=1", "JSON=1").stdout
+    found = json.loads(listed)
+    assert [(one["count"], one["kind"]) for one in found["groups"]] == [(2, "LookupError")]
+    assert [one["arguments"] for one in found["failed"]] == ["(***)"]
+    shown = cluster.make("failed-show", f"ID={sent[0].id[:13]}").stdout
+    assert "raise LookupError" in shown
+    assert "s3cret" not in listed + shown
+    assert json.loads(cluster.make("failed-drop", f"ERROR={gate}", "YES=1", "JSON=1").stdout)["dropped"] == 2
+    assert not kept(cluster, gate)
+
+
+def test_simultaneous_readers_each_see_every_failure(cluster: LocalCluster, app: Celery, gate: str) -> None:
+    for _ in range(5):
+        app.send_task(TASK, [gate, []])
+    wait_for(cluster, gate, 5)
+    model, together = cluster.model, threading.Barrier(2)
+
+    def count(_: int) -> int:
+        with transport.connected(model) as connection:
+            together.wait(WAIT_TIMEOUT)
+            with transport.SoleReader(connection, FAILED) as reader:
+                return sum(gate.encode() in message.body for message in reader.messages(reader.ready))
+
+    with ThreadPoolExecutor(2) as threads:
+        assert list(threads.map(count, range(4))) == [5] * 4
+
+
+def test_keeps_a_failure_on_the_fast_path(cluster: LocalCluster, app: Celery) -> None:
+    """Most calls of the task succeed at once, so its messages reach the pool in batches and unparsed."""
+    options: dict[str, Any] = {"app": app, "queue": "batches", "ignore_result": True}
+    before = len(kept(cluster, "multiply sequence"))
+    submit_many(
+        "promises.app.many", [(None if number % 100 == 99 else 0,) for number in range(300)], **options
+    )
+    assert len(wait_for(cluster, "multiply sequence", before + 3)) == before + 3
+
+
+@pytest.mark.long
+def test_keeps_a_message_near_the_size_limit(cluster: LocalCluster, app: Celery, gate: str) -> None:
+    app.send_task(TASK, [gate, ["x" * (LARGEST_MESSAGE - 200)]])
+    (failed,) = wait_for(cluster, gate, 1)
+    assert len(failed.message.body) > LARGEST_MESSAGE - 200
+    cluster.make("failed-drop", f"ERROR={gate}", "YES=1")
+
+
+@contextlib.contextmanager
+def memory_alarm(cluster: LocalCluster) -> Iterator[None]:
+    def evaluate(code: str) -> str:
+        command = [str(cluster.home / "bin/rabbitmqctl"), "-q", "eval", f"vm_memory_monitor:{code}."]
+        return subprocess.check_output(command, text=True).strip()
+
+    normal = evaluate("get_vm_memory_high_watermark()")
+    evaluate("set_vm_memory_high_watermark({absolute, 1000000})")
+    try:
+        eventually(cluster.has_memory_alarm, what="there is an alarm")
+        yield
+    finally:
+        evaluate(f"set_vm_memory_high_watermark({normal})")
+        eventually(lambda: not cluster.has_memory_alarm(), what="the alarm is over")
+
+
+@pytest.mark.long
+def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    queues = ("default", "gevent", "solo")
+    for queue in queues:  # occupy every slot until the alarm has begun
+        for _ in range(2):
+            app.send_task("promises.app.hold", [f"{gate}-start"], queue=queue)
+    sent = [app.send_task(TASK, [gate, []], queue=queue) for queue in queues for _ in range(4)]
+    with memory_alarm(cluster):
+        open_gate(store, f"{gate}-start")
+        assert {one.id for one in wait_for(cluster, gate, len(sent), DEAD)} == {one.id for one in sent}
+    assert {runs(store, one) for one in sent} == {1}
+    MEASUREMENTS.append(f"alarm: {len(sent)} failures dead-lettered, {len(kept(cluster, gate))} also kept")
+    for queue in queues:
+        app.send_task(TASK, [f"after {gate}", []], queue=queue)
+    wait_for(cluster, f"after {gate}", len(queues))
+    cluster.make("dlq-drop", f"TASK={TASK}", "YES=1")
+
+
+@pytest.mark.long
+def test_a_failure_is_acknowledged_and_logged_before_the_queue_is_declared(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    with transport.connected(cluster.model) as connection, connection.channel() as channel:
+        channel.exchange_delete(FAILED)
+        channel.queue_delete(FAILED)
+    try:
+        result = app.send_task(TASK, [gate, []], queue="solo")
+        eventually(lambda: f"[{result.id}] is not kept" in cluster.logs(200), what="the log", cluster=cluster)
+        app.send_task("promises.app.echo", queue="solo").get(timeout=WAIT_TIMEOUT)
+        assert (runs(store, result), kept(cluster, gate, DEAD)) == (1, [])
+        assert "make cluster-up" in cluster.make("failed-list", code=2).stderr
+    finally:
+        declared = topology.declared(cluster.model)
+        with session.administrator(cluster.model) as broker:
+            broker.add_definitions({kind: declared[kind] for kind in ("exchanges", "queues", "bindings")})
+    app.send_task(TASK, [gate, []], queue="solo")
+    wait_for(cluster, gate, 1)
+
+
+@pytest.mark.long
+def test_50_failures_among_100000_successes_survive_a_restart_of_every_service(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    sent = []
+    for _ in range(50):
+        submit_many("promises.app.many", [(0,)] * 2_000, app=app, queue="batches", ignore_result=True)
+        sent.append(app.send_task(TASK, [gate, ["again"]], queue="batches"))
+        wait_for(cluster, gate, len(sent))
+    stats = session.operator_app(cluster.model).control.inspect(timeout=10).stats()
+    fast = sum(one.get(STATS, {}).get("finished", 0) for one in stats.values())
+    cluster.make("cluster-down")
+    cluster.up()
+    listed = json.loads(cluster.make("failed-list", f"ERROR={gate}", "LIMIT=0", "JSON=1").stdout)
+    assert sorted(one["id"] for one in listed["failed"]) == sorted(one.id for one in sent)
+    MEASUREMENTS.append(f"{fast} tasks on the fast path\n{cluster.make('failed-list', 'LIMIT=3').stdout}")
+    open_gate(store, gate)
+    cluster.make("failed-retry", f"ERROR={gate}")
+    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == [["again"]] * 50
+    assert ({runs(store, one) for one in sent}, kept(cluster, gate)) == ({2}, [])
+
+
+@pytest.mark.long
+def test_drill_keeps_every_failure_while_a_broker_is_killed(cluster: LocalCluster) -> None:
+    run = cluster.make("drill", "DRILL=failed-tasks", "JSON=1", "TASKS=120", "RATE=20", "SEED=1")
+    ledger = json.loads(run.stdout)["outcomes"][0]["ledger"]
+    assert not ledger["lost"]
+    assert not kept(cluster, "on purpose"), "the drill removes its own failures"
+    MEASUREMENTS.append(f"drill failed-tasks: {ledger}")
