@@ -16,6 +16,7 @@ from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Page, sync_playwright
 
+from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._config.node_name import logical
 
 #: These flags stop Chromium's start-up network requests, which may be blocked.
@@ -93,6 +94,22 @@ def test_the_api_reports_every_node_and_a_finished_task(
         task, *_ = eventually(succeeded, what="Flower reports the task", cluster=cluster, every=1)
     assert (task["name"], logical(task["worker"])) == ("tasks.probes.echo", "default@localhost")
     assert "seen by the API" in task["result"]
+
+
+def test_probes_are_not_in_the_task_list(
+    login: tuple[str, str, str], cluster: LocalCluster, app: Celery
+) -> None:
+    url, user, password = login
+
+    def is_listed(task_id: str) -> bool:
+        path = f"{url}/api/task/info/{task_id}"
+        return httpx.get(path, auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False).is_success
+
+    probe = app.send_task(PROBE, queue="default")
+    probe.get(timeout=WAIT_TIMEOUT)
+    later = app.send_task("tasks.probes.echo", queue="default")  # a node sends its events in order
+    eventually(lambda: is_listed(later.id), what="Flower has the later task", cluster=cluster)
+    assert not is_listed(probe.id)
 
 
 def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:

@@ -17,7 +17,8 @@ PROBE = "clusterkit.probe"
 def register(app: Celery) -> None:
     """Register the task `clusterkit.probe` with `app`."""
 
-    @app.task(name=PROBE, ignore_result=False, **BUILT_IN)  # type: ignore[untyped-decorator]
+    # Without events: every deployment and health check would add its probes to Flower's task list.
+    @app.task(name=PROBE, ignore_result=False, send_events=False, **BUILT_IN)  # type: ignore[untyped-decorator]
     def probe(task: celery.Task, note: str = "") -> dict[str, str | int]:
         """Return the worker's node name, process id and app release id, together with the caller's `note`."""
         return {
